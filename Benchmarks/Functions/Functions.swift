@@ -59,7 +59,7 @@ func parseHead(_ bytes: [UInt8]) {
 // MARK: RESP
 
 @_silgen_name("count_resp_set_348") @inline(never) func countRESPSet() {
-    var arguments = RESPArguments()
+    var arguments = RESPArgumentRanges()
     let limits = RESPLimits()
     samples.pointee.respSet.withUnsafeBytes { bytes in
         for _ in 0..<times {
@@ -77,7 +77,7 @@ func parseHead(_ bytes: [UInt8]) {
     samples.pointee.json.withUnsafeBytes { bytes in
         for _ in 0..<times {
             samples.pointee.resp.removeAll()
-            samples.pointee.resp.bulk(bytes)
+            samples.pointee.resp.writeBulk(bytes)
         }
     }
     check(samples.pointee.resp.count > 348, "no bulk")
@@ -89,7 +89,7 @@ func parseHead(_ bytes: [UInt8]) {
     let room = samples.pointee.room.assumingMemoryBound(to: UInt8.self).baseAddress!
     for _ in 0..<times {
         var writer = ByteWriter(room, capacity: 4096)
-        WebSocketFrame.head(.text, 348, into: &writer)
+        WebSocketFrame.writeHead(.text, payloadCount: 348, into: &writer)
         check(writer.count == 4, "no frame head")
     }
 }
@@ -98,7 +98,7 @@ func parseHead(_ bytes: [UInt8]) {
     let start = samples.pointee.room.baseAddress!
     for _ in 0..<times {
         var mask = WebSocketMask(key: 0x1234_5678)
-        mask.remove(from: start, count: 348)
+        mask.unmask(start, count: 348)
     }
 }
 

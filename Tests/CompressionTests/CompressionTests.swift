@@ -14,7 +14,9 @@ import Testing
         ("gzip;q=", .identity), ("*;q=0", .identity), ("gzip;q=0.5 , identity;q=0.4", .gzip),
     ])
     func `a client gets the coding that it likes best`(_ field: String, _ coding: ContentCoding) {
-        let chosen = Array(field.utf8).withUnsafeBytes { ContentCoding.preferred(by: $0.bytes) }
+        let chosen = Array(field.utf8).withUnsafeBytes {
+            ContentCoding.preferred(acceptEncoding: $0.bytes)
+        }
         #expect(chosen == coding, "\(field)")
     }
 
@@ -32,7 +34,7 @@ import Testing
             return UInt8(truncatingIfNeeded: state >> 56)
         }
         let sources = [text, noise, Array("]".utf8), Array(text.reversed())]
-        let replies = sources.map { _ in CodedReply(coding) }
+        let replies = sources.map { _ in CompressedReply(coding) }
         var made = sources.map { _ in [UInt8]() }
         var from = sources.map { _ in 0 }
         for size in [

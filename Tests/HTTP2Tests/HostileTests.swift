@@ -66,9 +66,9 @@ private struct Repeatable: RandomNumberGenerator {
         defer { session.free() }
         let used = bytes.withUnsafeBytes { session.receive($0, nowMs: 1000) }
         #expect(used == nil)
-        session.end()
+        session.handleDisconnect()
         var gone = 0
-        while let event = session.next() {
+        while let event = session.nextEvent() {
             switch event {
             case .received(_, let bytes): Issue.record("\(bytes.count) bytes are handed out late")
             case .gone(let stream):
@@ -135,7 +135,7 @@ private struct Repeatable: RandomNumberGenerator {
                 guard let used = pair.session.receive(rest, nowMs: 1000) else { break }
                 at += used
                 var made = 0
-                while let event = pair.session.next() {
+                while let event = pair.session.nextEvent() {
                     if case .received(let stream, let bytes) = event {
                         made += bytes.count
                         stream.close()
@@ -198,7 +198,7 @@ private struct Repeatable: RandomNumberGenerator {
             }
             pair.take(bytes)
             _ = pair.givenOut()
-            pair.session.end()
+            pair.session.handleDisconnect()
             pair.handleEvents()
             #expect(pair.session.streamCount == 0)
         }

@@ -71,7 +71,7 @@ final class Pair {
     }
 
     func handleEvents() {
-        while let event = session.next() {
+        while let event = session.nextEvent() {
             switch event {
             case .received(let stream, let bytes):
                 if stream.connection == nil {
@@ -100,7 +100,7 @@ final class Pair {
         // A call that gives nothing may still have let a stream go on.
         var room = [UInt8](repeating: 0, count: 5000)
         while session.hasOutput {
-            let count = room.withUnsafeMutableBytes { session.write(into: $0) }
+            let count = room.withUnsafeMutableBytes { session.writeFrames(into: $0) }
             all += room.prefix(count)
             handleEvents()
         }

@@ -193,14 +193,14 @@ import Testing
     @Test func `a request that is not taken waits with its client, and others go on`() {
         let pair = Pair()
         let long = [UInt8](repeating: 7, count: 700_000)
-        pair.answer = { if $0.stream.connection == 0 { $0.stream.pause() } }
+        pair.answer = { if $0.stream.connection == 0 { $0.stream.pauseReceiving() } }
         pair.client.ask("PUT", "/a", [("content-length", "700000")], body: long)
         pair.client.ask("PUT", "/b", [("content-length", "700000")], body: long)
         pair.exchange()
         #expect(pair.lines[0].heard.count < 300_000)
         #expect(pair.lines[1].heard.count > 700_000)
         pair.answer = nil
-        pair.lines[0].stream.receive()
+        pair.lines[0].stream.resumeReceiving()
         pair.exchange()
         #expect(pair.lines[0].heard.count > 700_000)
     }
@@ -220,7 +220,7 @@ import Testing
         pair.exchange()
         #expect(pair.client.replies[ids[1]]?.code == NGHTTP2_CANCEL.rawValue)
         #expect(pair.closed == [0, 1])
-        pair.session.end()
+        pair.session.handleDisconnect()
         pair.handleEvents()
         #expect(pair.closed == [0, 1, 2])
         #expect(pair.session.streamCount == 0)
@@ -262,7 +262,7 @@ import Testing
         let pair = Pair()
         let id = pair.client.ask("GET", "/")
         pair.exchange()
-        pair.session.goAway(isFinal: true)
+        pair.session.sendGoAway(isFinal: true)
         pair.exchange()
         #expect(pair.client.goneAway == 0)
         #expect(!pair.session.isOver)

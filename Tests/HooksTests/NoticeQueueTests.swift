@@ -19,7 +19,7 @@ import Testing
 
     @Test func `equal notices merge, and a flood leaves room and a turn for the others`() {
         var queue = NoticeQueue()
-        func add(_ byte: UInt8, for payer: Payer) -> Bool {
+        func add(_ byte: UInt8, for payer: Tenant) -> Bool {
             let message = [UInt8](repeating: byte, count: NoticeQueue.bytesMax / 5)
             return queue.add(message, for: payer, merges: true)
         }

@@ -244,7 +244,7 @@ private var goodPayload: String {
         var output = [UInt8](repeating: 0, count: 64)
         var span = output.mutableSpan
         var raw = span.mutableBytes
-        #expect(Base64.decode(text.span.bytes, 0..<text.count, .urlSafe, into: &raw) == 64)
+        #expect(Base64.decode(text.span.bytes, range: 0..<text.count, .urlSafe, into: &raw) == 64)
         return output
     }
 }

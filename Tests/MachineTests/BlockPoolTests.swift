@@ -11,10 +11,10 @@ import Testing
     @Test func `the last quarter is for those who hold nothing yet`() throws {
         var pool = try pool()
         var taken = 0
-        while pool.take(mayUseReserve: false) != nil { taken += 1 }
+        while pool.allocate(mayUseReserve: false) != nil { taken += 1 }
         let isExhausted = pool.isExhausted
         #expect(taken == 48 && isExhausted)
-        while pool.take(mayUseReserve: true) != nil { taken += 1 }
+        while pool.allocate(mayUseReserve: true) != nil { taken += 1 }
         let used = pool.used
         #expect(taken == capacity && used == capacity)
     }
@@ -22,29 +22,29 @@ import Testing
     @Test func `no block is handed out twice, and each has its own memory`() throws {
         var pool = try pool()
         var taken: Set<UInt32> = []
-        while let block = pool.take(mayUseReserve: true) {
+        while let block = pool.allocate(mayUseReserve: true) {
             #expect(taken.insert(block).inserted)
-            let bytes = pool.bytes(of: block)
+            let bytes = pool.address(of: block)
             bytes[0] = UInt8(block)
             bytes[BlockPool.blockBytes - 1] = UInt8(block)
         }
         #expect(taken.count == capacity)
         for block in taken {
-            let bytes = pool.bytes(of: block)
+            let bytes = pool.address(of: block)
             #expect(bytes[0] == UInt8(block) && bytes[BlockPool.blockBytes - 1] == UInt8(block))
         }
     }
 
     @Test func `what was given back last is warm and is taken first`() throws {
         var pool = try pool()
-        let first = pool.take(mayUseReserve: true)
-        let second = pool.take(mayUseReserve: true)
-        pool.give(first!)
-        let third = pool.take(mayUseReserve: true)
+        let first = pool.allocate(mayUseReserve: true)
+        let second = pool.allocate(mayUseReserve: true)
+        pool.release(first!)
+        let third = pool.allocate(mayUseReserve: true)
         #expect(third == first)
-        pool.give(first!)
-        pool.give(second!)
-        let fourth = pool.take(mayUseReserve: true)
+        pool.release(first!)
+        pool.release(second!)
+        let fourth = pool.allocate(mayUseReserve: true)
         let used = pool.used
         #expect(fourth == second && used == 1)
     }
@@ -54,45 +54,45 @@ import Testing
     {
         var pool = try pool()
         var taken: [UInt32] = []
-        while let block = pool.take(mayUseReserve: true) {
-            pool.bytes(of: block)[100] = 1
+        while let block = pool.allocate(mayUseReserve: true) {
+            pool.address(of: block)[100] = 1
             taken.append(block)
         }
-        let full = pool.mayGiveBack
+        let full = pool.hasUnusedMemory
         #expect(!full, "all of it is in use")
-        for block in taken.dropLast(10) { pool.give(block) }
+        for block in taken.dropLast(10) { pool.release(block) }
         // All were in use since the last look, which is the first.
-        let first = pool.giveBack(most: 1000)
-        #expect(!first && taken.allSatisfy { pool.bytes(of: $0)[100] == 1 })
-        let second = pool.giveBack(most: 20)
-        let third = pool.giveBack(most: 1000)
-        let more = pool.mayGiveBack
+        let first = pool.releaseUnusedMemory(limit: 1000)
+        #expect(!first && taken.allSatisfy { pool.address(of: $0)[100] == 1 })
+        let second = pool.releaseUnusedMemory(limit: 20)
+        let third = pool.releaseUnusedMemory(limit: 1000)
+        let more = pool.hasUnusedMemory
         #expect(second && !third && !more)
-        let kept = taken.filter { pool.bytes(of: $0)[100] == 1 }
+        let kept = taken.filter { pool.address(of: $0)[100] == 1 }
         #expect(
             kept == Array(taken.dropFirst(50).prefix(4)) + taken.suffix(10), "the last, and used")
         // One that is taken again and given back has its memory again.
         var again: [UInt32] = []
         for _ in 0..<20 {
-            guard let block = pool.take(mayUseReserve: true) else { break }
-            pool.bytes(of: block)[100] = 2
+            guard let block = pool.allocate(mayUseReserve: true) else { break }
+            pool.address(of: block)[100] = 2
             again.append(block)
         }
-        for block in again { pool.give(block) }
-        let used = pool.mayGiveBack
+        for block in again { pool.release(block) }
+        let used = pool.hasUnusedMemory
         #expect(used && again.count == 20)
-        _ = pool.giveBack(most: 1000)
-        _ = pool.giveBack(most: 1000)
-        #expect(again.count { pool.bytes(of: $0)[100] == 2 } == 4)
+        _ = pool.releaseUnusedMemory(limit: 1000)
+        _ = pool.releaseUnusedMemory(limit: 1000)
+        #expect(again.count { pool.address(of: $0)[100] == 2 } == 4)
     }
 
     @Test func `exhausted ends as soon as blocks come back`() throws {
         var pool = try pool()
         var taken: [UInt32] = []
-        while let block = pool.take(mayUseReserve: true) { taken.append(block) }
-        for block in taken.prefix(17) { pool.give(block) }
+        while let block = pool.allocate(mayUseReserve: true) { taken.append(block) }
+        for block in taken.prefix(17) { pool.release(block) }
         let isExhausted = pool.isExhausted
-        let canTake = pool.canTake(mayUseReserve: false)
+        let canTake = pool.canAllocate(mayUseReserve: false)
         #expect(!isExhausted && canTake)
     }
 }

@@ -68,7 +68,7 @@ import Testing
 
     @Test(arguments: machines)
     func `takes the tightest quota that is set, to the thousandth`(machine: Machine) {
-        #expect(CPU.quota { machine.files[$0] } == machine.quota)
+        #expect(CPU.quotaThousandths { machine.files[$0] } == machine.quota)
     }
 
     @Test(arguments: ["throttled_usec 7000", "throttled_time 7000000"])
@@ -82,18 +82,20 @@ import Testing
         ]
         let quota = try #require(CPUQuota.current { files[$0] })
         #expect(quota.quotaNs == 5_000_000 && quota.periodNs == 20_000_000)
-        let throttling = quota.throttling { files[$0] }
+        let throttling = quota.readThrottling { files[$0] }
         #expect(throttling.count == 3 && throttling.ns == 7_000_000)
     }
 
     @Test func `finds at least one and no more than the machine has`() {
-        let count = CPU.available()
+        let count = CPU.availableCount()
         #expect(count >= 1 && count <= 8192)
-        #expect(CPU.available() == count)
+        #expect(CPU.availableCount() == count)
     }
 
     @Test func `work in the background leaves half of a quota to the others`() {
-        let shares = [nil, 4000, 2000, 1000, 250, 1].map { CPU.backgroundShare(quota: $0) }
+        let shares = [nil, 4000, 2000, 1000, 250, 1].map {
+            CPU.backgroundShareThousandths(quota: $0)
+        }
         #expect(shares == [1000, 1000, 1000, 500, 125, 1])
     }
 
@@ -104,7 +106,7 @@ import Testing
         let thread = try Thread.start(name: "paced") {
             let start = Clock.monotonicNs()
             var worked: UInt64 = 0
-            CPU.pace(200) {
+            CPU.runThrottled(share: 200) {
                 while worked < 100_000_000 { worked = threadNs() }
             }
             figures.withLock { $0 = (worked, Clock.monotonicNs() - start) }

@@ -15,13 +15,13 @@ enum DriverKind: String, CaseIterable, Codable, Sendable {
 
     func make(_ limits: DriverLimits, _ waker: Waker) throws -> Driver {
         switch self {
-        case .uring: try Driver.uring(limits: limits, features: .all, waker: waker)
+        case .uring: try Driver.makeUring(limits: limits, features: .all, waker: waker)
         case .uringOneByOne:
-            try Driver.uring(
+            try Driver.makeUring(
                 limits: limits,
                 features: IOFeatures.all.subtracting([.multishotAccept, .multishotReceive]),
                 waker: waker)
-        case .epoll: try Driver.epoll(limits: limits, waker: waker)
+        case .epoll: try Driver.makeEpoll(limits: limits, waker: waker)
         }
     }
 }
@@ -64,7 +64,7 @@ final class DriverRig {
     /// One wait and what it brought; how many completions that were.
     @discardableResult
     func turn(timeoutMs: UInt64? = 0) -> Int {
-        let batch = driver.wait(timeoutMs: timeoutMs)
+        let batch = driver.waitForCompletions(timeoutMs: timeoutMs)
         for completion in batch {
             note(completion)
             onCompletion(completion)
@@ -91,13 +91,13 @@ final class DriverRig {
     }
 
     func listen(_ index: UInt32, fd: Int32) {
-        driver.open(index, fd: fd)
-        driver.receive(index)
+        driver.adoptSocket(index, fd: fd)
+        driver.startReceiving(index)
     }
 
     func giveBuffersBack() {
         keepsBuffers = false
-        for buffer in kept { driver.recycle(buffer) }
+        for buffer in kept { driver.recycleBuffer(buffer) }
         kept = []
     }
 
@@ -123,12 +123,12 @@ final class DriverRig {
         case .woken: wakeUps += 1
         case .received:
             let bytes = UnsafeBufferPointer(
-                start: driver.bytes(ofBuffer: completion.buffer), count: Int(completion.result))
+                start: driver.address(ofBuffer: completion.buffer), count: Int(completion.result))
             heard[completion.index, default: []] += bytes
             if keepsBuffers {
                 kept.append(completion.buffer)
             } else {
-                driver.recycle(completion.buffer)
+                driver.recycleBuffer(completion.buffer)
             }
             fallthrough
         case .ended, .sent, .closed:

@@ -12,7 +12,7 @@ import Testing
         let rig = try DriverRig(kind)
         defer { rig.end() }
         let listener = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
-        rig.driver.accept(listener: 3, fd: listener.fd)
+        rig.driver.startAccepting(listener: 3, fd: listener.fd)
         var peers = (0..<10).map { _ in Peer.connect(to: listener.address) }
         #expect(rig.until { rig.accepted.count == 10 })
         peers += (0..<10).map { _ in Peer.connect(to: listener.address) }
@@ -26,7 +26,7 @@ import Testing
         #expect(rig.acceptStops == [-ECANCELED])
         #expect(rig.accepted.count == 20)
 
-        rig.driver.accept(listener: 3, fd: listener.fd)
+        rig.driver.startAccepting(listener: 3, fd: listener.fd)
         #expect(rig.until { rig.accepted.count == 21 }, "the one that came meanwhile")
         for fd in rig.accepted { Glibc.close(fd) }
         for peer in peers { peer.close() }
@@ -42,13 +42,13 @@ import Testing
             // With a higher limit, another thread could close a descriptor below it.
             let soft = setDescriptorLimit(0)
             // io_uring looks at the limit when it is asked to accept.
-            rig.driver.accept(listener: 0, fd: listener.fd)
+            rig.driver.startAccepting(listener: 0, fd: listener.fd)
             let stopped = rig.until { !rig.acceptStops.isEmpty }
             _ = setDescriptorLimit(soft)
             #expect(stopped)
             #expect(rig.acceptStops == [-EMFILE])
             #expect(rig.accepted.isEmpty)
-            rig.driver.accept(listener: 0, fd: listener.fd)
+            rig.driver.startAccepting(listener: 0, fd: listener.fd)
             #expect(rig.until { rig.accepted.count == 1 })
         }
     }
@@ -90,11 +90,11 @@ import Testing
         let rig = try DriverRig(kind)
         defer { rig.end() }
         let listener = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
-        rig.driver.accept(listener: 0, fd: listener.fd)
+        rig.driver.startAccepting(listener: 0, fd: listener.fd)
         let peer = Peer.connect(to: listener.address)
         #expect(rig.until { rig.accepted.count == 1 })
-        rig.driver.open(0, fd: rig.accepted[0])
-        rig.driver.receive(0)
+        rig.driver.adoptSocket(0, fd: rig.accepted[0])
+        rig.driver.startReceiving(0)
         let big = Filler(count: 64 << 20)
         #expect(!rig.driver.send(0, big.start, count: big.count), "more than any socket buffer")
         rig.turn()
@@ -115,25 +115,25 @@ import Testing
         rig.listen(0, fd: ours)
         peer.say("one")
         #expect(rig.until { rig.heard[0]?.count == 3 })
-        rig.driver.pause(0)
+        rig.driver.pauseReceiving(0)
         rig.turn()
         rig.turn()
         peer.say("two")
         rig.settle()
         #expect(rig.heard[0] == Array("one".utf8))
-        rig.driver.receive(0)
+        rig.driver.startReceiving(0)
         #expect(rig.until { rig.heard[0]?.count == 6 })
         // Between two turns it is nobody's business how often the owner changed its mind.
         for _ in 0..<5 {
-            rig.driver.pause(0)
-            rig.driver.receive(0)
+            rig.driver.pauseReceiving(0)
+            rig.driver.startReceiving(0)
         }
         peer.say("three")
         #expect(rig.until { rig.heard[0]?.count == 11 })
-        rig.driver.receive(0)
-        rig.driver.pause(0)
-        rig.driver.pause(0)
-        rig.driver.receive(0)
+        rig.driver.startReceiving(0)
+        rig.driver.pauseReceiving(0)
+        rig.driver.pauseReceiving(0)
+        rig.driver.startReceiving(0)
         peer.say("four")
         peer.finishSaying()
         #expect(rig.until { rig.count(.ended, of: 0) == 1 })
@@ -149,10 +149,10 @@ import Testing
         let (ours, peer) = Peer.pair()
         peer.say("early")
         peer.finishSaying()
-        rig.driver.open(0, fd: ours)
+        rig.driver.adoptSocket(0, fd: ours)
         rig.settle()
         #expect(rig.seen[0] == nil)
-        rig.driver.receive(0)
+        rig.driver.startReceiving(0)
         #expect(rig.until { rig.count(.ended, of: 0) == 1 })
         #expect(rig.heard[0] == Array("early".utf8))
         peer.close()
@@ -194,7 +194,7 @@ import Testing
         for (index, pair) in pairs.enumerated() {
             rig.listen(UInt32(index), fd: pair.ours)
         }
-        #expect(!rig.driver.mayGiveBack)
+        #expect(!rig.driver.hasUnusedMemory)
         let piece = (0..<1000).map { UInt8(truncatingIfNeeded: $0 &* 31) }
         for round in 1...3 {
             for pair in pairs { pair.peer.say(piece) }
@@ -204,12 +204,13 @@ import Testing
                 })
             // Of the first crowd all come at once; later the kernel may hand out few at a time.
             if round == 1 {
-                #expect(residentPages(of: rig.driver, count: 256) > 32 && rig.driver.mayGiveBack)
+                #expect(
+                    residentPages(of: rig.driver, count: 256) > 32 && rig.driver.hasUnusedMemory)
             }
             // The first look only sees that it was busy; a bound makes it take several.
             var looks = 0
-            while rig.driver.mayGiveBack, looks < 100 {
-                _ = rig.driver.giveBack(most: 20)
+            while rig.driver.hasUnusedMemory, looks < 100 {
+                _ = rig.driver.releaseUnusedMemory(limit: 20)
                 looks += 1
             }
             #expect((looks > 1 || round > 1) && looks < 100)
@@ -220,7 +221,7 @@ import Testing
         for round in 4...300 {
             pairs[round % 200].peer.say(piece)
             rig.turn(timeoutMs: 1000)
-            if round % 50 == 0 { _ = rig.driver.giveBack(most: 1000) }
+            if round % 50 == 0 { _ = rig.driver.releaseUnusedMemory(limit: 1000) }
         }
         #expect(residentPages(of: rig.driver, count: 256) <= 64)
         for pair in pairs { pair.peer.close() }
@@ -229,7 +230,7 @@ import Testing
     /// Receive buffers that have memory.
     private func residentPages(of driver: Driver, count: Int) -> Int {
         var pages = [UInt8](repeating: 0, count: count)
-        precondition(mincore(driver.bytes(ofBuffer: 0), count * 4096, &pages) == 0)
+        precondition(mincore(driver.address(ofBuffer: 0), count * 4096, &pages) == 0)
         return pages.count { $0 & 1 == 1 }
     }
 
@@ -346,7 +347,7 @@ import Testing
         // The next socket in the slot must get only its own bytes.
         let (ours, next) = Peer.pair()
         defer { next.close() }
-        rig.driver.open(59, fd: ours)
+        rig.driver.adoptSocket(59, fd: ours)
         #expect(!rig.driver.send(59, long.start + 1, count: long.count - 1))
         #expect(rig.until { rig.count(.sent, of: 59) == 1 })
         #expect(next.hear() == Array(long.bytes.dropFirst()))
@@ -396,7 +397,7 @@ import Testing
         var ends = Peer.pair()
         if overTCP {
             let listener = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
-            rig.driver.accept(listener: 0, fd: listener.fd)
+            rig.driver.startAccepting(listener: 0, fd: listener.fd)
             ends.peer.close()
             Glibc.close(ends.ours)
             ends.peer = Peer.connect(to: listener.address)
@@ -434,7 +435,7 @@ import Testing
         await #expect(processExitsWith: .failure) { [kind] in
             let rig = try DriverRig(kind)
             let (ours, _) = Peer.pair()
-            rig.driver.open(0, fd: ours)
+            rig.driver.adoptSocket(0, fd: ours)
             let big = Filler(count: 5_000_000)
             #expect(!rig.driver.send(0, big.start, count: big.count))
             _ = rig.driver.send(0, big.start, count: 1)
@@ -510,7 +511,7 @@ import Testing
             if round % 3 == 0 { peer.finishSaying() }
             if round % 2 == 0 { _ = rig.driver.send(0, big.start, count: big.count) }
             if round % 5 == 0 {
-                rig.driver.pause(0)
+                rig.driver.pauseReceiving(0)
             } else if round % 7 != 0 {
                 #expect(rig.until { rig.heard[0] != nil })
                 #expect(rig.heard[0] == Array("round \(round)".utf8))
@@ -595,7 +596,7 @@ import Testing
     private static func open(_ count: UInt32, in rig: DriverRig) -> [Peer] {
         (0..<count).map { index in
             let (ours, peer) = Peer.pair()
-            rig.driver.open(index, fd: ours)
+            rig.driver.adoptSocket(index, fd: ours)
             return peer
         }
     }

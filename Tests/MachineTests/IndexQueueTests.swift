@@ -20,7 +20,7 @@ import Testing
             }
             let all = (0..<UInt32(count)).map { $0 }
             for index in all { queue.append(index) }
-            queue.bringForward(few)
+            queue.moveToFront(last: few)
             #expect(queue.count == count)
             let seen = rest(&queue)
             #expect(few < count ? seen == all.suffix(few) + all.dropLast(few) : seen == all)

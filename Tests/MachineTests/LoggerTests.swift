@@ -4,6 +4,6 @@ import Testing
 
 @Suite("Logger") struct LoggerTests {
     @Test func `a line has its time in UTC with milliseconds`() {
-        #expect(Logger.time(epochMs: 784_111_777_007) == "1994-11-06T08:49:37.007Z")
+        #expect(Logger.formatTime(epochMs: 784_111_777_007) == "1994-11-06T08:49:37.007Z")
     }
 }

@@ -38,7 +38,7 @@ import Testing
         mailbox.writer.publish()
         #expect(receive(mailbox.reader)?.first == 1)
         #expect(!send([3], to: mailbox.writer))
-        mailbox.reader.consume()
+        mailbox.reader.releaseReadMessages()
         #expect(send([3], to: mailbox.writer))
         mailbox.writer.publish()
         #expect(receive(mailbox.reader)?.first == 2)
@@ -52,7 +52,7 @@ import Testing
                 #expect(send([0], to: mailbox.writer))
                 mailbox.writer.publish()
                 #expect(receive(mailbox.reader) == [0])
-                mailbox.reader.consume()
+                mailbox.reader.releaseReadMessages()
             }
             let longest = [UInt8](repeating: 7, count: mailbox.writer.messageBytesMax)
             #expect(send(longest, to: mailbox.writer))
@@ -64,7 +64,7 @@ import Testing
     @Test func `a trimmed message ends where it was trimmed and frees the rest`() throws {
         let mailbox = try Mailbox(capacity: 64)
         #expect(send([5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15], to: mailbox.writer))
-        mailbox.writer.trim(to: 2)
+        mailbox.writer.trimLastMessage(to: 2)
         #expect(send(.init(repeating: 1, count: 24), to: mailbox.writer))
         mailbox.writer.publish()
         #expect(receive(mailbox.reader) == [5, 6])
@@ -97,7 +97,7 @@ import Testing
                         received += 1
                     }
                 }
-                mailbox.reader.consume()
+                mailbox.reader.releaseReadMessages()
             }
         }
         #expect(received > 10_000)
@@ -105,13 +105,13 @@ import Testing
 
     @Test func `a sleeper is woken exactly once per sleep`() {
         let flag = WakeFlag()
-        #expect(!flag.claimWake())
-        flag.fallAsleep()
-        #expect(flag.claimWake())
-        #expect(!flag.claimWake())
-        flag.fallAsleep()
-        flag.wakeUp()
-        #expect(!flag.claimWake())
+        #expect(!flag.tryClaimWake())
+        flag.markAsleep()
+        #expect(flag.tryClaimWake())
+        #expect(!flag.tryClaimWake())
+        flag.markAsleep()
+        flag.markAwake()
+        #expect(!flag.tryClaimWake())
     }
 }
 
@@ -201,7 +201,7 @@ import Testing
                 received += 1
             }
             if received > before {
-                into.consume()
+                into.releaseReadMessages()
                 // The peer may sleep because its ring is full: room is news to it too.
                 wakePeer()
             }
@@ -214,14 +214,14 @@ import Testing
         private func pattern(of number: Int) -> UInt8 { UInt8(truncatingIfNeeded: number % 251) }
 
         private func wakePeer() {
-            if peer.flag.claimWake() { peer.pipe.ring() }
+            if peer.flag.tryClaimWake() { peer.pipe.ring() }
         }
 
         private func block() {
-            own.flag.fallAsleep()
-            let canSend = sent < messages && out.hasRoom(byteCount(of: sent))
+            own.flag.markAsleep()
+            let canSend = sent < messages && out.hasCapacity(for: byteCount(of: sent))
             if into.isEmpty && !canSend { own.pipe.wait() }
-            own.flag.wakeUp()
+            own.flag.markAwake()
         }
     }
 

@@ -58,10 +58,10 @@ import Testing
 
     @Test(arguments: machines)
     func `takes the least of the machine's memory and every limit above us`(machine: Machine) {
-        #expect(Memory.available { machine.files[$0] } == machine.bytes)
+        #expect(Memory.availableBytes { machine.files[$0] } == machine.bytes)
     }
 
     @Test func `this machine has some`() {
-        #expect((Memory.available() ?? 0) > 16 << 20)
+        #expect((Memory.availableBytes() ?? 0) > 16 << 20)
     }
 }

@@ -53,7 +53,7 @@ import Testing
     @Test func `an address that is let go of in a moment is waited for`() throws {
         let first = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
         let address = first.address
-        let fd = first.release()
+        let fd = first.takeDescriptor()
         var pauses = 0
         let second = try Listener.listen(on: address) { _ in
             pauses += 1
@@ -93,7 +93,7 @@ import Testing
         let given = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
         let kept = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
         let name = try #require(descriptorTarget("\(kept.fd)"))
-        return (name, given.release())
+        return (name, given.takeDescriptor())
     }
 }
 
@@ -109,14 +109,14 @@ import Testing
         // In a process of its own, where no other test opens descriptors.
         await #expect(processExitsWith: .success) { [bits = features.rawValue as UInt32] in
             let before = openDescriptors()
-            for _ in 0..<100 { try IOProbe.attempt(IOFeatures(rawValue: bits)) }
+            for _ in 0..<100 { try IOProbe.testUring(IOFeatures(rawValue: bits)) }
             #expect(openDescriptors() < before + 100)
         }
     }
 
     @Test(.needsURing) func `what is masked is not chosen`() {
         let allowed = IOFeatures.all.subtracting([.multishotReceive, .registeredRing, .noIOWait])
-        guard case .uring(let features) = IOProbe.choose(allowed: allowed) else {
+        guard case .uring(let features) = IOProbe.chooseDriver(allowed: allowed) else {
             Issue.record("this kernel has io_uring, and it was not chosen")
             return
         }

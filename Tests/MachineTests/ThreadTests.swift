@@ -79,7 +79,7 @@ import Testing
                     return true
                 } catch { return false }
             }
-            counts.withLock { $0 = [first ?? -1, CPU.available()] }
+            counts.withLock { $0 = [first ?? -1, CPU.availableCount()] }
         }
         thread.join()
         let seen = counts.withLock { $0 }

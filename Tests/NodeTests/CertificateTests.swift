@@ -26,6 +26,6 @@ import Testing
     }
 
     private func read(_ words: [String]) throws -> Invocation {
-        try Invocation.read(words, environment: { _ in nil })
+        try Invocation.parse(words, environment: { _ in nil })
     }
 }

@@ -6,7 +6,7 @@ import Testing
 @Suite("Pacing") struct PacerTests {
     /// A connection that always has more to send.
     private struct Client {
-        var payer = Payer.user(1)
+        var payer = Tenant.user(1)
         var shard = 0
         var sendBytes = 65536
     }

@@ -9,8 +9,8 @@ import Testing
     private struct LateTopic {
         var shares = StreamShares()
 
-        /// The verdicts for all streams of one payer.
-        mutating func visit(_ count: Int, of payer: Payer = .user(1), atMs nowMs: UInt64 = 300)
+        /// The verdicts for all streams of one tenant.
+        mutating func visit(_ count: Int, of payer: Tenant = .user(1), atMs nowMs: UInt64 = 300)
             -> [StreamShares.Verdict]
         {
             (0..<count).map { _ in

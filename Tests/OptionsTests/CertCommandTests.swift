@@ -3,7 +3,7 @@ import Testing
 
 @Suite("The cert subcommand") struct CertCommandTests {
     private func invocation(_ words: [String]) throws(OptionsError) -> Invocation {
-        try Invocation.read(words) { _ in nil }
+        try Invocation.parse(words) { _ in nil }
     }
 
     @Test(

@@ -4,12 +4,12 @@ import Testing
 
 @Suite("The check subcommand") struct CheckCommandTests {
     private func invocation(_ words: [String]) throws -> Invocation {
-        try Invocation.read(words, environment: { _ in nil })
+        try Invocation.parse(words, environment: { _ in nil })
     }
 
     private func complaint(_ words: [String]) -> String? {
         do throws(OptionsError) {
-            _ = try Invocation.read(words, environment: { _ in nil })
+            _ = try Invocation.parse(words, environment: { _ in nil })
             return nil
         } catch {
             return error.message

@@ -4,7 +4,7 @@ import Testing
 
 @Suite("Help") struct HelpTests {
     private func printed(_ words: String...) throws(OptionsError) -> String {
-        guard case .print(let text) = try Invocation.read(words, environment: { _ in nil })
+        guard case .print(let text) = try Invocation.parse(words, environment: { _ in nil })
         else { return "" }
         return text
     }
@@ -29,7 +29,7 @@ import Testing
         #expect(examples.count == 4)
         for words in examples {
             let arguments = words.drop { $0 != "needletail" }.dropFirst().map(String.init)
-            _ = try Invocation.read(arguments) { name in
+            _ = try Invocation.parse(arguments) { name in
                 words[0] == "\(name)=…" ? "sixteen bytes or more" : nil
             }
         }

@@ -6,7 +6,7 @@ import Testing
 private func configuration(
     _ arguments: [String], _ environment: [String: String] = [:]
 ) throws -> Configuration {
-    guard case .serve(let made) = try Invocation.read(arguments, environment: { environment[$0] })
+    guard case .serve(let made) = try Invocation.parse(arguments, environment: { environment[$0] })
     else {
         throw NotServing()
     }
@@ -18,7 +18,7 @@ private struct NotServing: Error {}
 /// The line a command line is answered with; nil where it is accepted.
 private func complaint(_ arguments: [String], _ environment: [String: String] = [:]) -> String? {
     do throws(OptionsError) {
-        _ = try Invocation.read(arguments, environment: { environment[$0] })
+        _ = try Invocation.parse(arguments, environment: { environment[$0] })
         return nil
     } catch {
         return error.message
@@ -43,7 +43,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
             "--replicas 3", "--heal-after 90s", "--resp-cluster redirect",
         ]
         var node = try configuration(["--signup", "open"])
-        #expect(node.takeOver(["--signup closed"] + rules) == nil)
+        #expect(node.applyClusterRules(["--signup closed"] + rules) == nil)
         #expect(node.sharedRules == rules)
     }
 
@@ -59,24 +59,25 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         _ flags: [String], _ rule: String, _ words: String
     ) throws {
         var node = try configuration(flags)
-        #expect(node.takeOver([rule])?.contains(words) == true)
+        #expect(node.applyClusterRules([rule])?.contains(words) == true)
     }
 
     @Test func `a cluster that was saved without a rule for eviction keeps its flags`() throws {
         var node = try configuration(["--eviction", "lru"])
-        #expect(node.takeOver(node.rules(restartingWith: ["no --token-keys"])) == nil)
+        #expect(node.applyClusterRules(node.rulesAfterRestart(saved: ["no --token-keys"])) == nil)
         #expect(node.eviction == .lru)
     }
 
     @Test func `an upgraded cluster keeps every record on every node`() throws {
         var node = try configuration([])
-        let saved = node.rules(restartingWith: ["--signup open"])
-        #expect(node.takeOver(SharedOption.rules(ofCluster: saved)) == nil)
+        let saved = node.rulesAfterRestart(saved: ["--signup open"])
+        #expect(
+            node.applyClusterRules(SharedOption.rulesWithLegacyDefaults(ofCluster: saved)) == nil)
         #expect(node.replicas == .all)
     }
 
     @Test func `auto survives the loss of any half of the nodes`() {
-        #expect((1...8).map(Replicas.auto.copies) == [1, 2, 3, 3, 3, 4, 4, 5])
+        #expect((1...8).map(Replicas.auto.replicaCount) == [1, 2, 3, 3, 3, 4, 4, 5])
     }
 
     @Test(
@@ -87,12 +88,12 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
     func `CONFIG SET takes what the flag takes`(
         _ option: SharedOption, _ given: String, _ kept: String?
     ) {
-        #expect(option.code(of: given).map(option.value) == kept)
+        #expect(option.encodeValue(given).map(option.decodeValue) == kept)
     }
 
     @Test func `a restart changes the token options, and no others`() throws {
         let node = try configuration(["--token-keys", "new.pem", "--signup", "open"])
-        let rules = node.rules(restartingWith: ["--signup closed", "no --token-keys"])
+        let rules = node.rulesAfterRestart(saved: ["--signup closed", "no --token-keys"])
         #expect(rules == ["--signup closed", "--token-keys new.pem"])
     }
 
@@ -220,7 +221,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
 
     @Test func `help and version win over everything else on the line`() throws {
         for line in [["--help"], ["-h"], ["--nonsense", "--help"], ["--shards", "x", "--help"]] {
-            guard case .print(let text) = try Invocation.read(line, environment: { _ in nil })
+            guard case .print(let text) = try Invocation.parse(line, environment: { _ in nil })
             else {
                 Issue.record("\(line) did not print")
                 continue
@@ -228,18 +229,18 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
             #expect(text.contains("Usage: needletail [LISTEN] [JOIN] [options]"))
         }
         guard
-            case .print(let text) = try Invocation.read(["--version"], environment: { _ in "x" })
+            case .print(let text) = try Invocation.parse(["--version"], environment: { _ in "x" })
         else {
             Issue.record("--version did not print")
             return
         }
-        #expect(text == "needletail \(OptionsText.number)\n")
+        #expect(text == "needletail \(OptionsText.versionNumber)\n")
     }
 
     @Test func `help and version are words too, as people try them first`() throws {
         for (word, flag) in [("help", "--help"), ("version", "--version")] {
-            guard case .print(let text) = try Invocation.read([word], environment: { _ in nil }),
-                case .print(let same) = try Invocation.read([flag], environment: { _ in nil })
+            guard case .print(let text) = try Invocation.parse([word], environment: { _ in nil }),
+                case .print(let same) = try Invocation.parse([flag], environment: { _ in nil })
             else { throw NotServing() }
             #expect(text == same)
         }
@@ -345,13 +346,13 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
     @Test func `import and export take a file, and options before or behind it`() throws {
         for line in [["import", "a.rdb", "--dir", "d"], ["--dir", "d", "import", "a.rdb"]] {
             guard
-                case .importDump(let file, let made) = try Invocation.read(
+                case .importDump(let file, let made) = try Invocation.parse(
                     line, environment: { _ in nil })
             else { throw NotServing() }
             #expect(file == "a.rdb" && made.dir == "d")
         }
         guard
-            case .exportDump("b.rdb", _) = try Invocation.read(
+            case .exportDump("b.rdb", _) = try Invocation.parse(
                 ["export", "b.rdb"], environment: { _ in nil })
         else { throw NotServing() }
         #expect(

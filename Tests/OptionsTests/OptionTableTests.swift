@@ -14,7 +14,7 @@ import Testing
         for option in Option.table {
             guard case .value(let text) = option.default else { continue }
             var configuration = Configuration()
-            #expect(option.meaning.read(text, &configuration), "\(option.spelling) \(text)")
+            #expect(option.parser.parse(text, &configuration), "\(option.spelling) \(text)")
         }
     }
 
@@ -26,8 +26,8 @@ import Testing
     }
 
     @Test func `secrets have no flag`() {
-        for option in Option.table where option.meaning.isSecret {
-            #expect(option.way == .environment, "\(option.spelling)")
+        for option in Option.table where option.parser.isSecret {
+            #expect(option.kind == .environment, "\(option.spelling)")
         }
     }
 }

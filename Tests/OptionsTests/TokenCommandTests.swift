@@ -7,7 +7,7 @@ import Testing
         _ words: [String], _ environment: [String: String] = [:]
     ) -> (request: TokenRequest?, complaint: String?) {
         do throws(OptionsError) {
-            let invocation = try Invocation.read(["token"] + words) { environment[$0] }
+            let invocation = try Invocation.parse(["token"] + words) { environment[$0] }
             guard case .token(let request) = invocation else { return (nil, nil) }
             return (request, nil)
         } catch {

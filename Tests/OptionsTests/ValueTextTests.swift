@@ -11,7 +11,7 @@ import Testing
             ("2tib", 2 << 40), ("7b", 7),
         ] as [(String, Int)])
     func `a size is plain bytes or has a binary unit`(_ text: String, _ bytes: Int) {
-        #expect(ValueText.bytes(text) == bytes)
+        #expect(ValueText.parseByteSize(text) == bytes)
     }
 
     @Test(
@@ -20,7 +20,7 @@ import Testing
             "99999999999999999999", "1KiB1",
         ])
     func `a size that could be misread is not read`(_ text: String) {
-        #expect(ValueText.bytes(text) == nil)
+        #expect(ValueText.parseByteSize(text) == nil)
     }
 
     @Test(
@@ -30,7 +30,7 @@ import Testing
             ("0.001", 1),
         ] as [(String, Int)])
     func `a time is plain seconds or has a unit`(_ text: String, _ ms: Int) {
-        #expect(ValueText.milliseconds(text) == ms)
+        #expect(ValueText.parseDurationMs(text) == ms)
     }
 
     @Test(
@@ -39,17 +39,17 @@ import Testing
             "1.0000000001",
         ])
     func `a time that could be misread is not read`(_ text: String) {
-        #expect(ValueText.milliseconds(text) == nil)
+        #expect(ValueText.parseDurationMs(text) == nil)
     }
 
     @Test(arguments: [0, 1, 1023, 1024, 1 << 20, 3 << 20, (1 << 30) + 1, 1 << 40])
     func `a size reads back as it is written`(_ bytes: Int) {
-        #expect(ValueText.bytes(ValueText.size(bytes)) == bytes)
+        #expect(ValueText.parseByteSize(ValueText.formatSize(bytes)) == bytes)
     }
 
     @Test(arguments: [0, 1, 999, 1000, 1500, 60_000, 61_000, 3_600_000, 86_400_000])
     func `a time reads back as it is written`(_ ms: Int) {
-        #expect(ValueText.milliseconds(ValueText.duration(ms)) == ms)
+        #expect(ValueText.parseDurationMs(ValueText.formatDuration(ms)) == ms)
     }
 }
 

@@ -4,16 +4,16 @@ import Testing
 @Suite("Fair queue") struct FairQueueTests {
     private var queue = FairQueue<Int>(.hookQueue, capacity: 3200)
 
-    /// The tens of an element are its payer.
+    /// The tens of an element are its tenant.
     private mutating func add(_ elements: Int...) {
         for element in elements {
-            _ = queue.add(element, amount: 1, for: .user(UInt32(element / 10)))
+            _ = queue.tryEnqueue(element, amount: 1, for: .user(UInt32(element / 10)))
         }
     }
 
     private mutating func takeAll() -> [Int] {
         var all: [Int] = []
-        while let element = queue.next() { all.append(element) }
+        while let element = queue.popNext() { all.append(element) }
         return all
     }
 
@@ -24,30 +24,30 @@ import Testing
     }
 
     @Test mutating func `a payer who fills the queue leaves room, and the second turn`() {
-        while queue.add(10, amount: 1, for: .user(1)) {}
+        while queue.tryEnqueue(10, amount: 1, for: .user(1)) {}
         add(20)
         #expect(takeAll().prefix(3) == [10, 20, 10])
     }
 
     @Test mutating func `an element counts once until it is given back`() {
         add(10)
-        _ = queue.next()
-        queue.add(paid: 10, for: .user(1))
+        _ = queue.popNext()
+        queue.enqueue(alreadyCounted: 10, for: .user(1))
         #expect(takeAll() == [10])
-        #expect(queue.pool.held(by: .user(1)) == 1)
+        #expect(queue.pool.amountHeld(by: .user(1)) == 1)
     }
 
     @Test mutating func `elements that are no longer wanted cost their payer no turn`() {
         add(10, 20, 21, 22, 30)
-        #expect(queue.next { $0 > 20 } == 21)
+        #expect(queue.popNext { $0 > 20 } == 21)
         #expect(!queue.contains(.user(1)))
         #expect(takeAll() == [30, 22])
     }
 
     @Test mutating func `a payer whose elements are removed loses its turn`() {
         add(10, 20, 21, 22)
-        queue.remove(of: .user(1)) { _ in true }
-        queue.remove(of: .user(2)) { $0 == 21 }
+        queue.removeAll(of: .user(1)) { _ in true }
+        queue.removeAll(of: .user(2)) { $0 == 21 }
         add(11, 12)
         #expect(takeAll() == [20, 11, 22, 12])
     }

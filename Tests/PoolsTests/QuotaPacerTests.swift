@@ -26,10 +26,10 @@ private struct Flood {
         let endNs = nowNs + ms * Self.ms
         longestPauseNs = 0
         while nowNs < endNs {
-            pacer.charge(workedNs - chargedNs, atNs: nowNs)
+            pacer.chargeCPUTime(workedNs - chargedNs, atNs: nowNs)
             chargedNs = workedNs
             pause.update(atNs: nowNs, workedNs: workedNs) { [pacer, nowNs] in
-                pacer.resumeNs(atNs: nowNs)
+                pacer.pausedUntilNs(atNs: nowNs)
             }
             let isPaused = pause.untilNs != nil
             let ns = isPaused ? requestNs : Self.ms / 2
@@ -91,10 +91,10 @@ private struct Flood {
 
     @Test func `time that was used long ago causes no pause`() {
         var pacer = QuotaPacer(quotaNs: 25 * Flood.ms, periodNs: Flood.periodNs)
-        pacer.charge(0, atNs: 1000 * Flood.ms)
-        pacer.charge(25 * Flood.ms, atNs: 1030 * Flood.ms)
-        #expect(pacer.resumeNs(atNs: 1030 * Flood.ms) != nil)
-        pacer.charge(25 * Flood.ms, atNs: 2000 * Flood.ms)
-        #expect(pacer.resumeNs(atNs: 2000 * Flood.ms) == nil)
+        pacer.chargeCPUTime(0, atNs: 1000 * Flood.ms)
+        pacer.chargeCPUTime(25 * Flood.ms, atNs: 1030 * Flood.ms)
+        #expect(pacer.pausedUntilNs(atNs: 1030 * Flood.ms) != nil)
+        pacer.chargeCPUTime(25 * Flood.ms, atNs: 2000 * Flood.ms)
+        #expect(pacer.pausedUntilNs(atNs: 2000 * Flood.ms) == nil)
     }
 }

@@ -6,18 +6,18 @@ import Testing
 
     /// Each piece of work is its own length.
     private let scheduler = Scheduler()
-    private let ann = Payer.user(1)
-    private let bob = Payer.user(2)
+    private let ann = Tenant.user(1)
+    private let bob = Tenant.user(2)
     private var nowNs: UInt64 = 1_000_000_000
-    private var servedNs: [Payer: UInt64] = [:]
+    private var servedNs: [Tenant: UInt64] = [:]
 
     private func add(
-        _ count: Int, ofNs ns: UInt64, as kind: Scheduler.Kind = .request, for payer: Payer
+        _ count: Int, ofNs ns: UInt64, as kind: Scheduler.Kind = .request, for payer: Tenant
     ) {
-        for _ in 0..<count { scheduler.add(UInt32(ns), as: kind, for: payer) }
+        for _ in 0..<count { scheduler.enqueue(UInt32(ns), as: kind, for: payer) }
     }
 
-    private func work(ns: UInt64, for payer: Payer) {
+    private func work(ns: UInt64, for payer: Tenant) {
         nowNs += ns
         servedNs[payer, default: 0] += ns
         scheduler.charge(ns, to: payer, atNs: nowNs)
@@ -25,23 +25,23 @@ import Testing
 
     /// Runs the waiting work of the turn that has begun, and returns whose it was.
     @discardableResult
-    private func resume(isIdle: Bool = true) -> [Payer] {
-        var payers: [Payer] = []
-        while let (ns, payer) = scheduler.next(isIdle: isIdle) {
+    private func resume(isIdle: Bool = true) -> [Tenant] {
+        var payers: [Tenant] = []
+        while let (ns, payer) = scheduler.grantNext(isIdle: isIdle) {
             work(ns: UInt64(ns), for: payer)
-            scheduler.finish()
+            scheduler.finishGrant()
             payers.append(payer)
         }
         return payers
     }
 
     @discardableResult
-    private func turn(isIdle: Bool = true) -> [Payer] {
+    private func turn(isIdle: Bool = true) -> [Tenant] {
         scheduler.beginTurn(atNs: nowNs)
         return resume(isIdle: isIdle)
     }
 
-    private func ratio(of payer: Payer, to other: Payer) -> Double {
+    private func ratio(of payer: Tenant, to other: Tenant) -> Double {
         Double(servedNs[payer, default: 0]) / Double(servedNs[other, default: 0])
     }
 
@@ -84,7 +84,7 @@ import Testing
         }
         for _ in 0..<10 { turn() }
         add(1, ofNs: 1000, for: ann)
-        add(1, ofNs: 1000, as: .begunHandshake, for: bob)
+        add(1, ofNs: 1000, as: .startedHandshake, for: bob)
         #expect(Set(turn()).isSuperset(of: [ann, bob]))
     }
 
@@ -111,7 +111,7 @@ import Testing
         scheduler.beginTurn(atNs: nowNs)
         work(ns: 1000, for: bob)
         #expect(resume() == [] && turn() == [])
-        #expect(!scheduler.hasReadyWork() && scheduler.restEndNs == endNs)
+        #expect(!scheduler.hasReadyWork() && scheduler.cooldownEndNs == endNs)
         add(1, ofNs: 1000, for: bob)
         #expect(turn() == [bob])
         nowNs = endNs
@@ -121,7 +121,7 @@ import Testing
     @Test func `resumed work that brings more has no more than a quantum`() {
         add(1, ofNs: 0, for: ann)
         work(ns: Scheduler.budgetNs, for: ann)
-        #expect(scheduler.next(isIdle: false) != nil && scheduler.hasBudget(ann))
+        #expect(scheduler.grantNext(isIdle: false) != nil && scheduler.hasBudget(ann))
         work(ns: Scheduler.quantumNs, for: ann)
         #expect(!scheduler.hasBudget(ann))
     }

@@ -31,7 +31,7 @@ import Wire
         #expect(memory.heldBytes == 700)
         #expect(memory.take(50, for: .user(2)))
         #expect(memory.take(50, for: .backend))
-        #expect(memory.excess?.payer == .user(1))
+        #expect(memory.excess?.tenant == .user(1))
     }
 
     @Test func `a burst of buffers does not take the reserve before they are counted`() {
@@ -41,7 +41,7 @@ import Wire
         memory.setBuffers([.address(1): 730], ofShard: 0)
         #expect(memory.excess == nil)
         #expect(memory.takeBuffer(20, for: .address(2)))
-        #expect(memory.excess?.payer == .address(1))
+        #expect(memory.excess?.tenant == .address(1))
     }
 
     @Test func `replies for a shard that is late with its count leave half of the reserve`() {

@@ -53,8 +53,8 @@ final class RecordStore {
 
     private func loose(_ text: [UInt8]) -> String {
         withExact(text) { text in
-            let count = LooseText.byteCount(text.bytes)
-            let shown = written(count) { LooseText.write(text.bytes, into: &$0) }
+            let count = LossyJSONString.encodedCount(text.bytes)
+            let shown = written(count) { LossyJSONString.write(text.bytes, into: &$0) }
             return shown.utf8.count == count ? shown : "not \(count) bytes: \(shown)"
         }
     }

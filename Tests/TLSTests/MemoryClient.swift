@@ -129,7 +129,7 @@ final class Pair {
     }
 
     func reply(_ bytes: [UInt8]) -> Bool {
-        let isTaken = bytes.withUnsafeBytes { server.write($0) }
+        let isTaken = bytes.withUnsafeBytes { server.encrypt($0) }
         exchange()
         return isTaken
     }
@@ -159,10 +159,10 @@ extension TLSSession {
     func taking(_ cipher: [UInt8]) -> [UInt8] {
         var all: [UInt8] = []
         cipher.withUnsafeBytes { bytes in
-            receive(bytes)
+            feedCiphertext(bytes)
             var room = [UInt8](repeating: 0, count: 4096)
             while true {
-                let count = room.withUnsafeMutableBytes { read(into: $0) }
+                let count = room.withUnsafeMutableBytes { decrypt(into: $0) }
                 if count == 0 { break }
                 all += room.prefix(count)
             }
@@ -172,7 +172,7 @@ extension TLSSession {
 
     func givenOut() -> [UInt8] {
         guard let bytes = takeOutput() else { return [] }
-        defer { outputSent() }
+        defer { didSendOutput() }
         return Array(bytes)
     }
 }

@@ -7,8 +7,8 @@ private let authority = LocalAuthority.make(
     name: "A test's authority", nowS: Int64(time(nil)), serial: 1)
 
 private func identity(_ names: [String] = ["localhost", "127.0.0.1"]) throws -> TLSIdentity {
-    let made = try authority.certify(names: names, nowS: Int64(time(nil)), serial: 2)
-    return try TLSIdentity.pem(certificates: made.certificate, key: made.key)
+    let made = try authority.issueCertificate(names: names, nowS: Int64(time(nil)), serial: 2)
+    return try TLSIdentity.fromPEM(certificates: made.certificate, key: made.key)
 }
 
 private func keys(_ byte: UInt8) -> [UInt8] {
@@ -93,7 +93,7 @@ private func context(
     @Test func `each side learns of the other's goodbye`() throws {
         let pair = try Pair(context())
         pair.exchange()
-        pair.server.finish()
+        pair.server.queueCloseNotify()
         #expect(!pair.server.canWrite)
         pair.exchange()
         #expect(pair.clientEnd == SSL_ERROR_ZERO_RETURN)
@@ -110,13 +110,13 @@ private func context(
         let pair = try Pair(context())
         pair.exchange()
         let words = Array("first".utf8)
-        _ = words.withUnsafeBytes { pair.server.write($0) }
+        _ = words.withUnsafeBytes { pair.server.encrypt($0) }
         let first = try #require(pair.server.takeOutput())
         let copy = Array(first)
-        _ = words.withUnsafeBytes { pair.server.write($0) }
+        _ = words.withUnsafeBytes { pair.server.encrypt($0) }
         #expect(pair.server.takeOutput() == nil)
         #expect(Array(first) == copy)
-        pair.server.outputSent()
+        pair.server.didSendOutput()
         let second = pair.server.givenOut()
         #expect(!second.isEmpty && second != copy)
         pair.client.receive(copy + second)
@@ -133,9 +133,9 @@ private func context(
         _ = first.reply([2])
         let session = SSL_get1_session(first.client.handle)
         defer { SSL_SESSION_free(session) }
-        let once = old.renewed(random: keys(2))
+        let once = old.rotated(random: keys(2))
         for (tickets, isResumed) in [
-            (old, true), (once, true), (once.renewed(random: keys(3)), false),
+            (old, true), (once, true), (once.rotated(random: keys(3)), false),
         ] {
             // OpenSSL gives up a session that was cut off, so each connection gets a copy.
             let copy = SSL_SESSION_dup(session)
@@ -153,7 +153,8 @@ private func context(
         let stranger = try Pair(asking)
         stranger.say([1])
         #expect(stranger.server.phase == .failed)
-        let own = try authority.certify(names: ["alice"], nowS: Int64(time(nil)), serial: 9)
+        let own = try authority.issueCertificate(
+            names: ["alice"], nowS: Int64(time(nil)), serial: 9)
         let known = try Pair(asking, .init(certificate: own))
         known.say([1])
         #expect(known.heard == [1])
@@ -170,7 +171,7 @@ private func context(
     ) throws {
         let nowS = Int64(time(nil))
         let other = LocalAuthority.make(name: "Another authority", nowS: nowS, serial: 1)
-        let own = try authority.certify(names: ["alice"], nowS: nowS, serial: 9)
+        let own = try authority.issueCertificate(names: ["alice"], nowS: nowS, serial: 9)
         let both = try context(clientAuthorities: authority.certificatePEM + other.certificatePEM)
         let before = try Pair(both, .init(version: version, certificate: own))
         before.say([1])
@@ -196,7 +197,7 @@ private func context(
         #expect(session.taking(Array(text.utf8)).isEmpty)
         #expect(session.phase != .open)
         #expect(session.givenOut().count < 100)
-        #expect(!session.write(UnsafeRawBufferPointer(start: nil, count: 0)))
+        #expect(!session.encrypt(UnsafeRawBufferPointer(start: nil, count: 0)))
     }
 
     @Test(
@@ -357,9 +358,10 @@ private func context(
     @Test func `the authority signs on after it was read from its files`() throws {
         let again = try LocalAuthority(
             certificate: authority.certificatePEM, key: authority.keyPEM)
-        let made = try again.certify(names: ["localhost"], nowS: Int64(time(nil)), serial: 3)
+        let made = try again.issueCertificate(
+            names: ["localhost"], nowS: Int64(time(nil)), serial: 3)
         let context = try TLSContext(
-            .pem(certificates: made.certificate, key: made.key),
+            .fromPEM(certificates: made.certificate, key: made.key),
             tickets: TicketKeys(random: keys(1)))
         let pair = try Pair(
             context, .init(authority: authority.certificatePEM, host: "localhost"))
@@ -368,24 +370,24 @@ private func context(
     }
 
     @Test func `PKCS#12 carries the same, and wants its password`() throws {
-        let file = try identity().pkcs12(password: "pässword", name: "needletail")
-        let read = try TLSIdentity.pkcs12(file, password: "pässword")
+        let file = try identity().exportPKCS12(password: "pässword", name: "needletail")
+        let read = try TLSIdentity.fromPKCS12(file, password: "pässword")
         _ = try TLSContext(read, tickets: TicketKeys(random: keys(1)))
-        #expect(read.endsS > Int64(time(nil)) + 364 * 86_400)
-        #expect { try TLSIdentity.pkcs12(file, password: "wrong") } throws: {
+        #expect(read.notAfterS > Int64(time(nil)) + 364 * 86_400)
+        #expect { try TLSIdentity.fromPKCS12(file, password: "wrong") } throws: {
             "\($0)" == "the password of the PKCS#12 file is wrong: set TLS_P12_PASSWORD"
         }
-        #expect { try TLSIdentity.pkcs12([1, 2, 3], password: "") } throws: {
+        #expect { try TLSIdentity.fromPKCS12([1, 2, 3], password: "") } throws: {
             "\($0)".hasPrefix("not a PKCS#12 file")
         }
     }
 
     @Test func `what is wrong with the files is said with its cure`() throws {
-        let made = try authority.certify(names: ["localhost"], nowS: 1, serial: 4)
-        let other = try authority.certify(names: ["localhost"], nowS: 1, serial: 5)
+        let made = try authority.issueCertificate(names: ["localhost"], nowS: 1, serial: 4)
+        let other = try authority.issueCertificate(names: ["localhost"], nowS: 1, serial: 5)
         func failure(_ certificate: [UInt8], _ key: [UInt8]) -> String {
             do throws(TLSFailure) {
-                _ = try TLSIdentity.pem(certificates: certificate, key: key)
+                _ = try TLSIdentity.fromPEM(certificates: certificate, key: key)
                 return ""
             } catch { return error.what }
         }
@@ -395,7 +397,7 @@ private func context(
         #expect(failure([], made.key) == "no certificate in the file")
         #expect(failure(made.certificate, []) == "no usable key in the file")
         #expect(throws: TLSFailure.self) {
-            try authority.certify(names: ["a,b:c"], nowS: 1, serial: 5)
+            try authority.issueCertificate(names: ["a,b:c"], nowS: 1, serial: 5)
         }
     }
 }

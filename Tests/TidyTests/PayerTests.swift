@@ -1,7 +1,8 @@
 import Testing
 
 /// The files that count a buffer without asking: its work was admitted before, or a connection refers
-/// to it. **This list may only shrink.** New code names a payer, with `HeldBytes` or `SharedBytes.make`.
+/// to it. **This list may only shrink.** New code names a tenant, with `HeldBytes` or
+/// `SharedBytes.make`.
 private let filesWithBuffers = """
     CodedPart EventPage Flow KeyLocks ListingPage LiveStreams Shard+Commit FeedSources GuestLinks
     Shard+Input Shard+LongOutput LongReplies Shard+Mail Shard+Payers Shard+PendingReplies

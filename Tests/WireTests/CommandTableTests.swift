@@ -33,17 +33,17 @@ import Testing
     }
 
     @Test func `a syntax line becomes the tree that it means`() {
-        let set = CommandArgument.read(CommandTable.row(.set).syntax)
+        let set = CommandArgument.parse(syntax: CommandTable.row(.set).syntax)
         #expect(set.map(\.name) == ["key", "value", "condition", "get", "expiration"])
         #expect(set[2].kind == .oneOf && set[2].isOptional)
         #expect(set[4].parts.map(\.token) == ["EX", "PX", "EXAT", "PXAT", "KEEPTTL"])
         #expect(set[4].parts[0].kind == .integer && set[4].parts[2].kind == .unixTime)
-        let del = CommandArgument.read(CommandTable.row(.del).syntax)
+        let del = CommandArgument.parse(syntax: CommandTable.row(.del).syntax)
         #expect(del.count == 1 && del[0].isMultiple && del[0].kind == .key)
-        let mset = CommandArgument.read(CommandTable.row(.mset).syntax)
+        let mset = CommandArgument.parse(syntax: CommandTable.row(.mset).syntax)
         #expect(mset.count == 1 && mset[0].kind == .block && mset[0].isMultiple)
         #expect(mset[0].parts.map(\.name) == ["key", "value"])
-        let lmove = CommandArgument.read(CommandTable.row(.lmove).syntax)
+        let lmove = CommandArgument.parse(syntax: CommandTable.row(.lmove).syntax)
         #expect(lmove.count == 4 && lmove[2].kind == .oneOf)
     }
 }

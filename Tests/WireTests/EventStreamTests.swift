@@ -17,19 +17,21 @@ import Wire
     @Test func `messages are lines and an empty one`() {
         let data = Array("{\"a\":1}".utf8)
         let text = data.withUnsafeBytes { bytes in
-            written { EventStream.data(bytes.bytes, into: &$0) }
+            written { EventStream.writeData(bytes.bytes, into: &$0) }
         }
         #expect(text == "data: {\"a\":1}\n\n")
         #expect(text.utf8.count == data.count + EventStream.dataOverhead)
         #expect(
-            written { EventStream.control("bye", "{}", into: &$0) } == "event: bye\ndata: {}\n\n")
+            written { EventStream.writeControlEvent("bye", data: "{}", into: &$0) }
+                == "event: bye\ndata: {}\n\n")
         #expect(
-            written { EventStream.lagged(17, into: &$0) }
+            written { EventStream.writeLagged(skipped: 17, into: &$0) }
                 == "event: lagged\ndata: {\"skipped\":17}\n\n")
         #expect(
-            written { EventStream.lagged(.max, into: &$0) }.utf8.count <= EventStream.laggedBytesMax
+            written { EventStream.writeLagged(skipped: .max, into: &$0) }.utf8.count
+                <= EventStream.laggedBytesMax
         )
-        #expect(written { EventStream.retry(2000, into: &$0) } == "retry: 2000\n")
+        #expect(written { EventStream.writeRetry(ms: 2000, into: &$0) } == "retry: 2000\n")
     }
 
     @Test func `raw line breaks become spaces, and nothing else changes`() {
@@ -38,7 +40,7 @@ import Wire
             String(repeating: "é\r\n\n\t1", count: 9),
         ] {
             var bytes = Array(text.utf8)
-            bytes.withUnsafeMutableBytes { EventStream.flatten($0) }
+            bytes.withUnsafeMutableBytes { EventStream.replaceLineBreaks(in: $0) }
             let expected = text.utf8.map { $0 == 10 || $0 == 13 ? 32 : $0 }
             #expect(bytes == expected)
         }
@@ -53,7 +55,8 @@ import Wire
         let text = written {
             EventID.write(origin: origin, into: &$0)
             for (place, position) in positions.enumerated() {
-                EventID.write(position.0, position.1, isFirst: place == 0, into: &$0)
+                EventID.writePosition(
+                    shard: position.0, seq: position.1, isFirst: place == 0, into: &$0)
             }
         }
         #expect(text.utf8.count <= EventID.bytesMax(positions: positions.count))

@@ -73,8 +73,9 @@ private func text(_ bytes: [UInt8]) -> String { String(decoding: bytes, as: UTF8
         func entry(_ form: FTPListing, _ size: Int?, nowMs: Int64 = 784_111_777_000) -> String {
             let name = Array("a\nb".utf8)
             return text(
-                FTPListing.line(
-                    form.text(name: name, size: size, timeMs: 784_111_777_000, nowMs: nowMs)))
+                FTPListing.sanitizedLine(
+                    form.formatEntry(name: name, size: size, timeMs: 784_111_777_000, nowMs: nowMs))
+            )
         }
         #expect(entry(.names, 5) == "a?b\r\n")
         #expect(entry(.facts, 5) == "type=file;size=5;modify=19941106084937; a?b\r\n")
@@ -87,7 +88,7 @@ private func text(_ bytes: [UInt8]) -> String { String(decoding: bytes, as: UTF8
     @Test func `writes replies`() {
         #expect(
             text(FTPReply(211, "A", lines: ["211 b"]).bytes) == "211-A\r\n 211 b\r\n211 End\r\n")
-        #expect(FTPReply.folder([0x2F, 0x22], "is new").text == "\"/\"\"\" is new")
+        #expect(FTPReply.folder([0x2F, 0x22], message: "is new").text == "\"/\"\"\" is new")
         #expect(FTPReply.passive(v4: 0x7F00_0001, port: 1025).text.hasSuffix("(127,0,0,1,4,1)"))
     }
 }

@@ -49,14 +49,15 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
 
     @Test func `adds fields of any kind to a head`() {
         let text = written { writer in
-            HTTPReplyHead.start(.created, keepAlive: true, date: Self.date, into: &writer)
-            HTTPReplyHead.field("ETag", "\"1\"", into: &writer)
-            HTTPReplyHead.field("Retry-After", decimal: 60, into: &writer)
+            HTTPReplyHead.writeStatusAndCommonFields(
+                .created, keepAlive: true, date: Self.date, into: &writer)
+            HTTPReplyHead.writeField("ETag", "\"1\"", into: &writer)
+            HTTPReplyHead.writeField("Retry-After", decimal: 60, into: &writer)
             let bytes = Array("abc".utf8)
-            HTTPReplyHead.field("X-Name", bytes.span.bytes, into: &writer)
-            HTTPReplyHead.framing(.chunked, into: &writer)
-            HTTPReplyHead.framing(.none, into: &writer)
-            HTTPReplyHead.finish(into: &writer)
+            HTTPReplyHead.writeField("X-Name", bytes.span.bytes, into: &writer)
+            HTTPReplyHead.writeFramingField(.chunked, into: &writer)
+            HTTPReplyHead.writeFramingField(.none, into: &writer)
+            HTTPReplyHead.writeEnd(into: &writer)
         }
         #expect(
             text == """
@@ -68,7 +69,7 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
                 Transfer-Encoding: chunked\r
                 \r\n
                 """)
-        let length = written { HTTPReplyHead.framing(.length(.max), into: &$0) }
+        let length = written { HTTPReplyHead.writeFramingField(.length(.max), into: &$0) }
         #expect(length == "\r\nContent-Length: 18446744073709551615")
     }
 
@@ -99,7 +100,9 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
     }
 
     @Test func `a field's value from outside must hold no control characters`() {
-        func isSafe(_ text: String) -> Bool { HTTPReplyHead.isSafe(Array(text.utf8).span.bytes) }
+        func isSafe(_ text: String) -> Bool {
+            HTTPReplyHead.isValidFieldValue(Array(text.utf8).span.bytes)
+        }
         #expect(isSafe("text/html; charset=utf-8"))
         #expect(isSafe(""))
         #expect(!isSafe("a\r\nSet-Cookie: x"))
@@ -111,11 +114,11 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
         let parts = ["hello", " ", String(repeating: "x", count: 300)]
         let text = written(1024) { writer in
             for part in parts {
-                HTTPChunkWriter.head(part.utf8.count, into: &writer)
+                HTTPChunkWriter.writeChunkHead(part.utf8.count, into: &writer)
                 writer.write(Array(part.utf8).span.bytes)
-                HTTPChunkWriter.tail(into: &writer)
+                HTTPChunkWriter.writeChunkEnd(into: &writer)
             }
-            HTTPChunkWriter.last(into: &writer)
+            HTTPChunkWriter.writeLastChunk(into: &writer)
         }
         #expect(text.hasPrefix("5\r\nhello\r\n1\r\n \r\n12c\r\nxxx"))
         let decoded = unchunk([Array(text.utf8)])
@@ -176,7 +179,7 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
     ])
     func `writes numbers in decimal`(_ number: UInt64, _ text: String) {
         #expect(written { $0.write(decimal: number) } == text)
-        #expect(ByteWriter.decimalDigits(of: number) == text.utf8.count)
+        #expect(ByteWriter.decimalDigitCount(of: number) == text.utf8.count)
     }
 
     @Test func `writes any number as Swift does, with room to spare and without`() {
@@ -188,7 +191,7 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
                 let text = "\(value)"
                 #expect(written(text.utf8.count) { $0.write(decimal: value) } == text)
                 #expect(written { $0.write(decimal: value) } == text)
-                #expect(ByteWriter.decimalDigits(of: value) == text.utf8.count)
+                #expect(ByteWriter.decimalDigitCount(of: value) == text.utf8.count)
                 let hex = String(value, radix: 16)
                 #expect(
                     written { $0.writeHex16(value) }
@@ -199,10 +202,10 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
 
     @Test(arguments: [1_000_000_000_000, 1_764_115_200_123, 9_999_999_999_999] as [UInt64])
     func `writes a time`(_ time: UInt64) {
-        #expect(DigitText.isTime(time))
-        #expect(!DigitText.isTime(time % 1_000_000_000_000))
-        #expect(!DigitText.isTime(time * 10))
-        let text = written { DigitText.writeTime(time, to: $0.reserve(13)) }
+        #expect(DigitText.hasThirteenDigits(time))
+        #expect(!DigitText.hasThirteenDigits(time % 1_000_000_000_000))
+        #expect(!DigitText.hasThirteenDigits(time * 10))
+        let text = written { DigitText.writeTimestamp(time, to: $0.appendUninitialized(13)) }
         #expect(text == "\(time)")
     }
 
@@ -228,8 +231,8 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
         let text = written(10) { writer in
             writer.write("hello")
             #expect(writer.remaining == 5)
-            #expect(writer.hasRoom(5) == true)
-            #expect(writer.hasRoom(6) == false)
+            #expect(writer.hasCapacity(5) == true)
+            #expect(writer.hasCapacity(6) == false)
             writer.rewind(to: 1)
             writer.write(byte: 0x69)
             writer.writeLineEnd()

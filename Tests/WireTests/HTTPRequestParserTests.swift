@@ -101,7 +101,7 @@ import Testing
                 let bytes = Array(
                     "GET / HTTP/1.1\r\nX: 1\r\n\(host)\(name): \(value) \r\nY: 2\r\n\r\n".utf8)
                 let head = try #require(parsedHead(bytes))
-                let range = try #require(head.range(field))
+                let range = try #require(head.valueRange(of: field))
                 #expect(text(range, bytes) == value)
                 for other in HTTPKnownField.allCases where other != field && other != .host {
                     #expect(!head.has(other))
@@ -125,7 +125,7 @@ import Testing
             ("GET / HTTP/1.1\r\nHost: a\r\nAccept: text/plain\r\nX-Empty:\r\n"
                 + "accept:  */*\t\r\n\r\nGET /").utf8)
         let head = try #require(parsedHead(bytes))
-        #expect(text(try #require(head.range(.accept)), bytes) == "text/plain")
+        #expect(text(try #require(head.valueRange(of: .accept)), bytes) == "text/plain")
         #expect(head.isRepeated(.accept))
         #expect(!head.isRepeated(.host))
         var lines = head.fieldLines
@@ -144,7 +144,7 @@ import Testing
         ] {
             let bytes = Array(request.utf8)
             let head = try #require(parsedHead(bytes))
-            #expect(text(try #require(head.range(.host)), bytes) == host)
+            #expect(text(try #require(head.valueRange(of: .host)), bytes) == host)
         }
     }
 
@@ -194,7 +194,7 @@ import Testing
 
     @Test func `a list names a token in any case, among others, with or without parameters`() {
         func lists(_ value: String, _ token: StaticString) -> Bool {
-            Array(value.utf8).span.bytes.lists(token)
+            Array(value.utf8).span.bytes.containsListToken(token)
         }
         #expect(lists("websocket", "websocket"))
         #expect(lists("h2c, WebSocket", "websocket"))
@@ -223,7 +223,7 @@ import Testing
             #expect(words(head, bare) == "GET /y 1.1 stay none")
             #expect(HTTPKnownField.allCases.filter(head.has) == [.host])
             #expect(!head.isRepeated(.accept))
-            #expect(head.range(.host).map { text($0, bare) } == "c")
+            #expect(head.valueRange(of: .host).map { text($0, bare) } == "c")
         }
     }
 
@@ -298,6 +298,6 @@ import Testing
             Issue.record("not a head")
             return
         }
-        #expect(head.range(.host).map { text($0, bytes) } == "last")
+        #expect(head.valueRange(of: .host).map { text($0, bytes) } == "last")
     }
 }

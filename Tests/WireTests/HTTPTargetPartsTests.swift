@@ -2,12 +2,12 @@ import Testing
 
 @testable import Wire
 
-func decoded(_ text: String, _ part: Percent.Part) -> [UInt8]? {
+func decoded(_ text: String, _ part: PercentEncoding.Part) -> [UInt8]? {
     let bytes = Array(text.utf8)
     let memory = UnsafeMutablePointer<UInt8>.allocate(capacity: max(1, bytes.count))
     defer { memory.deallocate() }
     var writer = ByteWriter(memory, capacity: bytes.count)
-    guard let count = Percent.decode(bytes.span.bytes, as: part, into: &writer) else {
+    guard let count = PercentEncoding.decode(bytes.span.bytes, as: part, into: &writer) else {
         #expect(writer.count == 0)
         return nil
     }
@@ -16,7 +16,7 @@ func decoded(_ text: String, _ part: Percent.Part) -> [UInt8]? {
 }
 
 func encoded(_ bytes: [UInt8]) -> String {
-    written(bytes.count * 3) { Percent.encode(bytes.span.bytes, into: &$0) }
+    written(bytes.count * 3) { PercentEncoding.encode(bytes.span.bytes, into: &$0) }
 }
 
 @Suite("Percent-encoding") struct PercentTests {
@@ -75,7 +75,7 @@ func encoded(_ bytes: [UInt8]) -> String {
         _ = memory.update(fromContentsOf: text)
         var writer = ByteWriter(memory.baseAddress!, capacity: text.count)
         let bytes = UnsafeRawBufferPointer(memory).bytes
-        let count = Percent.decode(bytes, as: .path, into: &writer)
+        let count = PercentEncoding.decode(bytes, as: .path, into: &writer)
         #expect(count == writer.count)
         #expect(
             String(decoding: writer.written, as: UTF8.self)
@@ -83,8 +83,8 @@ func encoded(_ bytes: [UInt8]) -> String {
     }
 
     @Test func `knows when there is nothing to decode`() {
-        func isPlain(_ text: String, _ part: Percent.Part) -> Bool {
-            Percent.isPlain(Array(text.utf8).span.bytes, as: part)
+        func isPlain(_ text: String, _ part: PercentEncoding.Part) -> Bool {
+            PercentEncoding.isPlain(Array(text.utf8).span.bytes, as: part)
         }
         #expect(isPlain("abc", .path))
         #expect(isPlain("a+b", .path))

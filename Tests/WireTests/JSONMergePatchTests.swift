@@ -228,7 +228,8 @@ import Testing
     ) -> (outcome: JSONMergePatch.Outcome, result: [UInt8]) {
         patch.withUnsafeBytes { patch in
             target.withUnsafeBytes { target in
-                let countMax = JSONMergePatch.countMax(patch: patch.bytes, target: target.bytes)
+                let countMax = JSONMergePatch.resultBytesMax(
+                    patch: patch.bytes, target: target.bytes)
                 // A canary stands behind the output.
                 var output = [UInt8](repeating: 0xAA, count: (room ?? countMax) + 1)
                 let outcome = output.withUnsafeMutableBytes {

@@ -110,7 +110,7 @@ import Testing
     }
 
     private func found(_ name: StaticString, _ bytes: [UInt8]) -> JSONFound {
-        bytes.withUnsafeBytes { JSONScanner.find(name, in: $0.bytes) }
+        bytes.withUnsafeBytes { JSONScanner.findMember(name, in: $0.bytes) }
     }
 
     private func walksMembers(_ bytes: UnsafeRawBufferPointer) -> Bool {

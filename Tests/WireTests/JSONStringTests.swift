@@ -92,7 +92,7 @@ import Testing
         ("1 ", .notInteger), ("1a", .notInteger), ("\"1\"", .notInteger), ("--1", .notInteger),
     ])
     func `reads integers exactly or not at all`(_ text: String, _ value: JSONNumber.Integer) {
-        Array(text.utf8).withUnsafeBytes { #expect(JSONNumber.integer($0.bytes) == value) }
+        Array(text.utf8).withUnsafeBytes { #expect(JSONNumber.parseInteger($0.bytes) == value) }
     }
 
     private func decoded(_ raw: [UInt8], room: Int? = nil) -> [UInt8]? {

@@ -26,9 +26,9 @@ import Wire
 
     @Test func `an object takes the fields of another, and either may be empty`() {
         let one = JSONText(["a": 1])
-        #expect(one.adding(JSONText(["b": 2])).description == #"{"a":1,"b":2}"#)
-        #expect(one.adding(nil) == one)
-        #expect(one.adding(.emptyObject) == one)
-        #expect(JSONText.emptyObject.adding(one) == one)
+        #expect(one.addingFields(of: JSONText(["b": 2])).description == #"{"a":1,"b":2}"#)
+        #expect(one.addingFields(of: nil) == one)
+        #expect(one.addingFields(of: .emptyObject) == one)
+        #expect(JSONText.emptyObject.addingFields(of: one) == one)
     }
 }

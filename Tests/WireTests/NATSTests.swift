@@ -67,39 +67,39 @@ private let frames: [(String, NATSFrame)] = [
         let text = Array("NATS/1.0 204 EOB\r\nNats-Num-Pending: 12\r\nA:b \r\n\r\n".utf8)
         text.withUnsafeBytes { raw in
             let all = 0..<text.count
-            #expect(NATSHeaders.status(in: raw.bytes, all) == 204)
-            #expect(NATSHeaders.number("Nats-Num-Pending", in: raw.bytes, all) == 12)
-            #expect(NATSHeaders.value(of: "A", in: raw.bytes, all) == 42..<43)
-            #expect(NATSHeaders.value(of: "Nats-Num", in: raw.bytes, all) == nil)
+            #expect(NATSHeaders.status(in: raw.bytes, headers: all) == 204)
+            #expect(NATSHeaders.number(of: "Nats-Num-Pending", in: raw.bytes, headers: all) == 12)
+            #expect(NATSHeaders.value(of: "A", in: raw.bytes, headers: all) == 42..<43)
+            #expect(NATSHeaders.value(of: "Nats-Num", in: raw.bytes, headers: all) == nil)
         }
     }
 
     @Test func `an answer of JetStream is a sequence or a reason`() {
-        let stored = JetStreamAnswer.parse(Array(#"{"stream":"x_S","seq":24}"#.utf8))
+        let stored = JetStreamReply.parse(Array(#"{"stream":"x_S","seq":24}"#.utf8))
         #expect(stored?.sequence == 24 && stored?.errorCode == 0)
         let text =
             #"{"error":{"code":400,"err_code":10071,"description":"wrong last sequence: 3"},"seq":0}"#
-        let refused = JetStreamAnswer.parse(Array(text.utf8))
+        let refused = JetStreamReply.parse(Array(text.utf8))
         #expect(refused?.lastSequence == 3 && refused?.sequence == nil)
-        #expect(JetStreamAnswer.parse(Array("oh".utf8)) == nil)
+        #expect(JetStreamReply.parse(Array("oh".utf8)) == nil)
     }
 
     @Test func `a stream's leader and its current replicas are up to date`() {
         let text = """
             {"cluster":{"leader":"a","replicas":[{"name":"b","current":false},{"name":"c","current":true}]}}
             """
-        #expect(JetStreamAnswer.parse(Array(text.utf8))?.currentServers == ["a", "c"])
+        #expect(JetStreamReply.parse(Array(text.utf8))?.currentServers == ["a", "c"])
         let leaderless = #"{"cluster":{"replicas":[{"name":"c","current":true}]}}"#
-        #expect(JetStreamAnswer.parse(Array(leaderless.utf8))?.currentServers == [])
+        #expect(JetStreamReply.parse(Array(leaderless.utf8))?.currentServers == [])
     }
 
     @Test func `a client's words are as the server wants them`() {
         var output: [UInt8] = []
-        NATSWriter.subscribe("l.*", as: 3, to: &output)
-        NATSWriter.publish("l.5", Array("hello".utf8), to: &output)
-        NATSWriter.publish(
-            "s.5", replyTo: "in.1", header: "Nats-Expected-Last-Subject-Sequence", 7,
-            Array("x".utf8), to: &output)
+        NATSWriter.appendSubscribe("l.*", as: 3, to: &output)
+        NATSWriter.appendPublish("l.5", payload: Array("hello".utf8), to: &output)
+        NATSWriter.appendPublish(
+            "s.5", replyTo: "in.1", header: "Nats-Expected-Last-Subject-Sequence", value: 7,
+            payload: Array("x".utf8), to: &output)
         #expect(
             String(decoding: output, as: UTF8.self)
                 == "SUB l.* 3\r\nPUB l.5 5\r\nhello\r\nHPUB s.5 in.1 52 53\r\nNATS/1.0\r\n"

@@ -22,7 +22,7 @@ import Wire
         unsafe bytes.withUnsafeBytes { bytes in
             var found: [String] = []
             var at = 0
-            while let (key, next) = unsafe RESPLookahead.key(bytes.bytes, at: at) {
+            while let (key, next) = unsafe RESPLookahead.peekKey(bytes.bytes, at: at) {
                 found.append(unsafe String(decoding: bytes[key], as: UTF8.self))
                 at = next
             }

@@ -18,13 +18,13 @@ import Testing
             counted += bytes
             return true
         }
-        out.ok()
+        out.writeOK()
         out.countMax = .max
-        for number in 0..<500_000 { out.integer(number) }
+        for number in 0..<500_000 { out.writeInteger(number) }
         let (isFull, count) = (out.isFull, out.count)
         #expect(isFull && count < 2 << 20 && counted > 0)
         out.dropReply(from: 5)
-        out.null()
+        out.writeNull()
         let text = String(decoding: out.written, as: UTF8.self)
         #expect(text == "+OK\r\n$-1\r\n" && counted == 0)
     }
@@ -33,21 +33,21 @@ import Testing
         func both(_ write: (inout RESPWriter) -> Void) -> [String] {
             [written(2, write), written(3, write)]
         }
-        #expect(both { $0.ok() } == ["+OK\r\n", "+OK\r\n"])
-        #expect(both { $0.error("ERR no") } == ["-ERR no\r\n", "-ERR no\r\n"])
-        #expect(both { $0.integer(-12) } == [":-12\r\n", ":-12\r\n"])
-        #expect(both { $0.integer(Int64.min) }[0] == ":-9223372036854775808\r\n")
-        #expect(both { $0.bulk("") } == ["$0\r\n\r\n", "$0\r\n\r\n"])
-        #expect(both { $0.null() } == ["$-1\r\n", "_\r\n"])
-        #expect(both { $0.nullArray() } == ["*-1\r\n", "_\r\n"])
-        #expect(both { $0.map(2) } == ["*4\r\n", "%2\r\n"])
-        #expect(both { $0.set(2) } == ["*2\r\n", "~2\r\n"])
-        #expect(both { $0.push(3) } == ["*3\r\n", ">3\r\n"])
-        #expect(both { $0.double(1.5) } == ["$3\r\n1.5\r\n", ",1.5\r\n"])
-        #expect(both { $0.double(3) } == ["$1\r\n3\r\n", ",3\r\n"])
-        #expect(both { $0.double(-.infinity) } == ["$4\r\n-inf\r\n", ",-inf\r\n"])
-        #expect(both { $0.double(0.1) }[1] == ",0.10000000000000001\r\n")
-        #expect(both { $0.verbatim("txt", "hi") } == ["$2\r\nhi\r\n", "=6\r\ntxt:hi\r\n"])
+        #expect(both { $0.writeOK() } == ["+OK\r\n", "+OK\r\n"])
+        #expect(both { $0.writeError("ERR no") } == ["-ERR no\r\n", "-ERR no\r\n"])
+        #expect(both { $0.writeInteger(-12) } == [":-12\r\n", ":-12\r\n"])
+        #expect(both { $0.writeInteger(Int64.min) }[0] == ":-9223372036854775808\r\n")
+        #expect(both { $0.writeBulk("") } == ["$0\r\n\r\n", "$0\r\n\r\n"])
+        #expect(both { $0.writeNull() } == ["$-1\r\n", "_\r\n"])
+        #expect(both { $0.writeNullArray() } == ["*-1\r\n", "_\r\n"])
+        #expect(both { $0.beginMap(2) } == ["*4\r\n", "%2\r\n"])
+        #expect(both { $0.beginSet(2) } == ["*2\r\n", "~2\r\n"])
+        #expect(both { $0.beginPush(3) } == ["*3\r\n", ">3\r\n"])
+        #expect(both { $0.writeDouble(1.5) } == ["$3\r\n1.5\r\n", ",1.5\r\n"])
+        #expect(both { $0.writeDouble(3) } == ["$1\r\n3\r\n", ",3\r\n"])
+        #expect(both { $0.writeDouble(-.infinity) } == ["$4\r\n-inf\r\n", ",-inf\r\n"])
+        #expect(both { $0.writeDouble(0.1) }[1] == ",0.10000000000000001\r\n")
+        #expect(both { $0.writeVerbatim("txt", "hi") } == ["$2\r\nhi\r\n", "=6\r\ntxt:hi\r\n"])
     }
 
     static let replies: [(String, RESPValue)] = [
@@ -88,11 +88,11 @@ import Testing
         for place in 0...bytes.count {
             var parser = RESPReplyParser()
             parser.feed(Array(bytes[..<place]))
-            if place < bytes.count { #expect(parser.next() == .needMore) }
+            if place < bytes.count { #expect(parser.nextReply() == .needMore) }
             parser.feed(Array(bytes[place...]) + Array("+NEXT\r\n".utf8))
-            #expect(parser.next() == .reply(value))
-            #expect(parser.next() == .reply(.simple(Array("NEXT".utf8))))
-            #expect(parser.next() == .needMore)
+            #expect(parser.nextReply() == .reply(value))
+            #expect(parser.nextReply() == .reply(.simple(Array("NEXT".utf8))))
+            #expect(parser.nextReply() == .needMore)
         }
     }
 
@@ -103,12 +103,12 @@ import Testing
     func `what is no reply is told, and ends the reading`(_ text: String) {
         var parser = RESPReplyParser()
         parser.feed(Array(text.utf8))
-        guard case .violation = parser.next() else {
+        guard case .violation = parser.nextReply() else {
             Issue.record("\(text.debugDescription) was taken for a reply")
             return
         }
         parser.feed(Array("+OK\r\n".utf8))
-        guard case .violation = parser.next() else {
+        guard case .violation = parser.nextReply() else {
             Issue.record("went on after \(text.debugDescription)")
             return
         }
@@ -117,7 +117,7 @@ import Testing
     @Test func `nesting without end is refused`() {
         var parser = RESPReplyParser()
         parser.feed(Array(String(repeating: "*1\r\n", count: 1000).utf8))
-        guard case .violation = parser.next() else {
+        guard case .violation = parser.nextReply() else {
             Issue.record("a reply nested a thousand deep was taken")
             return
         }
@@ -126,7 +126,7 @@ import Testing
 
 @Suite("RESP numbers and patterns") struct RESPNumberTests {
     private func integer(_ text: String) -> Int64? {
-        Array(text.utf8).withUnsafeBytes { RESPNumber.integer($0.bytes) }
+        Array(text.utf8).withUnsafeBytes { RESPNumber.parseInteger($0.bytes) }
     }
 
     @Test func `a whole number has one way to be written`() {
@@ -144,12 +144,12 @@ import Testing
     }
 
     private func long(_ text: String) -> RESPNumber.Long? {
-        Array(text.utf8).withUnsafeBytes { RESPNumber.long($0.bytes) }
+        Array(text.utf8).withUnsafeBytes { RESPNumber.parseLongDouble($0.bytes) }
     }
 
     private func shown(_ value: RESPNumber.Long) -> String {
         var result = ""
-        RESPNumber.text(value) { result = String(decoding: $0) }
+        RESPNumber.withText(of: value) { result = String(decoding: $0) }
         return result
     }
 

@@ -15,7 +15,7 @@ func understand(
 ) -> Understood {
     var result = Understood()
     var unread: [UInt8] = []
-    var arguments = RESPArguments()
+    var arguments = RESPArgumentRanges()
     var parser = RESPRequestParser()
     for piece in pieces {
         unread += piece
@@ -29,7 +29,8 @@ func understand(
                 let words = unread.withUnsafeBytes { raw in
                     (0..<arguments.count).map {
                         String(
-                            decoding: arguments.bytes($0, of: raw.baseAddress!), as: UTF8.self)
+                            decoding: arguments.bytes(at: $0, base: raw.baseAddress!), as: UTF8.self
+                        )
                     }
                 }
                 if !words.isEmpty { result.commands.append(words) }
@@ -143,7 +144,7 @@ struct RequestExample: CustomTestStringConvertible, Sendable {
     }
 
     @Test func `a stranger is held to ten arguments of 16 KiB`() {
-        let limits = RESPLimits.stranger
+        let limits = RESPLimits.unauthenticated
         func end(_ text: String) -> String { understand([Array(text.utf8)], limits).end }
         #expect(end("*10\r\n") == "more")
         #expect(end("*11\r\n") == "-ERR Protocol error: unauthenticated multibulk length\r\n")

@@ -3,9 +3,9 @@ import Testing
 @testable import Wire
 
 @Suite("What Redis keeps in strings and scores") struct RedisValueTests {
-    private func read(_ bytes: [UInt8]) -> (HyperLogLog?, HyperLogLog.Damage?) {
-        unsafe bytes.withUnsafeBytes { bytes -> (HyperLogLog?, HyperLogLog.Damage?) in
-            do throws(HyperLogLog.Damage) {
+    private func read(_ bytes: [UInt8]) -> (HyperLogLog?, HyperLogLog.DecodingError?) {
+        unsafe bytes.withUnsafeBytes { bytes -> (HyperLogLog?, HyperLogLog.DecodingError?) in
+            do throws(HyperLogLog.DecodingError) {
                 return (try unsafe HyperLogLog(bytes.bytes), nil)
             } catch {
                 return (nil, error)
@@ -26,14 +26,14 @@ import Testing
         var one = filled(count)
         let estimate = Double(one.estimate)
         #expect(abs(estimate - Double(count)) <= max(1, Double(count) * 0.04), "\(estimate)")
-        let read = try #require(read(one.written()).0)
+        let read = try #require(read(one.encode()).0)
         #expect(read.registers == one.registers)
         #expect(read.isDense == (count >= 100_000))
     }
 
     @Test func `no damaged estimate is read, whatever byte was hit`() {
         var one = filled(300)
-        let good = one.written()
+        let good = one.encode()
         for at in good.indices {
             for cut in [good.prefix(at), good[...]] {
                 var bytes = Array(cut)
@@ -48,16 +48,16 @@ import Testing
 
     @Test func `fields overflow as they were asked to`() {
         let byte = BitField(bits: 8, isSigned: false)
-        #expect(byte.sum(250, 10, .wrap) == 4)
-        #expect(byte.sum(250, 10, .saturate) == 255)
-        #expect(byte.sum(250, 10, .fail) == nil)
-        #expect(byte.sum(5, -10, .saturate) == 0)
+        #expect(byte.sum(250, 10, overflow: .wrap) == 4)
+        #expect(byte.sum(250, 10, overflow: .saturate) == 255)
+        #expect(byte.sum(250, 10, overflow: .fail) == nil)
+        #expect(byte.sum(5, -10, overflow: .saturate) == 0)
         let signed = BitField(bits: 8, isSigned: true)
-        #expect(signed.sum(127, 1, .wrap) == -128)
-        #expect(signed.sum(-128, -1, .saturate) == -128)
+        #expect(signed.sum(127, 1, overflow: .wrap) == -128)
+        #expect(signed.sum(-128, -1, overflow: .saturate) == -128)
         let long = BitField(bits: 64, isSigned: true)
-        #expect(long.sum(.max, 1, .wrap) == .min)
-        #expect(long.sum(.min, -1, .saturate) == .min)
+        #expect(long.sum(.max, 1, overflow: .wrap) == .min)
+        #expect(long.sum(.min, -1, overflow: .saturate) == .min)
         var text = [UInt8](repeating: 0, count: 10)
         signed.write(-3, to: &text, at: 5)
         #expect(signed.read(text, at: 5) == -3)
@@ -72,8 +72,8 @@ import Testing
                 #expect(Geohash.point(ofScore: score).distance(to: point) < 1)
                 for radiusM in [1.0, 5000, 900_000] {
                     let shape = GeoShape(center: point, extent: .circle(radiusM: radiusM))
-                    #expect(shape.scores.contains { $0.contains(score) })
-                    #expect(shape.scores.count <= 9)
+                    #expect(shape.scoreRanges.contains { $0.contains(score) })
+                    #expect(shape.scoreRanges.count <= 9)
                 }
             }
         }
@@ -93,7 +93,7 @@ import Testing
                     .box(widthM: 3e5, heightM: m),
                 ]
                 for shape in extents.map({ GeoShape(center: center, extent: $0) }) {
-                    let ranges = shape.scores
+                    let ranges = shape.scoreRanges
                     let wrong = scores.filter { score in
                         shape.distance(to: Geohash.point(ofScore: score)) != nil
                             && ranges.count { $0.contains(score) } != 1
@@ -107,7 +107,7 @@ import Testing
     @Test func `a search of a town reads little more than the town`() {
         let shape = GeoShape(
             center: .init(longitude: 179.99, latitude: 50), extent: .circle(radiusM: 5000))
-        let scores = shape.scores.map { $0.upperBound - $0.lowerBound }.reduce(0, +)
+        let scores = shape.scoreRanges.map { $0.upperBound - $0.lowerBound }.reduce(0, +)
         // The town is a five-millionth of the map.
         #expect(scores < 0x1p52 / 500_000)
     }

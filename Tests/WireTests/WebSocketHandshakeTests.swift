@@ -7,7 +7,7 @@ private func judge(_ request: String) -> String {
     let bytes = Array(request.replacing("\n", with: "\r\n").utf8)
     guard case .head(let head) = HTTPRequestParser.parse(bytes.span.bytes, limits: HTTPLimits())
     else { return "no head" }
-    switch WebSocketHandshake.judge(head, bytes.span.bytes) {
+    switch WebSocketHandshake.validate(head, in: bytes.span.bytes) {
     case .none: return "none"
     case .open(let key):
         return String(decoding: bytes[Int(key.start)..<Int(key.end)], as: UTF8.self)
@@ -104,7 +104,7 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
         let room = UnsafeMutablePointer<UInt8>.allocate(capacity: 256)
         defer { room.deallocate() }
         var writer = ByteWriter(room, capacity: 256)
-        WebSocketHandshake.writeAccept(key: Array(key.utf8).span.bytes, into: &writer)
+        WebSocketHandshake.writeAcceptFields(key: Array(key.utf8).span.bytes, into: &writer)
         let text = String(decoding: writer.written, as: UTF8.self)
         #expect(
             text == "\r\nUpgrade: websocket\r\nConnection: Upgrade"
@@ -149,58 +149,58 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
             (65535, [0x81, 126, 255, 255]), (65536, [0x81, 127, 0, 0, 0, 0, 0, 1, 0, 0]),
         ] as [(Int, [UInt8])])
     func `have the shortest head there is, and no mask`(_ count: Int, _ head: [UInt8]) {
-        #expect(written { WebSocketFrame.head(.text, count, into: &$0) } == head)
-        #expect(WebSocketFrame.headCount(count) == head.count)
+        #expect(written { WebSocketFrame.writeHead(.text, payloadCount: count, into: &$0) } == head)
+        #expect(WebSocketFrame.headBytes(payloadCount: count) == head.count)
     }
 
     @Test func `answer a ping with its own payload`() {
         let payload = Array("Hello".utf8)
         let frame = payload.withUnsafeBytes { bytes in
-            written { WebSocketFrame.control(.pong, bytes.bytes, into: &$0) }
+            written { WebSocketFrame.writeControl(.pong, payload: bytes.bytes, into: &$0) }
         }
         #expect(frame == [0x8A, 5] + payload)
     }
 
     @Test func `close with a code and a reason, or with neither`() {
-        #expect(written { WebSocketFrame.close(nil, into: &$0) } == [0x88, 0])
+        #expect(written { WebSocketFrame.writeClose(nil, into: &$0) } == [0x88, 0])
         #expect(
-            written { WebSocketFrame.close(.goingAway, "bye", into: &$0) }
+            written { WebSocketFrame.writeClose(.goingAway, reason: "bye", into: &$0) }
                 == [0x88, 5, 3, 0xE9] + Array("bye".utf8))
     }
 }
 
 @Suite("WebSocket ending") struct WebSocketEndingTests {
     @Test func `whoever is told Close says it too, and the connection ends`() {
-        var ending = WebSocketEnding()
-        let answers = [ending.receivedClose(.normal), ending.receivedClose(.normal)]
+        var ending = WebSocketCloseState()
+        let answers = [ending.handleClose(.normal), ending.handleClose(.normal)]
         #expect(answers == [.echo(.normal), .nothing])
-        #expect(ending.stage == .over)
-        let began = ending.begin()
+        #expect(ending.stage == .closed)
+        let began = ending.startClosing()
         #expect(!began)
     }
 
     @Test func `an empty Close is answered with an empty one`() {
-        var ending = WebSocketEnding()
-        let answer = ending.receivedClose(nil)
+        var ending = WebSocketCloseState()
+        let answer = ending.handleClose(nil)
         #expect(answer == .echo(nil))
     }
 
     @Test func `whoever said Close waits for the other's and sends no second one`() {
-        var ending = WebSocketEnding()
-        let began = [ending.begin(), ending.begin()]
+        var ending = WebSocketCloseState()
+        let began = [ending.startClosing(), ending.startClosing()]
         #expect(began == [true, false])
         #expect(ending.stage == .waiting)
-        let answer = ending.receivedClose(.goingAway)
+        let answer = ending.handleClose(.goingAway)
         #expect(answer == .end)
-        #expect(ending.stage == .over)
+        #expect(ending.stage == .closed)
     }
 
     @Test func `a peer is dead that leaves two pings without any answer`() {
-        var ending = WebSocketEnding()
-        let pings = [ending.pingIsDue(), ending.pingIsDue(), ending.pingIsDue()]
+        var ending = WebSocketCloseState()
+        let pings = [ending.tryStartPing(), ending.tryStartPing(), ending.tryStartPing()]
         #expect(pings == [true, true, false])
-        ending.noteActivity()
-        let again = ending.pingIsDue()
+        ending.recordActivity()
+        let again = ending.tryStartPing()
         #expect(again)
     }
 }

@@ -114,9 +114,9 @@ func hear(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBy
                 var mask = WebSocketMask(key: word)
                 bytes.withUnsafeMutableBytes { all in
                     let base = all.baseAddress!
-                    mask.remove(from: base, count: first)
-                    mask.remove(from: base + first, count: second - first)
-                    mask.remove(from: base + second, count: plain.count - second)
+                    mask.unmask(base, count: first)
+                    mask.unmask(base + first, count: second - first)
+                    mask.unmask(base + second, count: plain.count - second)
                 }
                 #expect(bytes == plain)
             }
@@ -133,8 +133,8 @@ func hear(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBy
 
 @Suite("UTF-8 in pieces") struct UTF8ProgressTests {
     private static func isText(_ pieces: [[UInt8]]) -> Bool {
-        var progress = UTF8Progress()
-        for piece in pieces where !piece.withUnsafeBytes({ progress.take($0.bytes) }) {
+        var progress = UTF8StreamValidator()
+        for piece in pieces where !piece.withUnsafeBytes({ progress.validate($0.bytes) }) {
             return false
         }
         return progress.isBetweenCharacters

@@ -18,12 +18,12 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     ///
     /// zstd only if the client prefers it to gzip: a reply in pieces is several frames, and some
     /// clients that offer both read only the first (docs/internals/decisions/0023).
-    public static func preferred(by field: RawSpan) -> ContentCoding {
-        var weights = Weights()
+    public static func preferred(acceptEncoding field: RawSpan) -> ContentCoding {
+        var weights = EncodingWeights()
         var at = 0
         while at < field.count {
             let end = field.firstIndex(of: UInt8(ascii: ","), from: at) ?? field.count
-            weights.take(field.extracting(at..<end))
+            weights.record(element: field.extracting(at..<end))
             at = end + 1
         }
         let gzip = weights.gzip ?? weights.others ?? 0
@@ -34,17 +34,17 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
 }
 
 /// The quality values of `Accept-Encoding`, in thousandths.
-private struct Weights {
+private struct EncodingWeights {
     var identity: Int?
     var gzip: Int?
     var zstd: Int?
     var others: Int?
 
-    mutating func take(_ element: RawSpan) {
+    mutating func record(element: RawSpan) {
         let start = element.firstIndex { $0 != 0x20 && $0 != 0x09 } ?? element.count
         let end = element.firstIndex(from: start) { $0 <= 0x20 || $0 == 0x3B } ?? element.count
         let name = element.extracting(start..<end)
-        guard let weight = Self.weight(element.extracting(droppingFirst: end)) else { return }
+        guard let weight = Self.parseWeight(element.extracting(droppingFirst: end)) else { return }
         if name.equalsIgnoringCase("gzip") || name.equalsIgnoringCase("x-gzip") {
             gzip = weight
         } else if name.equalsIgnoringCase("zstd") {
@@ -57,7 +57,7 @@ private struct Weights {
     }
 
     /// Returns 500 for `;q=0.5`, 1000 for empty text, and nil for malformed text.
-    private static func weight(_ text: RawSpan) -> Int? {
+    private static func parseWeight(_ text: RawSpan) -> Int? {
         // Blanks are allowed around the semicolon only, but harmless anywhere.
         var bytes = [UInt8](text)
         bytes.removeAll { $0 == 0x20 || $0 == 0x09 }
@@ -68,11 +68,11 @@ private struct Weights {
         var weight = Int(bytes[3] - 0x30) * 1000
         guard bytes.count > 4 else { return weight }
         guard bytes[4] == 0x2E else { return nil }
-        var place = 100
+        var scale = 100
         for byte in bytes[5...] {
             guard byte &- 0x30 < 10 else { return nil }
-            weight += Int(byte - 0x30) * place
-            place /= 10
+            weight += Int(byte - 0x30) * scale
+            scale /= 10
         }
         return min(weight, 1000)
     }

@@ -4,7 +4,7 @@ internal import Glibc
 import Safety
 
 /// The state that a compressed reply keeps between its pieces.
-public final class CodedReply {
+public final class CompressedReply {
     public let coding: ContentCoding
     fileprivate var hasBegun = false
     /// gzip's trailer holds the checksum and the length of all uncompressed data.
@@ -26,15 +26,15 @@ public final class CodedReply {
     /// Long enough to compress well, and short enough for a turn: half a millisecond.
     public static let pieceBytesMax = 64 * 1024
     /// Incompressible data grows by a few bytes per block, plus gzip's header and trailer.
-    private static let codedBytesMax = pieceBytesMax + 2048
+    private static let compressedBytesMax = pieceBytesMax + 2048
 
     /// Favours speed over size: the remaining gain up to level 6 costs three times as much.
     private static let gzipLevel: Int32 = 1
     private static let zstdLevel: Int32 = 3
 
     private var deflater: UnsafeMutablePointer<z_stream>? = nil
-    private var frames: OpaquePointer? = nil
-    private var room: UnsafeMutableRawBufferPointer? = nil
+    private var zstdContext: OpaquePointer? = nil
+    private var outputBuffer: UnsafeMutableRawBufferPointer? = nil
 
     public init() {}
 
@@ -43,37 +43,38 @@ public final class CodedReply {
             unsafe deflateEnd(deflater)
             unsafe deflater.deallocate()
         }
-        unsafe ZSTD_freeCCtx(frames)
-        unsafe room?.deallocate()
+        unsafe ZSTD_freeCCtx(zstdContext)
+        unsafe outputBuffer?.deallocate()
     }
 
     /// Compresses the next piece of a reply. The result is valid until the next call.
     public mutating func compress(
-        _ piece: UnsafeRawBufferPointer, of reply: CodedReply, isLast: Bool
+        _ piece: UnsafeRawBufferPointer, of reply: CompressedReply, isLast: Bool
     ) -> UnsafeRawBufferPointer {
         invariant(piece.count <= Self.pieceBytesMax, "a piece of a reply is too long")
         let target =
-            unsafe room ?? .allocate(byteCount: Self.codedBytesMax, alignment: 16)
-        unsafe room = target
+            unsafe outputBuffer ?? .allocate(byteCount: Self.compressedBytesMax, alignment: 16)
+        unsafe outputBuffer = target
         let count =
             unsafe reply.coding == .gzip
-            ? deflate(piece, reply, isLast, into: target) : addFrame(piece, into: target)
+            ? compressGzip(piece, of: reply, isLast: isLast, into: target)
+            : compressZstd(piece, into: target)
         return unsafe UnsafeRawBufferPointer(rebasing: target[..<count])
     }
 
-    private mutating func addFrame(
+    private mutating func compressZstd(
         _ piece: UnsafeRawBufferPointer, into target: UnsafeMutableRawBufferPointer
     ) -> Int {
-        if unsafe frames == nil { unsafe frames = ZSTD_createCCtx() }
+        if unsafe zstdContext == nil { unsafe zstdContext = ZSTD_createCCtx() }
         let count = unsafe ZSTD_compressCCtx(
-            frames, target.baseAddress, target.count, piece.baseAddress, piece.count,
+            zstdContext, target.baseAddress, target.count, piece.baseAddress, piece.count,
             Self.zstdLevel)
         invariant(ZSTD_isError(count) == 0, "zstd refused a piece of a reply")
         return count
     }
 
-    private mutating func deflate(
-        _ piece: UnsafeRawBufferPointer, _ reply: CodedReply, _ isLast: Bool,
+    private mutating func compressGzip(
+        _ piece: UnsafeRawBufferPointer, of reply: CompressedReply, isLast: Bool,
         into target: UnsafeMutableRawBufferPointer
     ) -> Int {
         let stream = unsafe deflater ?? Self.makeDeflater()

@@ -9,7 +9,7 @@ enum Callbacks {
         unsafe nghttp2_session_callbacks_new(&callbacks)
         unsafe nghttp2_session_callbacks_set_on_begin_frame_callback(callbacks, beginFrame)
         unsafe nghttp2_session_callbacks_set_on_begin_headers_callback(callbacks, beginHeaders)
-        unsafe nghttp2_session_callbacks_set_on_header_callback(callbacks, takeField)
+        unsafe nghttp2_session_callbacks_set_on_header_callback(callbacks, fieldReceived)
         unsafe nghttp2_session_callbacks_set_on_frame_recv_callback(callbacks, frameReceived)
         unsafe nghttp2_session_callbacks_set_on_invalid_frame_recv_callback(callbacks, frameRefused)
         unsafe nghttp2_session_callbacks_set_on_data_chunk_recv_callback(callbacks, dataReceived)
@@ -19,13 +19,13 @@ enum Callbacks {
     }()
 
     private static func session(
-        _ data: UnsafeMutableRawPointer?
+        from data: UnsafeMutableRawPointer?
     ) -> UnsafeMutablePointer<SessionState> {
         unsafe data.unsafelyUnwrapped.assumingMemoryBound(to: SessionState.self)
     }
 
     private static func stream(
-        _ handle: OpaquePointer?, _ id: Int32
+        in handle: OpaquePointer?, id: Int32
     ) -> UnsafeMutablePointer<StreamState>? {
         unsafe nghttp2_session_get_stream_user_data(handle, id)?.assumingMemoryBound(
             to: StreamState.self)
@@ -38,54 +38,54 @@ enum Callbacks {
 
     private static let beginFrame: nghttp2_on_begin_frame_callback = { _, head, data in
         guard let head = unsafe head?.pointee else { return 0 }
-        unsafe session(data).pointee.frameBegins(head)
+        unsafe session(from: data).pointee.handleFrameStart(head)
         return 0
     }
 
     private static let beginHeaders: nghttp2_on_begin_headers_callback = { handle, frame, data in
         guard let frame = unsafe frame, unsafe isRequest(frame) else { return 0 }
-        let session = unsafe session(data)
+        let session = unsafe session(from: data)
         let id = unsafe frame.pointee.hd.stream_id
-        let stream = unsafe session.pointee.add(StreamState(owner: session, id: id))
+        let stream = unsafe session.pointee.allocateStream(StreamState(owner: session, id: id))
         unsafe nghttp2_session_set_stream_user_data(handle, id, stream)
-        unsafe session.pointee.request.begin()
+        unsafe session.pointee.request.reset()
         return 0
     }
 
-    private static let takeField: nghttp2_on_header_callback = {
+    private static let fieldReceived: nghttp2_on_header_callback = {
         handle, frame, name, nameCount, value, valueCount, _, data in
         // Trailers are ignored.
         guard let frame = unsafe frame, unsafe isRequest(frame) else { return 0 }
-        let session = unsafe session(data)
-        unsafe session.pointee.request.take(
-            RawSpan(unsafeBuffer: .init(start: name, count: nameCount)),
-            RawSpan(unsafeBuffer: .init(start: value, count: valueCount)),
-            most: session.pointee.limits.headBytesMax)
-        let isMuch = unsafe session.pointee.text.count > SessionState.textBytesMax
-        return isMuch ? NGHTTP2_ERR_PAUSE.rawValue : 0
+        let session = unsafe session(from: data)
+        unsafe session.pointee.request.addField(
+            name: RawSpan(unsafeBuffer: .init(start: name, count: nameCount)),
+            value: RawSpan(unsafeBuffer: .init(start: value, count: valueCount)),
+            headBytesMax: session.pointee.limits.headBytesMax)
+        let isBufferFull = unsafe session.pointee.text.count > SessionState.textBytesMax
+        return isBufferFull ? NGHTTP2_ERR_PAUSE.rawValue : 0
     }
 
     private static let frameReceived: nghttp2_on_frame_recv_callback = { handle, frame, data in
         guard let frame = unsafe frame else { return 0 }
-        let session = unsafe session(data)
+        let session = unsafe session(from: data)
         let head = unsafe frame.pointee.hd
         let ends = head.flags & UInt8(NGHTTP2_FLAG_END_STREAM.rawValue) != 0
         unsafe session.pointee.fieldBytes = 0
         switch nghttp2_frame_type(UInt32(head.type)) {
         case NGHTTP2_HEADERS where unsafe isRequest(frame):
-            guard let stream = unsafe stream(handle, head.stream_id) else { return 0 }
-            unsafe session.pointee.requestReceived(stream, ends: ends)
+            guard let stream = unsafe stream(in: handle, id: head.stream_id) else { return 0 }
+            unsafe session.pointee.handleRequestHead(stream, endsStream: ends)
             return 0
         case NGHTTP2_HEADERS, NGHTTP2_DATA:
-            if !ends, head.length == 0 { unsafe session.pointee.countIdleFrame() }
-            guard ends, let stream = unsafe stream(handle, head.stream_id) else { break }
+            if !ends, head.length == 0 { unsafe session.pointee.countOverheadFrame() }
+            guard ends, let stream = unsafe stream(in: handle, id: head.stream_id) else { break }
             switch unsafe stream.pointee.framing {
             case .none, .length: break
-            case .chunks: unsafe session.pointee.add(stream, "0\r\n\r\n")
+            case .chunks: unsafe session.pointee.queueRequestText(for: stream, "0\r\n\r\n")
             case .tunnel: unsafe session.pointee.events.append(.init(kind: .ended, stream: stream))
             }
         case NGHTTP2_RST_STREAM, NGHTTP2_PING, NGHTTP2_SETTINGS, NGHTTP2_PRIORITY:
-            unsafe session.pointee.countIdleFrame()
+            unsafe session.pointee.countOverheadFrame()
         default: break
         }
         return 0
@@ -93,33 +93,35 @@ enum Callbacks {
 
     /// nghttp2 answers an invalid frame with a reset, which the client may never read.
     private static let frameRefused: nghttp2_on_invalid_frame_recv_callback = { _, _, _, data in
-        unsafe session(data).pointee.countIdleFrame()
+        unsafe session(from: data).pointee.countOverheadFrame()
         return 0
     }
 
     private static let dataReceived: nghttp2_on_data_chunk_recv_callback = {
         handle, _, id, bytes, count, data in
-        let session = unsafe session(data)
-        guard let stream = unsafe stream(handle, id) else {
+        let session = unsafe session(from: data)
+        guard let stream = unsafe stream(in: handle, id: id) else {
             unsafe nghttp2_session_consume(handle, id, count)
             return 0
         }
         let isChunk = unsafe stream.pointee.framing == .chunks
         if isChunk {
-            unsafe session.pointee.addText(stream) { text in
+            unsafe session.pointee.queueRequestText(for: stream) { text in
                 text += Array(String(count, radix: 16).utf8)
                 text.append(static: "\r\n")
             }
         }
         unsafe session.pointee.events.append(
-            .init(kind: .received, stream: stream, bytes: bytes, count: count, flow: count))
-        if isChunk { unsafe session.pointee.add(stream, "\r\n") }
+            .init(
+                kind: .received, stream: stream, bytes: bytes, count: count, flowControlBytes: count
+            ))
+        if isChunk { unsafe session.pointee.queueRequestText(for: stream, "\r\n") }
         return 0
     }
 
     private static let streamClosed: nghttp2_on_stream_close_callback = { handle, id, _, data in
-        guard let stream = unsafe stream(handle, id) else { return 0 }
-        let session = unsafe session(data)
+        guard let stream = unsafe stream(in: handle, id: id) else { return 0 }
+        let session = unsafe session(from: data)
         unsafe nghttp2_session_set_stream_user_data(handle, id, nil)
         unsafe stream.pointee.isGone = true
         if unsafe !stream.pointee.isAnnounced {
@@ -136,11 +138,13 @@ enum Callbacks {
     private static let frameSent: nghttp2_on_frame_send_callback = { handle, frame, _ in
         guard let frame = unsafe frame else { return 0 }
         let head = unsafe frame.pointee.hd
-        let carries =
+        let canEndStream =
             head.type == UInt8(NGHTTP2_DATA.rawValue)
             || head.type == UInt8(NGHTTP2_HEADERS.rawValue)
-        guard carries, head.flags & UInt8(NGHTTP2_FLAG_END_STREAM.rawValue) != 0 else { return 0 }
-        unsafe stream(handle, head.stream_id)?.pointee.isComplete = true
+        guard canEndStream, head.flags & UInt8(NGHTTP2_FLAG_END_STREAM.rawValue) != 0 else {
+            return 0
+        }
+        unsafe stream(in: handle, id: head.stream_id)?.pointee.isComplete = true
         if unsafe nghttp2_session_get_stream_remote_close(handle, head.stream_id) == 0 {
             unsafe nghttp2_submit_rst_stream(
                 handle, UInt8(NGHTTP2_FLAG_NONE.rawValue), head.stream_id, NGHTTP2_NO_ERROR.rawValue
@@ -150,13 +154,13 @@ enum Callbacks {
     }
 
     static let readBody: nghttp2_data_source_read_callback = {
-        handle, id, room, count, flags, _, _ in
-        guard let stream = unsafe stream(handle, id), let room = unsafe room,
+        handle, id, buffer, count, flags, _, _ in
+        guard let stream = unsafe stream(in: handle, id: id), let buffer = unsafe buffer,
             let flags = unsafe flags
         else {
             return Int(NGHTTP2_ERR_TEMPORAL_CALLBACK_FAILURE.rawValue)
         }
-        let copied = unsafe StreamState.readBody(stream, into: room, count: count)
+        let copied = unsafe StreamState.readBody(stream, into: buffer, count: count)
         if unsafe stream.pointee.reader.isDone {
             unsafe flags.pointee |= NGHTTP2_DATA_FLAG_EOF.rawValue
         } else if copied == 0 {
@@ -165,7 +169,7 @@ enum Callbacks {
             return Int(NGHTTP2_ERR_DEFERRED.rawValue)
         } else if unsafe stream.pointee.pending == nil {
             // Deferring would keep 160 bytes in nghttp2 for as long as the stream is idle.
-            unsafe stream.pointee.isResting = true
+            unsafe stream.pointee.isBodyIdle = true
             unsafe flags.pointee |=
                 NGHTTP2_DATA_FLAG_EOF.rawValue | NGHTTP2_DATA_FLAG_NO_END_STREAM.rawValue
         }

@@ -9,67 +9,67 @@ struct ReplyReader {
         case length(UInt64)
         case chunks
         /// The body lasts until the connection or the upgraded protocol ends.
-        case rest
+        case untilClose
     }
 
-    private enum Place: UInt8 {
-        case chunkHead, chunk, chunkEnd, length, rest, done
+    private enum Phase: UInt8 {
+        case chunkHead, chunk, chunkEnd, length, untilClose, done
         /// At the start of a trailer's line, and within one.
         case trailer, trailerField
     }
 
-    /// The bytes left in this place. In a chunk's head, the size that was read so far.
+    /// The bytes left in this phase. In a chunk's head, the size that was read so far.
     private var left: UInt64 = 0
-    private var place = Place.done
+    private var phase = Phase.done
 
-    var isDone: Bool { place == .done }
+    var isDone: Bool { phase == .done }
 
     /// Whether the body ends only when the sender closes.
-    var goesToTheEnd: Bool { place == .rest }
+    var endsAtClose: Bool { phase == .untilClose }
 
-    mutating func begin(_ body: Body) {
+    mutating func beginBody(_ body: Body) {
         switch body {
-        case .none, .length(0): place = .done
+        case .none, .length(0): phase = .done
         case .length(let count):
-            place = .length
+            phase = .length
             left = count
         case .chunks:
-            place = .chunkHead
+            phase = .chunkHead
             left = 0
-        case .rest: place = .rest
+        case .untilClose: phase = .untilClose
         }
     }
 
-    mutating func end() { place = .done }
+    mutating func endBody() { phase = .done }
 
     /// Advances `start` past any framing and returns the number of payload bytes there. Returns 0
     /// if the input is used up or the body is complete.
-    mutating func payload(_ bytes: RawSpan, _ start: inout Int) -> Int {
+    mutating func skipToPayload(in bytes: RawSpan, from start: inout Int) -> Int {
         let end = bytes.count
         while start < end {
-            switch place {
-            case .rest: return end - start
+            switch phase {
+            case .untilClose: return end - start
             case .length, .chunk: return Int(min(left, UInt64(end - start)))
             case .done: start = end
             case .chunkEnd:
                 start += 1
                 left -= 1
-                if left == 0 { place = .chunkHead }
+                if left == 0 { phase = .chunkHead }
             case .chunkHead:
                 let byte = bytes[start]
                 start += 1
-                if let digit = Self.digit(byte) {
+                if let digit = Self.hexValue(byte) {
                     left = left << 4 | UInt64(digit)
                 } else if byte == 0x0A {
-                    place = left == 0 ? .trailer : .chunk
+                    phase = left == 0 ? .trailer : .chunk
                 }
             case .trailer, .trailerField:
                 let byte = bytes[start]
                 start += 1
                 if byte == 0x0A {
-                    place = place == .trailer ? .done : .trailer
+                    phase = phase == .trailer ? .done : .trailer
                 } else if byte != 0x0D {
-                    place = .trailerField
+                    phase = .trailerField
                 }
             }
         }
@@ -77,19 +77,19 @@ struct ReplyReader {
     }
 
     /// Consumes `count` bytes of the payload.
-    mutating func took(_ count: Int) {
-        guard place == .length || place == .chunk else { return }
+    mutating func consumePayload(_ count: Int) {
+        guard phase == .length || phase == .chunk else { return }
         left -= UInt64(count)
         guard left == 0 else { return }
-        if place == .length {
-            place = .done
+        if phase == .length {
+            phase = .done
         } else {
-            place = .chunkEnd
+            phase = .chunkEnd
             left = 2
         }
     }
 
-    static func digit(_ byte: UInt8) -> UInt8? {
+    static func hexValue(_ byte: UInt8) -> UInt8? {
         switch byte {
         case 0x30...0x39: byte - 0x30
         case 0x41...0x46: byte - 0x37
@@ -107,43 +107,43 @@ struct ReplyHead {
     }
 
     private(set) var status = 0
-    private(set) var body = ReplyReader.Body.rest
+    private(set) var body = ReplyReader.Body.untilClose
     private(set) var fields: [Field] = []
 
     /// Returns false if the bytes are not a valid reply head.
-    mutating func read(_ bytes: inout MutableSpan<UInt8>, isToHead: Bool) -> Bool {
+    mutating func parse(_ bytes: inout MutableSpan<UInt8>, isHeadRequest: Bool) -> Bool {
         fields.removeAll(keepingCapacity: true)
-        body = .rest
+        body = .untilClose
         // HTTP/1.1 200 OK
         guard bytes.count >= 13, bytes[8] == 0x20 else { return false }
         status = 0
-        for place in 9..<12 {
-            guard (0x30...0x39).contains(bytes[place]) else { return false }
-            status = status * 10 + Int(bytes[place] - 0x30)
+        for offset in 9..<12 {
+            guard (0x30...0x39).contains(bytes[offset]) else { return false }
+            status = status * 10 + Int(bytes[offset] - 0x30)
         }
-        var place = 12
-        while place < bytes.count, bytes[place] != 0x0A { place += 1 }
-        place += 1
-        while place < bytes.count, bytes[place] != 0x0D {
-            let start = place
-            while place < bytes.count, bytes[place] != 0x3A {
-                if (0x41...0x5A).contains(bytes[place]) { bytes[place] |= 0x20 }
-                place += 1
+        var offset = 12
+        while offset < bytes.count, bytes[offset] != 0x0A { offset += 1 }
+        offset += 1
+        while offset < bytes.count, bytes[offset] != 0x0D {
+            let start = offset
+            while offset < bytes.count, bytes[offset] != 0x3A {
+                if (0x41...0x5A).contains(bytes[offset]) { bytes[offset] |= 0x20 }
+                offset += 1
             }
-            let name = start..<place
-            place += 1
-            while place < bytes.count, bytes[place] == 0x20 { place += 1 }
-            let valueStart = place
-            while place < bytes.count, bytes[place] != 0x0D { place += 1 }
-            guard place + 1 < bytes.count else { return false }
-            unsafe take(Field(name: name, value: valueStart..<place), bytes.span.bytes)
-            place += 2
+            let name = start..<offset
+            offset += 1
+            while offset < bytes.count, bytes[offset] == 0x20 { offset += 1 }
+            let valueStart = offset
+            while offset < bytes.count, bytes[offset] != 0x0D { offset += 1 }
+            guard offset + 1 < bytes.count else { return false }
+            unsafe addField(Field(name: name, value: valueStart..<offset), in: bytes.span.bytes)
+            offset += 2
         }
-        if isToHead || status == 204 || status == 304 { body = .none }
+        if isHeadRequest || status == 204 || status == 304 { body = .none }
         return true
     }
 
-    private mutating func take(_ field: Field, _ bytes: RawSpan) {
+    private mutating func addField(_ field: Field, in bytes: RawSpan) {
         let name = bytes.extracting(field.name)
         switch name.count {
         // HTTP/2 forbids connection-specific fields (RFC 9113, 8.2.2).

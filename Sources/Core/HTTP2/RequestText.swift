@@ -4,7 +4,7 @@ import Safety
 /// nghttp2 has checked names and values, and that pseudo-fields come first and only once. This type
 /// checks the remaining ways to forge a request line.
 struct RequestText {
-    /// Room for the head of a browser's request, so that its text does not grow step by step.
+    /// Capacity for the head of a browser's request, so that its text does not grow step by step.
     private static let usualBytes = 960
 
     private var method: [UInt8] = []
@@ -18,10 +18,10 @@ struct RequestText {
     private(set) var isForged = false
     private var isTooLong = false
 
-    var isToHead: Bool { method == Array("HEAD".utf8) }
+    var isHeadRequest: Bool { method == Array("HEAD".utf8) }
     var isTunnel: Bool { !upgrade.isEmpty }
 
-    mutating func begin() {
+    mutating func reset() {
         method.removeAll(keepingCapacity: true)
         path.removeAll(keepingCapacity: true)
         authority.removeAll(keepingCapacity: true)
@@ -38,11 +38,11 @@ struct RequestText {
         method.count + path.count + authority.count + fields.count + cookies.count
     }
 
-    mutating func take(_ name: RawSpan, _ value: RawSpan, most: Int) {
+    mutating func addField(name: RawSpan, value: RawSpan, headBytesMax: Int) {
         // Keep the fields up to the limit, so that the HTTP parser sees an oversized head and
         // refuses it.
         guard !isTooLong else { return }
-        isTooLong = count > most
+        isTooLong = count > headBytesMax
         if name.first == 0x3A {
             isForged = isForged || value.contains { $0 <= 0x20 || $0 == 0x7F }
             if name.equals(":method") { method.append(bytes: value) }

@@ -8,8 +8,8 @@ import Safety
 /// of the node handles only one form of HTTP. nghttp2 does flow control, header compression and
 /// frame ordering. Extended CONNECT (RFC 8441) appears as an upgrade to WebSocket.
 ///
-/// It is used like a socket driver: `receive` takes bytes, `next` returns events, and `write`
-/// produces the connection's output. Each stream has at most one `send` in flight.
+/// It is used like a socket driver: `receive` takes bytes, `nextEvent` returns events, and
+/// `writeFrames` produces the connection's output. Each stream has at most one `send` in flight.
 ///
 /// This struct is a handle: its copies refer to the same session. One thread at a time may use it.
 /// No copy, and none of its streams, may be used after `free`.
@@ -53,12 +53,12 @@ import Safety
 
     // MARK: In
 
-    /// Consumes received bytes and returns their count. After every call, drain `next`, because its
-    /// events may point into these bytes. nil means that the peer is hostile or does not speak
-    /// HTTP/2. `write` then produces a last error frame, and the session is over.
+    /// Consumes received bytes and returns their count. After every call, drain `nextEvent`,
+    /// because its events may point into these bytes. nil means that the peer is hostile or does
+    /// not speak HTTP/2. `writeFrames` then produces a last error frame, and the session is over.
     public func receive(_ bytes: UnsafeRawBufferPointer, nowMs: UInt64) -> Int? {
         if unsafe state.pointee.isRefused { return nil }
-        unsafe state.pointee.refill(nowMs)
+        unsafe state.pointee.refillOverheadFrameBudget(nowMs: nowMs)
         let start = unsafe bytes.baseAddress?.assumingMemoryBound(to: UInt8.self)
         let used = unsafe nghttp2_session_mem_recv(state.pointee.handle, start, bytes.count)
         guard unsafe used < 0 || state.pointee.isHostile else { return used }
@@ -70,7 +70,7 @@ import Safety
     }
 
     /// The next stream event, in order.
-    public func next() -> HTTP2Event? { unsafe state.pointee.next() }
+    public func nextEvent() -> HTTP2Event? { unsafe state.pointee.nextEvent() }
 
     // MARK: Out
 
@@ -79,23 +79,23 @@ import Safety
             || nghttp2_session_want_write(state.pointee.handle) != 0
     }
 
-    /// Fills `room` with frames and returns the byte count. Call `next` afterwards, because stream
-    /// sends may have completed.
-    public func write(into room: UnsafeMutableRawBufferPointer) -> Int {
-        var count = unsafe min(state.pointee.unwritten.count, room.count)
+    /// Fills `buffer` with frames and returns the byte count. Call `nextEvent` afterwards, because
+    /// stream sends may have completed.
+    public func writeFrames(into buffer: UnsafeMutableRawBufferPointer) -> Int {
+        var count = unsafe min(state.pointee.unwritten.count, buffer.count)
         if count > 0 {
             unsafe state.pointee.unwritten.prefix(count).withUnsafeBytes {
-                unsafe room.copyMemory(from: $0)
+                unsafe buffer.copyMemory(from: $0)
             }
             let rest = unsafe state.pointee.unwritten.dropFirst(count)
             unsafe state.pointee.unwritten = rest.isEmpty ? [] : rest
         }
-        while count < room.count {
+        while count < buffer.count {
             var start: UnsafePointer<UInt8>?
             let made = unsafe nghttp2_session_mem_send(state.pointee.handle, &start)
             guard made > 0, let frame = unsafe start else { break }
-            let part = min(made, room.count - count)
-            unsafe memcpy(room.baseAddress.unsafelyUnwrapped + count, frame, part)
+            let part = min(made, buffer.count - count)
+            unsafe memcpy(buffer.baseAddress.unsafelyUnwrapped + count, frame, part)
             count += part
             if part < made {
                 // Another session may use the frame buffer next.
@@ -108,7 +108,7 @@ import Safety
 
     /// Sends GOAWAY: the client must open no more streams, and open streams continue. If `isFinal`
     /// is false, this is only a notice, and requests in flight are still accepted.
-    public func goAway(isFinal: Bool) {
+    public func sendGoAway(isFinal: Bool) {
         if isFinal {
             unsafe nghttp2_submit_goaway(
                 state.pointee.handle, UInt8(NGHTTP2_FLAG_NONE.rawValue),
@@ -142,8 +142,8 @@ import Safety
 
     /// Call this when the connection is lost. `.gone` follows for each open stream. Undelivered
     /// input is dropped, because its buffer may have been reused.
-    public func end() {
-        unsafe state.pointee.dropInput()
+    public func handleDisconnect() {
+        unsafe state.pointee.dropUndeliveredInput()
         unsafe SessionState.forEachStream(of: state) { stream in
             guard unsafe stream.pointee.isAnnounced else {
                 return unsafe state.pointee.free(stream)
@@ -158,7 +158,7 @@ import Safety
 /// An event on one stream of a connection.
 @unsafe public enum HTTP2Event {
     /// Text of an HTTP/1.1 request, or bytes of its body. In a stream's first event, `connection` is not
-    /// set yet. The bytes are valid until the next call of `next`.
+    /// set yet. The bytes are valid until the next call of `nextEvent`.
     case received(HTTP2Stream, UnsafeRawBufferPointer)
     /// The client of an upgraded stream sends no more.
     case ended(HTTP2Stream)

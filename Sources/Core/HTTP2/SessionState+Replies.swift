@@ -3,12 +3,12 @@ import Safety
 
 /// What a stream asks of nghttp2. These calls only queue frames, so no callback runs during them.
 extension SessionState {
-    mutating func reset(_ id: Int32, _ code: nghttp2_error_code) {
+    mutating func resetStream(_ id: Int32, code: nghttp2_error_code) {
         unsafe nghttp2_submit_rst_stream(
             handle, UInt8(NGHTTP2_FLAG_NONE.rawValue), id, code.rawValue)
     }
 
-    mutating func returnCredit(_ id: Int32) {
+    mutating func returnFlowCredit(forStream id: Int32) {
         guard !unconsumed.isEmpty, let count = unconsumed.removeValue(forKey: id) else { return }
         unsafe nghttp2_session_consume(handle, id, count)
     }
@@ -19,75 +19,77 @@ extension SessionState {
         if stream.isDeferred {
             stream.isDeferred = false
             unsafe nghttp2_session_resume_data(handle, stream.id)
-        } else if stream.isResting {
-            stream.isResting = false
+        } else if stream.isBodyIdle {
+            stream.isBodyIdle = false
             var provider = unsafe Self.provider
             let result = unsafe nghttp2_submit_data(
                 handle, UInt8(NGHTTP2_FLAG_END_STREAM.rawValue), stream.id, &provider)
-            if result != 0 { reset(stream.id, NGHTTP2_INTERNAL_ERROR) }
+            if result != 0 { resetStream(stream.id, code: NGHTTP2_INTERNAL_ERROR) }
         } else if !stream.hasBody || stream.reader.isDone {
             return false
         }
         return true
     }
 
-    /// Takes the reply's head from the bytes, and returns how many it took. Earlier sends may have
-    /// brought part of it.
-    mutating func readHead(of stream: inout StreamState, from bytes: RawSpan) -> Int {
+    /// Reads the reply's head from the bytes, and returns how many it consumed. Earlier sends may
+    /// have brought part of it.
+    mutating func consumeReplyHead(of stream: inout StreamState, from bytes: RawSpan) -> Int {
         var used = 0
         while used < bytes.count, !stream.hasHead {
             var head = partialHeads.removeValue(forKey: stream.id) ?? []
             let part = bytes.extracting(droppingFirst: used)
-            let end = Self.endOfHead(head, part)
+            let end = Self.endOfHead(buffered: head, part: part)
             let count = end.map { $0 - head.count } ?? part.count
             head.append(bytes: part.extracting(first: count))
             used += count
             if end == nil {
                 partialHeads[stream.id] = head
-            } else if !submit(&head, of: &stream) {
-                reset(stream.id, NGHTTP2_INTERNAL_ERROR)
+            } else if !submitReplyHead(&head, of: &stream) {
+                resetStream(stream.id, code: NGHTTP2_INTERNAL_ERROR)
             }
         }
         return used
     }
 
     /// The offset after the head's closing empty line, counted from the start of `before`.
-    private static func endOfHead(_ before: [UInt8], _ part: RawSpan) -> Int? {
+    private static func endOfHead(buffered before: [UInt8], part: RawSpan) -> Int? {
         let total = before.count + part.count
-        func byte(_ place: Int) -> UInt8 {
-            place < before.count ? before[place] : part[place - before.count]
+        func byte(_ offset: Int) -> UInt8 {
+            offset < before.count ? before[offset] : part[offset - before.count]
         }
-        var place = max(3, before.count)
-        while place < total {
-            if byte(place) == 0x0A, byte(place - 1) == 0x0D, byte(place - 2) == 0x0A,
-                byte(place - 3) == 0x0D
+        var offset = max(3, before.count)
+        while offset < total {
+            if byte(offset) == 0x0A, byte(offset - 1) == 0x0D, byte(offset - 2) == 0x0A,
+                byte(offset - 3) == 0x0D
             {
-                return place + 1
+                return offset + 1
             }
-            place += 1
+            offset += 1
         }
         return nil
     }
 
-    private mutating func submit(_ head: inout [UInt8], of stream: inout StreamState) -> Bool {
+    private mutating func submitReplyHead(_ head: inout [UInt8], of stream: inout StreamState)
+        -> Bool
+    {
         var text = head.mutableSpan
-        guard reply.read(&text, isToHead: stream.isToHead) else { return false }
+        guard reply.parse(&text, isHeadRequest: stream.isHeadRequest) else { return false }
         // In HTTP/2, an upgraded protocol is sent as an ordinary body (RFC 8441, 5).
         let isUpgrade = reply.status == 101 && stream.isTunnel
         // The start of `HTTP/1.1 101` is overwritten, so that all fields are ranges of the head.
         let status = ReplyHead.Field(name: 0..<7, value: 9..<12)
         let written: StaticString = isUpgrade ? ":status  200" : ":status"
-        for place in 0..<written.bytes.count { text[place] = written.bytes[place] }
+        for offset in 0..<written.bytes.count { text[offset] = written.bytes[offset] }
         if reply.status >= 200 || isUpgrade {
             stream.hasHead = true
-            stream.reader.begin(reply.body)
+            stream.reader.beginBody(reply.body)
             stream.hasBody = !stream.reader.isDone
         }
         let result = unsafe head.withUnsafeMutableBufferPointer { bytes in
             unsafe lines.removeAll(keepingCapacity: true)
-            unsafe lines.append(Self.line(status, in: bytes.baseAddress!))
+            unsafe lines.append(Self.nameValuePair(status, in: bytes.baseAddress!))
             for field in reply.fields {
-                unsafe lines.append(Self.line(field, in: bytes.baseAddress!))
+                unsafe lines.append(Self.nameValuePair(field, in: bytes.baseAddress!))
             }
             guard stream.hasHead else {
                 return unsafe nghttp2_submit_headers(
@@ -108,7 +110,9 @@ extension SessionState {
             source: nghttp2_data_source(), read_callback: Callbacks.readBody)
     }
 
-    private static func line(_ field: ReplyHead.Field, in head: UnsafeMutablePointer<UInt8>)
+    private static func nameValuePair(
+        _ field: ReplyHead.Field, in head: UnsafeMutablePointer<UInt8>
+    )
         -> nghttp2_nv
     {
         unsafe nghttp2_nv(

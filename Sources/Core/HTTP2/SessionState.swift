@@ -20,12 +20,12 @@ import Safety
         var start = 0
         var count = 0
         /// How many bytes count against the flow-control windows.
-        var flow = 0
+        var flowControlBytes = 0
     }
 
     /// The rate limit for frames that cost work but carry no data: burst size and refill interval.
-    private static let idleFramesMax = 1000
-    private static let idleFrameMs: UInt64 = 20
+    private static let overheadFramesMax = 1000
+    private static let overheadFrameMs: UInt64 = 20
     /// Reading pauses once this much request text is buffered. A few bytes of compressed fields can
     /// expand to kilobytes.
     static let textBytesMax = 64 * 1024
@@ -48,7 +48,7 @@ import Safety
     var heartbeatDueMs = UInt64.max
     let handle: OpaquePointer
     private(set) var blocks: [UnsafeMutablePointer<StreamState>] = unsafe []
-    private var freePlaces: [UnsafeMutablePointer<StreamState>] = unsafe []
+    private var freeSlots: [UnsafeMutablePointer<StreamState>] = unsafe []
     /// The first parts of replies' heads, by stream.
     var partialHeads: [Int32: [UInt8]] = [:]
     /// The bytes delivered to each paused stream. Their flow-control credit has not been returned.
@@ -56,14 +56,14 @@ import Safety
     /// The streams announced to the owner, and those whose request head is incomplete.
     private(set) var streamCount = 0
     private(set) var unfinishedCount = 0
-    private(set) var streamCountMost = 0
+    private(set) var streamCountPeak = 0
     /// The length of the unfinished head or trailers so far. nghttp2 keeps a field until it is whole.
     var fieldBytes = 0
     var events: [Event] = []
-    private var place = 0
+    private var eventIndex = 0
     /// The flow-control credit to return for the last event.
     private var lastStream: Int32 = 0
-    private var lastFlow = 0
+    private var lastFlowControlBytes = 0
 
     var text: [UInt8] = []
     /// The request whose header fields are being received.
@@ -76,14 +76,14 @@ import Safety
     /// The rest of a frame that did not fit into the output buffer.
     var unwritten: ArraySlice<UInt8> = []
 
-    private var idleFrames = idleFramesMax
+    private var overheadFramesLeft = overheadFramesMax
     private var refilledMs: UInt64 = 0
     private(set) var isHostile = false
     /// Nothing more is read from the peer.
     var isRefused = false
 
-    /// The value must be stored at `place`, where the callbacks look for it.
-    init(limits: HTTP2Limits, frameBuffer: HTTP2FrameBuffer, at place: UnsafeMutableRawPointer) {
+    /// The value must be stored at `address`, where the callbacks look for it.
+    init(limits: HTTP2Limits, frameBuffer: HTTP2FrameBuffer, at address: UnsafeMutableRawPointer) {
         self.limits = limits
         self.frameBuffer = frameBuffer
         var session: OpaquePointer?
@@ -94,9 +94,9 @@ import Safety
         unsafe nghttp2_option_set_max_outbound_ack(options, 100)
         unsafe nghttp2_option_set_max_deflate_dynamic_table_size(
             options, limits.avoidsFieldTables ? 0 : Self.replyTableBytes)
-        let result = unsafe frameBuffer.lend { allocator in
+        let result = unsafe frameBuffer.withAllocator { allocator in
             unsafe nghttp2_session_server_new3(
-                &session, Callbacks.shared, place, options, allocator)
+                &session, Callbacks.shared, address, options, allocator)
         }
         unsafe nghttp2_option_del(options)
         invariant(result == 0, "out of memory for an HTTP/2 connection")
@@ -126,7 +126,7 @@ import Safety
     }
 
     var extraBytes: Int {
-        let gone = streamCountMost - streamCount
+        let gone = streamCountPeak - streamCount
         return 2 * fieldBytes
             + (unfinishedCount > 0 ? limits.headBytesMax : 0)
             + (gone > Self.goneStreamsFree ? gone * Self.goneStreamBytes : 0)
@@ -136,20 +136,20 @@ import Safety
     /// A browser has at most about this many requests in flight.
     private static var goneStreamsFree: Int { 100 }
 
-    mutating func add(_ stream: StreamState) -> UnsafeMutablePointer<StreamState> {
-        if unsafe freePlaces.isEmpty {
+    mutating func allocateStream(_ stream: StreamState) -> UnsafeMutablePointer<StreamState> {
+        if unsafe freeSlots.isEmpty {
             let block = UnsafeMutablePointer<StreamState>.allocate(capacity: Self.streamsPerBlock)
             unsafe block.initialize(
                 repeating: StreamState(owner: stream.owner, id: 0), count: Self.streamsPerBlock)
             unsafe blocks.append(block)
-            for place in (0..<Self.streamsPerBlock).reversed() {
-                unsafe freePlaces.append(block + place)
+            for index in (0..<Self.streamsPerBlock).reversed() {
+                unsafe freeSlots.append(block + index)
             }
         }
-        let place = unsafe freePlaces.removeLast()
-        unsafe place.pointee = stream
+        let slot = unsafe freeSlots.removeLast()
+        unsafe slot.pointee = stream
         unfinishedCount += 1
-        return unsafe place
+        return unsafe slot
     }
 
     /// Visits the streams. `visit` may use the session, and may free its stream.
@@ -159,52 +159,52 @@ import Safety
     ) {
         for index in unsafe state.pointee.blocks.indices {
             let block = unsafe state.pointee.blocks[index]
-            for place in 0..<streamsPerBlock where unsafe block[place].id != 0 {
-                unsafe visit(block + place)
+            for index in 0..<streamsPerBlock where unsafe block[index].id != 0 {
+                unsafe visit(block + index)
             }
         }
     }
 
-    private mutating func freeBlocks() {
+    private mutating func freeStreamBlocks() {
         for index in unsafe blocks.indices { unsafe blocks[index].deallocate() }
         unsafe blocks = []
-        unsafe freePlaces = []
+        unsafe freeSlots = []
     }
 
     /// Announces a stream whose request head is complete.
-    mutating func announce(_ stream: UnsafeMutablePointer<StreamState>) {
+    mutating func announceStream(_ stream: UnsafeMutablePointer<StreamState>) {
         unsafe stream.pointee.isAnnounced = true
         unfinishedCount -= 1
         streamCount += 1
-        streamCountMost = max(streamCountMost, streamCount)
+        streamCountPeak = max(streamCountPeak, streamCount)
     }
 
     mutating func free(_ stream: UnsafeMutablePointer<StreamState>) {
         if unsafe stream.pointee.isAnnounced { streamCount -= 1 } else { unfinishedCount -= 1 }
         if !partialHeads.isEmpty { unsafe partialHeads[stream.pointee.id] = nil }
         unsafe stream.pointee.id = 0
-        unsafe freePlaces.append(stream)
+        unsafe freeSlots.append(stream)
     }
 
-    mutating func refill(_ nowMs: UInt64) {
-        let earned = (nowMs &- refilledMs) / Self.idleFrameMs
+    mutating func refillOverheadFrameBudget(nowMs: UInt64) {
+        let earned = (nowMs &- refilledMs) / Self.overheadFrameMs
         guard earned > 0 else { return }
         refilledMs = nowMs
-        idleFrames = min(Self.idleFramesMax, idleFrames + Int(clamping: earned))
+        overheadFramesLeft = min(Self.overheadFramesMax, overheadFramesLeft + Int(clamping: earned))
     }
 
     /// Counts a frame that costs work but carries nothing: a ping, settings, a reset, empty data or
     /// a malformed request.
-    mutating func countIdleFrame() {
-        idleFrames -= 1
-        if idleFrames < 0 { isHostile = true }
+    mutating func countOverheadFrame() {
+        overheadFramesLeft -= 1
+        if overheadFramesLeft < 0 { isHostile = true }
     }
 
-    mutating func next() -> HTTP2Event? {
-        settleFlow()
-        while place < events.count {
-            let event = events[place]
-            place += 1
+    mutating func nextEvent() -> HTTP2Event? {
+        returnLastFlowCredit()
+        while eventIndex < events.count {
+            let event = events[eventIndex]
+            eventIndex += 1
             let stream = unsafe HTTP2Stream(state: event.stream)
             if event.kind == .closed {
                 let connection = unsafe event.stream.pointee.connection
@@ -213,9 +213,9 @@ import Safety
                 continue
             }
             unsafe lastStream = event.stream.pointee.id
-            lastFlow = event.flow
+            lastFlowControlBytes = event.flowControlBytes
             if unsafe event.stream.pointee.isReleased {
-                settleFlow()
+                returnLastFlowCredit()
                 continue
             }
             switch event.kind {
@@ -233,35 +233,35 @@ import Safety
             case .closed: continue
             }
         }
-        forgetEvents()
+        clearEvents()
         return nil
     }
 
     /// Returns flow-control credit for the bytes delivered last, unless their stream is paused.
-    private mutating func settleFlow() {
-        guard lastFlow > 0 else { return }
-        let flow = lastFlow
-        lastFlow = 0
+    private mutating func returnLastFlowCredit() {
+        guard lastFlowControlBytes > 0 else { return }
+        let byteCount = lastFlowControlBytes
+        lastFlowControlBytes = 0
         if let data = unsafe nghttp2_session_get_stream_user_data(handle, lastStream) {
             let stream = unsafe data.assumingMemoryBound(to: StreamState.self)
             if unsafe stream.pointee.isPaused {
-                unconsumed[lastStream, default: 0] += flow
+                unconsumed[lastStream, default: 0] += byteCount
                 return
             }
         }
-        unsafe nghttp2_session_consume(handle, lastStream, flow)
+        unsafe nghttp2_session_consume(handle, lastStream, byteCount)
     }
 
-    mutating func dropInput() {
-        events.removeSubrange(..<place)
-        place = 0
+    mutating func dropUndeliveredInput() {
+        events.removeSubrange(..<eventIndex)
+        eventIndex = 0
         events.removeAll { $0.kind == .received }
     }
 
     /// Clears the events. An idle connection keeps no buffers.
-    private mutating func forgetEvents() {
-        place = 0
-        if streamCount + unfinishedCount == 0, unsafe blocks.count > 1 { freeBlocks() }
+    private mutating func clearEvents() {
+        eventIndex = 0
+        if streamCount + unfinishedCount == 0, unsafe blocks.count > 1 { freeStreamBlocks() }
         events = []
         text = []
         reply = ReplyHead()
@@ -285,7 +285,7 @@ import Safety
 
     // MARK: What nghttp2 reports
 
-    mutating func frameBegins(_ head: nghttp2_frame_hd) {
+    mutating func handleFrameStart(_ head: nghttp2_frame_hd) {
         switch nghttp2_frame_type(UInt32(head.type)) {
         case NGHTTP2_HEADERS: fieldBytes = head.length
         case NGHTTP2_CONTINUATION: fieldBytes += head.length
@@ -293,35 +293,39 @@ import Safety
         }
     }
 
-    mutating func requestReceived(_ stream: UnsafeMutablePointer<StreamState>, ends: Bool) {
+    mutating func handleRequestHead(
+        _ stream: UnsafeMutablePointer<StreamState>, endsStream ends: Bool
+    ) {
         let request = request
         if request.isForged {
-            countIdleFrame()
-            unsafe reset(stream.pointee.id, NGHTTP2_PROTOCOL_ERROR)
+            countOverheadFrame()
+            unsafe resetStream(stream.pointee.id, code: NGHTTP2_PROTOCOL_ERROR)
             return
         }
-        unsafe stream.pointee.isToHead = request.isToHead
+        unsafe stream.pointee.isHeadRequest = request.isHeadRequest
         unsafe stream.pointee.isTunnel = request.isTunnel
         let framing: StreamState.Framing =
             if request.isTunnel { .tunnel } else if ends { .none } else if request.hasLength {
                 .length
             } else { .chunks }
         unsafe stream.pointee.framing = framing
-        let isFirstRequest = streamCountMost == 0
+        let isFirstRequest = streamCountPeak == 0
         if isFirstRequest, limits.avoidsFieldTables { dropRequestTableIfSupported() }
-        unsafe announce(stream)
-        unsafe addText(stream) { request.write(into: &$0, framing: framing) }
+        unsafe announceStream(stream)
+        unsafe queueRequestText(for: stream) { request.write(into: &$0, framing: framing) }
         if ends, request.isTunnel {
             unsafe events.append(.init(kind: .ended, stream: stream))
         }
     }
 
-    mutating func add(_ stream: UnsafeMutablePointer<StreamState>, _ text: StaticString) {
-        unsafe addText(stream) { $0.append(static: text) }
+    mutating func queueRequestText(
+        for stream: UnsafeMutablePointer<StreamState>, _ text: StaticString
+    ) {
+        unsafe queueRequestText(for: stream) { $0.append(static: text) }
     }
 
-    mutating func addText(
-        _ stream: UnsafeMutablePointer<StreamState>, _ write: (inout [UInt8]) -> Void
+    mutating func queueRequestText(
+        for stream: UnsafeMutablePointer<StreamState>, writing write: (inout [UInt8]) -> Void
     ) {
         let start = text.count
         write(&text)

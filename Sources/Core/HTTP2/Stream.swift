@@ -15,15 +15,15 @@ import Safety
     }
 
     /// The owner's number for the stream's connection.
-    public var carrier: UInt32 { unsafe state.pointee.owner.pointee.connection }
+    public var parentConnection: UInt32 { unsafe state.pointee.owner.pointee.connection }
 
     /// Sends the session's `heartbeat` as part of the body, before the bytes of any later `send`.
     /// No event follows. It is left out while a send is in flight.
     public func sendHeartbeat() {
-        guard unsafe state.pointee.isResting || state.pointee.isDeferred,
+        guard unsafe state.pointee.isBodyIdle || state.pointee.isDeferred,
             unsafe !state.pointee.isGone
         else { return }
-        unsafe state.pointee.owesHeartbeat = true
+        unsafe state.pointee.isHeartbeatPending = true
         unsafe resumeBody()
     }
 
@@ -36,8 +36,8 @@ import Safety
         unsafe state.pointee.pendingCount = UInt32(count)
         if unsafe !state.pointee.hasHead {
             let text = unsafe RawSpan(unsafeBuffer: .init(start: bytes, count: count))
-            let used = unsafe session.pointee.readHead(of: &state.pointee, from: text)
-            unsafe state.pointee.skipPending(used)
+            let used = unsafe session.pointee.consumeReplyHead(of: &state.pointee, from: text)
+            unsafe state.pointee.advancePendingSend(used)
         }
         unsafe resumeBody()
     }
@@ -46,8 +46,8 @@ import Safety
     public func finishSending() {
         guard unsafe !state.pointee.isGone else { return }
         guard unsafe state.pointee.hasHead else { return unsafe reset(NGHTTP2_INTERNAL_ERROR) }
-        if unsafe state.pointee.reader.goesToTheEnd {
-            unsafe state.pointee.reader.end()
+        if unsafe state.pointee.reader.endsAtClose {
+            unsafe state.pointee.reader.endBody()
             unsafe resumeBody()
         } else if unsafe !state.pointee.reader.isDone {
             unsafe reset(NGHTTP2_INTERNAL_ERROR)
@@ -55,11 +55,11 @@ import Safety
     }
 
     /// Pauses receiving. The client stops sending once the stream's flow-control window is full.
-    public func pause() { unsafe state.pointee.isPaused = true }
+    public func pauseReceiving() { unsafe state.pointee.isPaused = true }
 
-    public func receive() {
+    public func resumeReceiving() {
         unsafe state.pointee.isPaused = false
-        unsafe session.pointee.returnCredit(state.pointee.id)
+        unsafe session.pointee.returnFlowCredit(forStream: state.pointee.id)
     }
 
     /// Abandons the stream; `.closed` follows. The bytes of a pending send are no longer read.
@@ -70,7 +70,7 @@ import Safety
             unsafe nghttp2_session_set_stream_user_data(
                 session.pointee.handle, state.pointee.id, nil)
         }
-        unsafe session.pointee.returnCredit(state.pointee.id)
+        unsafe session.pointee.returnFlowCredit(forStream: state.pointee.id)
         unsafe state.pointee.isReleased = true
         unsafe state.pointee.pending = nil
         unsafe state.pointee.owner.pointee.events.append(.init(kind: .closed, stream: state))
@@ -81,12 +81,12 @@ import Safety
     private var session: UnsafeMutablePointer<SessionState> { unsafe state.pointee.owner }
 
     private func reset(_ code: nghttp2_error_code) {
-        unsafe session.pointee.reset(state.pointee.id, code)
+        unsafe session.pointee.resetStream(state.pointee.id, code: code)
     }
 
     private func resumeBody() {
         let isRead = unsafe session.pointee.resumeBody(of: &state.pointee)
-        if !isRead { unsafe StreamState.dropPending(state) }
+        if !isRead { unsafe StreamState.completePendingSend(state) }
     }
 }
 
@@ -105,7 +105,7 @@ import Safety
     var reader = ReplyReader()
     var framing = Framing.none
     private var bits: UInt16 = 0
-    /// 0: this place holds no stream.
+    /// 0: this slot holds no stream.
     var id: Int32
     var connection = UInt32.max
     var pendingCount: UInt32 = 0
@@ -115,7 +115,7 @@ import Safety
         self.id = id
     }
 
-    var isToHead: Bool {
+    var isHeadRequest: Bool {
         get { self[0] }
         set { self[0] = newValue }
     }
@@ -148,7 +148,7 @@ import Safety
         set { self[6] = newValue }
     }
     /// All of the body so far is sent. nghttp2 keeps nothing for the rest until `resumeBody`.
-    var isResting: Bool {
+    var isBodyIdle: Bool {
         get { self[7] }
         set { self[7] = newValue }
     }
@@ -161,7 +161,7 @@ import Safety
         get { self[9] }
         set { self[9] = newValue }
     }
-    var owesHeartbeat: Bool {
+    var isHeartbeatPending: Bool {
         get { self[10] }
         set { self[10] = newValue }
     }
@@ -176,13 +176,13 @@ import Safety
         set { bits = newValue ? bits | 1 << bit : bits & ~(1 << bit) }
     }
 
-    mutating func skipPending(_ count: Int) {
+    mutating func advancePendingSend(_ count: Int) {
         unsafe pending = pending?.advanced(by: count)
         pendingCount -= UInt32(count)
     }
 
     /// Completes the pending send.
-    static func dropPending(_ stream: UnsafeMutablePointer<StreamState>) {
+    static func completePendingSend(_ stream: UnsafeMutablePointer<StreamState>) {
         guard unsafe stream.pointee.pending != nil else { return }
         unsafe stream.pointee.pending = nil
         unsafe stream.pointee.owner.pointee.events.append(.init(kind: .sent, stream: stream))
@@ -191,30 +191,30 @@ import Safety
     /// Copies the available body bytes. It also consumes the framing after them, so that the end of
     /// the body is detected together with its last bytes.
     static func readBody(
-        _ stream: UnsafeMutablePointer<StreamState>, into room: UnsafeMutablePointer<UInt8>,
+        _ stream: UnsafeMutablePointer<StreamState>, into buffer: UnsafeMutablePointer<UInt8>,
         count: Int
     ) -> Int {
         var copied = 0
-        if unsafe stream.pointee.owesHeartbeat {
-            unsafe stream.pointee.owesHeartbeat = false
+        if unsafe stream.pointee.isHeartbeatPending {
+            unsafe stream.pointee.isHeartbeatPending = false
             let text = unsafe stream.pointee.owner.pointee.limits.heartbeat
             // Half a heartbeat would spoil the next event.
             if text.utf8CodeUnitCount <= count {
                 copied = text.utf8CodeUnitCount
-                unsafe memcpy(room, text.utf8Start, copied)
+                unsafe memcpy(buffer, text.utf8Start, copied)
             }
         }
         while let bytes = unsafe stream.pointee.pending {
             var start = 0
             let text = unsafe RawSpan(
                 unsafeBuffer: .init(start: bytes, count: Int(stream.pointee.pendingCount)))
-            let payload = unsafe stream.pointee.reader.payload(text, &start)
+            let payload = unsafe stream.pointee.reader.skipToPayload(in: text, from: &start)
             let part = min(payload, count - copied)
-            unsafe stream.pointee.skipPending(start + part)
-            if payload == 0 { unsafe dropPending(stream) }
+            unsafe stream.pointee.advancePendingSend(start + part)
+            if payload == 0 { unsafe completePendingSend(stream) }
             if part == 0 { break }
-            unsafe memcpy(room + copied, bytes + start, part)
-            unsafe stream.pointee.reader.took(part)
+            unsafe memcpy(buffer + copied, bytes + start, part)
+            unsafe stream.pointee.reader.consumePayload(part)
             copied += part
         }
         return copied

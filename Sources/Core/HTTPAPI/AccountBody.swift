@@ -39,7 +39,7 @@ public enum AccountBody {
             throw RequestRefusal(status: .unsupportedMediaType, message: .notSentAsJSON)
         }
         var room = unsafe ByteWriter(scratch, capacity: scratchBytes)
-        guard Percent.decode(user, as: .path, into: &room) != nil else {
+        guard PercentEncoding.decode(user, as: .path, into: &room) != nil else {
             throw .bad(.badEscape)
         }
         let name = room.bytes()

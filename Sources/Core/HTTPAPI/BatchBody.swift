@@ -85,7 +85,7 @@ public struct BatchReply {
     private static func addMember(_ key: [UInt8], value: ArraySlice<UInt8>, to text: inout [UInt8])
     {
         if !text.isEmpty { text.append(UInt8(ascii: ",")) }
-        text += LooseText.quoted(key)
+        text += LossyJSONString.quoted(key)
         text.append(UInt8(ascii: ":"))
         text += value
     }

@@ -39,24 +39,24 @@ public struct CrossOrigins: Sendable {
     /// Lets a page that may read a reply also see its HTTP version.
     public func allowTiming(_ number: UInt8, into writer: inout ByteWriter) {
         if number > 0 {
-            HTTPReplyHead.begin("Timing-Allow-Origin", into: &writer)
+            HTTPReplyHead.writeFieldName("Timing-Allow-Origin", into: &writer)
             let origin = named[Int(number) - 1]
             writer.write(origin.bytes)
         } else if allowsAny {
-            HTTPReplyHead.field("Timing-Allow-Origin", "*", into: &writer)
+            HTTPReplyHead.writeField("Timing-Allow-Origin", "*", into: &writer)
         }
     }
 
     /// Writes the header fields that let the origin with this number read a reply.
     public func allow(_ number: UInt8, into writer: inout ByteWriter) {
         if number > 0 {
-            HTTPReplyHead.begin("Access-Control-Allow-Origin", into: &writer)
+            HTTPReplyHead.writeFieldName("Access-Control-Allow-Origin", into: &writer)
             let origin = named[Int(number) - 1]
             writer.write(origin.bytes)
-            HTTPReplyHead.field("Access-Control-Allow-Credentials", "true", into: &writer)
+            HTTPReplyHead.writeField("Access-Control-Allow-Credentials", "true", into: &writer)
         } else if allowsAny {
-            HTTPReplyHead.field("Access-Control-Allow-Origin", "*", into: &writer)
+            HTTPReplyHead.writeField("Access-Control-Allow-Origin", "*", into: &writer)
         }
-        if !named.isEmpty { HTTPReplyHead.field("Vary", "Origin", into: &writer) }
+        if !named.isEmpty { HTTPReplyHead.writeField("Vary", "Origin", into: &writer) }
     }
 }

@@ -50,10 +50,10 @@ public enum EntityTag {
         let place = unsafe start + 9 + writer.count
         unsafe place.storeBytes(of: 0x2D, as: UInt8.self)
         unsafe place.storeBytes(
-            of: DigitText.eightHexDigits(UInt32(truncatingIfNeeded: stamp.rawValue >> 32)),
+            of: DigitText.packEightHexDigits(UInt32(truncatingIfNeeded: stamp.rawValue >> 32)),
             toByteOffset: 1, as: UInt64.self)
         unsafe place.storeBytes(
-            of: DigitText.eightHexDigits(UInt32(truncatingIfNeeded: stamp.rawValue)),
+            of: DigitText.packEightHexDigits(UInt32(truncatingIfNeeded: stamp.rawValue)),
             toByteOffset: 9, as: UInt64.self)
         // The quote, and two line ends.
         unsafe place.storeBytes(of: 0x0A_0D0A_0D22, toByteOffset: 17, as: UInt64.self)
@@ -65,7 +65,7 @@ public enum EntityTag {
     /// How many bytes `write` writes.
     @inlinable
     public static func byteCount(version: UInt64) -> Int {
-        ByteWriter.decimalDigits(of: version) + bytesMax - 20
+        ByteWriter.decimalDigitCount(of: version) + bytesMax - 20
     }
 
     /// The parsed meaning of a tag.

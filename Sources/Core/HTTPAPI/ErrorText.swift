@@ -105,7 +105,7 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
 
     /// The sentence in an error's body that another node has sent. nil: the body is no error.
     public init?(foreignBody body: [UInt8]) {
-        guard case .found(let range) = JSONScanner.find("error", in: body.bytes),
+        guard case .found(let range) = JSONScanner.findMember("error", in: body.bytes),
             let message = JSONString.decoded(body.bytes.extracting(range))
         else { return nil }
         content = .built(message)
@@ -137,12 +137,12 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     private static let opening: StaticString = "{\"error\":"
 
     public static func bodyCount(_ message: RawSpan) -> Int {
-        opening.utf8CodeUnitCount + LooseText.byteCount(message) + 1
+        opening.utf8CodeUnitCount + LossyJSONString.encodedCount(message) + 1
     }
 
     public static func write(_ message: RawSpan, into writer: inout ByteWriter) {
         writer.write(opening)
-        LooseText.write(message, into: &writer)
+        LossyJSONString.write(message, into: &writer)
         writer.write(byte: UInt8(ascii: "}"))
     }
 

@@ -33,7 +33,7 @@ public struct FileTarget {
     public init?(_ request: borrowing Request, scratch: ByteWriter) {
         var writer = scratch
         guard request.path.begins(with: "/file/"),
-            Percent.decode(request.path, as: .path, into: &writer) != nil
+            PercentEncoding.decode(request.path, as: .path, into: &writer) != nil
         else { return nil }
         let rest = Array(writer.bytes(from: "/file/".utf8.count))
         isFolder = rest.isEmpty || rest.last == UInt8(ascii: "/")

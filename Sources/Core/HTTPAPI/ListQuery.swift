@@ -36,7 +36,7 @@ public struct ListQuery: ~Escapable {
     /// `items` is the query in `bytes`. The result points into `bytes` and `scratch`.
     @_lifetime(copy bytes, copy scratch)
     public static func parse(_ items: QueryItems, _ bytes: RawSpan, scratch: ByteWriter) -> Parsed {
-        invariant(scratch.hasRoom(scratchBytesMin), "no room to decode the query of a list")
+        invariant(scratch.hasCapacity(scratchBytesMin), "no room to decode the query of a list")
         var writer = scratch
         var items = items
         var query = ListQuery()
@@ -94,9 +94,9 @@ public struct ListQuery: ~Escapable {
     ) -> RawSpan? {
         if raw.count > 3 * bytesMax { return nil }
         var text = raw
-        if !Percent.isPlain(raw, as: .query) {
+        if !PercentEncoding.isPlain(raw, as: .query) {
             let before = writer.count
-            guard Percent.decode(raw, as: .query, into: &writer) != nil else {
+            guard PercentEncoding.decode(raw, as: .query, into: &writer) != nil else {
                 return nil
             }
             text = writer.bytes(from: before)
@@ -114,7 +114,7 @@ extension ListQuery {
         writer.write("?")
         if !prefix.isEmpty {
             writer.write("prefix=")
-            Percent.encode(prefix, into: &writer)
+            PercentEncoding.encode(prefix, into: &writer)
             writer.write("&")
         }
         if limit != ListQuery.unlimited {
@@ -149,7 +149,7 @@ public enum Cursor {
         let before = writer.count
         let roomCount = Base64.decodedCountMax(text.count)
         let room = unsafe UnsafeMutableRawBufferPointer(
-            start: writer.reserve(roomCount), count: roomCount)
+            start: writer.appendUninitialized(roomCount), count: roomCount)
         guard let count = unsafe Base64.decode(text, .urlSafe, into: room), count > 0 else {
             writer.rewind(to: before)
             return nil

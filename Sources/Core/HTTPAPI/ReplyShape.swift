@@ -40,7 +40,7 @@ extension ReplyShape {
     /// The compression that an Accept-Encoding field prefers.
     @inlinable
     public init(accepting field: RawSpan) {
-        switch ContentCoding.preferred(by: field) {
+        switch ContentCoding.preferred(acceptEncoding: field) {
         case .identity: self = []
         case .gzip: self = .gzip
         case .zstd: self = .zstd

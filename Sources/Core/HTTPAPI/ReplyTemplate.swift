@@ -16,9 +16,10 @@ public struct ReplyTemplate {
         count = unsafe span.withUnsafeMutableBufferPointer { place in
             var writer = unsafe ByteWriter(
                 place.baseAddress.unsafelyUnwrapped, capacity: place.count)
-            HTTPReplyHead.start(status, keepAlive: true, date: date, into: &writer)
-            HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
-            HTTPReplyHead.begin("Content-Length", into: &writer)
+            HTTPReplyHead.writeStatusAndCommonFields(
+                status, keepAlive: true, date: date, into: &writer)
+            HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
+            HTTPReplyHead.writeFieldName("Content-Length", into: &writer)
             return writer.count
         }
     }
@@ -55,6 +56,6 @@ public struct ReplyTemplate {
     @inlinable @inline(__always)
     public mutating func write(contentLength: Int, into writer: inout ByteWriter) {
         let headCount = prepare(contentLength: contentLength)
-        unsafe copyPrepared(to: writer.reserve(headCount))
+        unsafe copyPrepared(to: writer.appendUninitialized(headCount))
     }
 }

@@ -35,10 +35,10 @@ extension Request {
 
     /// Where the token is in `bytes`: in its field, or in `?access_token=`.
     public var tokenPlace: Range<Int>? {
-        if let field = unsafe head.pointee.range(.xAPIKey) {
+        if let field = unsafe head.pointee.valueRange(of: .xAPIKey) {
             return Int(field.start)..<Int(field.end)
         }
-        if let field = unsafe head.pointee.range(.authorization) {
+        if let field = unsafe head.pointee.valueRange(of: .authorization) {
             guard case .bearer(let place) = AuthorizationHeader.parse(slice(field)) else {
                 return nil
             }
@@ -145,7 +145,8 @@ extension Request {
         while let item = items.next(in: all) {
             guard QueryName.isNamed(all.slice(item.name), name) else { continue }
             var writer = scratch
-            guard Percent.decode(all.slice(item.value), as: .query, into: &writer) != nil else {
+            guard PercentEncoding.decode(all.slice(item.value), as: .query, into: &writer) != nil
+            else {
                 return ""
             }
             return String(decoding: writer.bytes())

@@ -49,20 +49,20 @@ public import Wire
 
     /// Whether the request asks to switch to WebSocket.
     public var opening: WebSocketHandshake.Verdict {
-        unsafe WebSocketHandshake.judge(head.pointee, bytes.bytes)
+        unsafe WebSocketHandshake.validate(head.pointee, in: bytes.bytes)
     }
 
     /// A field's value, or nil if the request does not have the field.
     @inlinable @inline(__always)
     public func field(_ field: HTTPKnownField) -> UnsafeRawBufferPointer? {
-        guard let range = unsafe head.pointee.range(field) else { return nil }
+        guard let range = unsafe head.pointee.valueRange(of: field) else { return nil }
         return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])
     }
 
     /// The same as a span.
     @inlinable @inline(__always) @_lifetime(borrow self)
     public func value(of field: HTTPKnownField) -> RawSpan? {
-        guard let range = unsafe head.pointee.range(field) else { return nil }
+        guard let range = unsafe head.pointee.valueRange(of: field) else { return nil }
         return slice(range)
     }
 

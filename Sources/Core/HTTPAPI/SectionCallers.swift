@@ -2,11 +2,11 @@ public import Keyspace
 public import Safety
 public import Wire
 
-/// Caches the identity for each header section in `HTTPHeadMemo`. Identical sections contain the
+/// Caches the identity for each header section in `HTTPHeadCache`. Identical sections contain the
 /// same token, so a plain read of a non-public table can skip the token check.
 public struct SectionCallers: ~Copyable {
     @usableFromInline struct Entry: BitwiseCopyable {
-        @usableFromInline var section = HTTPHeadMemo.Section.none
+        @usableFromInline var section = HTTPHeadCache.Section.none
         @usableFromInline var caller = Caller.nobody
         @usableFromInline var endsAtMs: Int64 = 0
         /// The number of revocations at the time when the token was checked.
@@ -22,11 +22,11 @@ public struct SectionCallers: ~Copyable {
 
     /// Each shard makes one, and keeps it until the process ends.
     public init() {
-        callers = ImmortalArray(count: HTTPHeadMemo.Section.count) { _ in Entry() }
+        callers = ImmortalArray(count: HTTPHeadCache.Section.count) { _ in Entry() }
     }
 
     public mutating func remember(
-        _ section: HTTPHeadMemo.Section, _ caller: Caller, endsAtMs: Int64, ends: Int,
+        _ section: HTTPHeadCache.Section, _ caller: Caller, endsAtMs: Int64, ends: Int,
         hasLocalHead: Bool
     ) {
         callers[section.entry] = Entry(
@@ -37,7 +37,7 @@ public struct SectionCallers: ~Copyable {
     /// nil: the section has no cached identity, its token has expired, or its login may have been
     /// revoked.
     @inlinable @inline(__always)
-    public func caller(_ section: HTTPHeadMemo.Section, nowMs: Int64, ends: Int) -> Caller? {
+    public func caller(_ section: HTTPHeadCache.Section, nowMs: Int64, ends: Int) -> Caller? {
         let known = callers[section.entry]
         guard known.section == section, nowMs < known.endsAtMs,
             known.ends == ends
@@ -47,7 +47,7 @@ public struct SectionCallers: ~Copyable {
 
     /// Valid only for a section that has a `caller`.
     @inlinable
-    public func hasLocalHead(_ section: HTTPHeadMemo.Section) -> Bool {
+    public func hasLocalHead(_ section: HTTPHeadCache.Section) -> Bool {
         callers[section.entry].hasLocalHead
     }
 }

@@ -150,7 +150,7 @@ public struct SocketRequest: ~Escapable {
 extension SocketRequest {
     @_lifetime(copy message, copy scratch)
     public static func parse(_ message: RawSpan, scratch: ByteWriter) -> Parsed {
-        invariant(scratch.hasRoom(scratchBytesMin), "no room to decode a message")
+        invariant(scratch.hasCapacity(scratchBytesMin), "no room to decode a message")
         var reading = Reading(message, scratch)
         let fault = reading.read()
         if let fault { return .refused(id: reading.request.id, fault) }
@@ -382,7 +382,7 @@ extension SocketRequest {
             guard JSONKind(of: raw) == .number else {
                 return text(member, bytesMax: SocketRequest.conditionBytesMax)
             }
-            guard case .exact(let version) = JSONNumber.integer(raw), version > 0 else {
+            guard case .exact(let version) = JSONNumber.parseInteger(raw), version > 0 else {
                 return nil
             }
             let before = writer.count
@@ -394,7 +394,7 @@ extension SocketRequest {
 
         private mutating func readPage() -> ErrorText? {
             if let raw = raw(.limit) {
-                guard case .exact(let limit) = JSONNumber.integer(raw), limit >= 1,
+                guard case .exact(let limit) = JSONNumber.parseInteger(raw), limit >= 1,
                     limit <= Int64(SocketRequest.limitMax)
                 else { return "limit must be a number from 1 to 10000" }
                 request.limit = Int(limit)
@@ -455,7 +455,7 @@ extension SocketRequest {
 /// A string, decoded into `writer`; nil for any other value, and if the string is longer.
 @_lifetime(copy writer)
 private func decode(_ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter) -> RawSpan? {
-    guard raw.first == 0x22, writer.hasRoom(bytesMax) else { return nil }
+    guard raw.first == 0x22, writer.hasCapacity(bytesMax) else { return nil }
     let before = writer.count
     guard JSONString.writeDecoded(raw, bytesMax: bytesMax, into: &writer) else { return nil }
     return writer.bytes(from: before)

@@ -59,7 +59,9 @@ public struct StreamForm: Equatable, Sendable {
     /// many escapes. Each takes time to decode, and a line break takes six more bytes as raw data.
     public static func rawData(of event: RawSpan) -> [UInt8]? {
         let json = value(of: event)
-        if json.first == 0x22, JSONString.escapeCount(json) > JSONString.escapesMax { return nil }
+        if json.first == 0x22, JSONString.backslashCount(json) > JSONString.escapesMax {
+            return nil
+        }
         let text = JSONString.decoded(json) ?? Array(json)
         let prefix: StaticString = "data: "
         let prefixCount = prefix.utf8CodeUnitCount

@@ -120,7 +120,7 @@ public struct SubscribeQuery {
     }
 
     private static func decoded(_ raw: RawSpan) throws(RequestRefusal) -> [UInt8] {
-        guard let bytes = Percent.decoded(raw, as: .query) else { throw .bad(.badEscape) }
+        guard let bytes = PercentEncoding.decoded(raw, as: .query) else { throw .bad(.badEscape) }
         return bytes
     }
 

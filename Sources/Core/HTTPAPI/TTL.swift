@@ -95,10 +95,10 @@ extension TTL {
     private static let textBytesMax = 32
 
     private static func decoded(_ raw: RawSpan) -> Int64? {
-        if Percent.isPlain(raw, as: .query) { return parse(raw) }
+        if PercentEncoding.isPlain(raw, as: .query) { return parse(raw) }
         guard raw.byteCount <= 3 * textBytesMax else { return nil }
         return ByteWriter.withScratch(capacity: 3 * textBytesMax) { writer in
-            guard Percent.decode(raw, as: .query, into: &writer) != nil else { return nil }
+            guard PercentEncoding.decode(raw, as: .query, into: &writer) != nil else { return nil }
             return parse(writer.bytes())
         }
     }

@@ -6,7 +6,7 @@ public import Wire
 ///
 /// The key is the whole rest of the path, so `/t/key/rooms/7` and `/t/key/rooms%2F7` are the same.
 /// A key may be any bytes, as in RESP. A key that is not UTF-8 is requested with
-/// percent-encoding, and shown in JSON as `LooseText` does.
+/// percent-encoding, and shown in JSON as `LossyJSONString` does.
 public struct TablePath: ~Escapable {
     public enum Kind: UInt8, Sendable {
         /// `/{t}/key/{k}`, and `/key/{k}` of the table `default`.
@@ -159,7 +159,7 @@ public struct TablePath: ~Escapable {
     @inline(never)
     @_lifetime(copy path, copy scratch)
     @usableFromInline static func decoded(_ path: RawSpan, _ scratch: ByteWriter) -> TablePath {
-        invariant(scratch.hasRoom(scratchBytesMin), "no room to decode a path")
+        invariant(scratch.hasCapacity(scratchBytesMin), "no room to decode a path")
         guard path.first == 0x2F else { return TablePath(kind: .none) }
         if path.begins(with: "/v1/") { return own(path, scratch) }
         var writer = scratch
@@ -208,9 +208,9 @@ public struct TablePath: ~Escapable {
         let raw = path.extracting(droppingFirst: start)
         var key = raw
         guard key.count <= 3 * Key.bytesMax else { return TablePath(kind: .badKey) }
-        if !Percent.isPlain(raw, as: .path) {
+        if !PercentEncoding.isPlain(raw, as: .path) {
             var writer = scratch
-            guard Percent.decode(raw, as: .path, into: &writer) != nil else {
+            guard PercentEncoding.decode(raw, as: .path, into: &writer) != nil else {
                 return TablePath(kind: .badEncoding)
             }
             key = writer.bytes(from: scratch.count)
@@ -267,9 +267,9 @@ private struct Segment: ~Escapable {
         let raw = path.extracting(1..<end)
         rest = path.extracting(droppingFirst: end)
         if raw.count > 3 * bytesMax { return Segment(raw, .length) }
-        if Percent.isPlain(raw, as: .path) { return Segment(raw) }
+        if PercentEncoding.isPlain(raw, as: .path) { return Segment(raw) }
         let before = writer.count
-        guard Percent.decode(raw, as: .path, into: &writer) != nil else {
+        guard PercentEncoding.decode(raw, as: .path, into: &writer) != nil else {
             return Segment(raw, .encoding)
         }
         return Segment(writer.bytes(from: before))

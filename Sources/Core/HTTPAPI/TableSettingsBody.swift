@@ -101,7 +101,7 @@ public enum TableSettingsBody {
 
     /// The most bytes that `write` writes.
     static func byteCountMax(_ table: RawSpan) -> Int {
-        LooseText.byteCount(table) + rulesBytesMax
+        LossyJSONString.encodedCount(table) + rulesBytesMax
     }
 
     public static func write(
@@ -110,7 +110,7 @@ public enum TableSettingsBody {
         into writer: inout ByteWriter
     ) {
         writer.write("{\"table\":")
-        LooseText.write(table, into: &writer)
+        LossyJSONString.write(table, into: &writer)
         writer.write(",\"read\":\"")
         writer.write(rules.shownRead.word)
         writer.write("\",\"write\":\"")

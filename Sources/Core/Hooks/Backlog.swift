@@ -6,7 +6,7 @@ public struct Backlog: Sendable {
     private struct Entry {
         var note: HookNote
         let period: Int
-        let payer: Payer
+        let payer: Tenant
     }
 
     /// The memory of a note, besides the bytes of its key.
@@ -54,9 +54,9 @@ public struct Backlog: Sendable {
         queue.pool.capacity = bytesMax
         if note.isFound {
             // A scan paces itself, and a refusal would only start it again.
-            queue.pool.hold(bytes, for: note.payer)
-            queue.add(paid: note.subject, for: note.payer)
-        } else if !queue.add(note.subject, amount: bytes, for: note.payer) {
+            queue.pool.forceAcquire(bytes, for: note.payer)
+            queue.enqueue(alreadyCounted: note.subject, for: note.payer)
+        } else if !queue.tryEnqueue(note.subject, amount: bytes, for: note.payer) {
             return missed.add(MissedChanges(of: note.payer, sinceMs: note.sinceMs))
         }
         notes[note.subject] = Entry(note: note, period: period, payer: note.payer)
@@ -69,10 +69,10 @@ public struct Backlog: Sendable {
 
     public mutating func next() -> HookNote? {
         isTakenEarlier = false
-        guard let subject = queue.next(), let entry = notes.removeValue(forKey: subject) else {
+        guard let subject = queue.popNext(), let entry = notes.removeValue(forKey: subject) else {
             return nil
         }
-        queue.pool.give(Self.noteBytes + subject.text.count, from: entry.payer)
+        queue.pool.release(Self.noteBytes + subject.text.count, from: entry.payer)
         isTakenEarlier = entry.period != period
         if isTakenEarlier { earlierCount -= 1 }
         if queue.isEmpty { notes = [:] }

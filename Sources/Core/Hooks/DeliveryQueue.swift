@@ -182,7 +182,7 @@ public struct DeliveryQueue {
             account.status = status
             account.isStored = true
             if missed.sinceMs < status.missed.sinceMs {
-                // The payers of Pusher's members differ from process to process.
+                // The tenants of Pusher's members differ from process to process.
                 if hook.isForPusher { missed = MissedChanges(of: nil, sinceMs: missed.sinceMs) }
                 let isFirst = account.recoveries.isEmpty
                 miss(missed, account, nowMs)
@@ -498,9 +498,9 @@ public struct DeliveryQueue {
 
     // MARK: Deliveries
 
-    /// Calls `body` with the pool that has a delivery's memory, and with its payer there.
+    /// Calls `body` with the pool that has a delivery's memory, and with its tenant there.
     private mutating func withPool<Value>(
-        of pending: PendingDelivery, _ account: HookAccount, _ body: (inout Pool, Payer) -> Value
+        of pending: PendingDelivery, _ account: HookAccount, _ body: (inout Pool, Tenant) -> Value
     ) -> Value {
         account.isPush
             ? body(&pushPool, .user(named: account.maker)) : body(&account.due.pool, pending.payer)
@@ -518,7 +518,7 @@ public struct DeliveryQueue {
         }
         return withPool(of: pending, account) { pool, payer in
             pool.capacity = capacity
-            if pool.hasRoom(pending.bytes, for: payer) { return true }
+            if pool.hasCapacity(pending.bytes, for: payer) { return true }
             pool.countRefusal(of: pending.bytes, for: payer)
             return false
         }
@@ -530,7 +530,7 @@ public struct DeliveryQueue {
         account.deliveries[pending.subject] = pending
         account.enqueue(pending)
         count(pending.event.weight, account)
-        withPool(of: pending, account) { $0.hold(pending.bytes, for: $1) }
+        withPool(of: pending, account) { $0.forceAcquire(pending.bytes, for: $1) }
         guard !account.isPush else { return }
         webhookBytes += pending.bytes
         if pending.isRecovered {
@@ -565,7 +565,7 @@ public struct DeliveryQueue {
         pending.isSettled = true
         account.remove(pending)
         count(-pending.event.weight, account)
-        withPool(of: pending, account) { $0.give(pending.bytes, from: $1) }
+        withPool(of: pending, account) { $0.release(pending.bytes, from: $1) }
         if !account.isPush { webhookBytes -= pending.bytes }
         touch(account, pending)
         // Nothing counts a settled delivery, so these must not pile up until the next save.

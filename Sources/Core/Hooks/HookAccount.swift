@@ -5,7 +5,8 @@ import Pools
 final class HookAccount: Scheduled {
     /// A scan waits while this many of the deliveries that it has added are pending.
     private static let recoveredMax = 256
-    /// So many scans may each be for one payer. Then keys of one that always fail hold up no other.
+    /// So many scans may each be for one tenant. Then keys of one that always fail hold up no
+    /// other.
     private static let recoveriesMax = 16
     /// So many deliveries become due in one step, which keeps a shard's turn short.
     private static let dueAtOnceMax = 1024
@@ -30,12 +31,12 @@ final class HookAccount: Scheduled {
     var ages = Schedule<Scheduled>()
     /// The numbers of the deliveries whose last attempt has failed.
     var failing: Set<UInt64> = []
-    /// At most two for a payer: one whose scan has begun, and one for what was missed since.
+    /// At most two for a tenant: one whose scan has begun, and one for what was missed since.
     var recoveries: [Recovery] = []
-    /// The payer of the scan that takes a step now.
-    var scannedPayer: Payer?
-    /// The pending deliveries that scans have added, by the scan's payer.
-    var recoveredCounts: [Payer?: Int] = [:]
+    /// The tenant of the scan that takes a step now.
+    var scannedPayer: Tenant?
+    /// The pending deliveries that scans have added, by the scan's tenant.
+    var recoveredCounts: [Tenant?: Int] = [:]
     /// A scan has finished. The status must ask for it until what it has found is stored.
     var hasUnsavedFinds = false
     var sendingCount = 0
@@ -106,12 +107,12 @@ final class HookAccount: Scheduled {
             waiting.set(pending, dueMs: nil)
             if due.isEmpty { collectedMs = pending.dueMs }
             pending.isDue = true
-            due.add(paid: pending, for: pending.payer)
+            due.enqueue(alreadyCounted: pending, for: pending.payer)
         }
     }
 
     func takeDue() -> PendingDelivery? {
-        let pending = due.next()
+        let pending = due.popNext()
         pending?.isDue = false
         return pending
     }
@@ -127,7 +128,7 @@ final class HookAccount: Scheduled {
         deliveries[pending.subject] = nil
         waiting.set(pending, dueMs: nil)
         failing.remove(pending.number)
-        if pending.isDue { due.remove(of: pending.payer) { $0 === pending } }
+        if pending.isDue { due.removeAll(of: pending.payer) { $0 === pending } }
         if let age = pending.age { ages.set(age, dueMs: nil) }
         if pending.isRecovered, let count = recoveredCounts[pending.scannedPayer] {
             recoveredCounts[pending.scannedPayer] = count > 1 ? count - 1 : nil
@@ -138,7 +139,7 @@ final class HookAccount: Scheduled {
     /// request must end before it can be dropped, or its next could overtake it.
     var firstToDrop: PendingDelivery? {
         let idle = deliveries.values.filter { !$0.isSending }
-        var weights: [Payer: Int] = [:]
+        var weights: [Tenant: Int] = [:]
         for pending in idle { weights[pending.payer, default: 0] += pending.event.weight }
         let most = weights.values.max()
         return idle.lazy.filter { weights.count == 1 || weights[$0.payer] == most }

@@ -39,7 +39,8 @@ public enum HookBody {
             throw HookFault("topics must be a list of 1 to 64 strings: table/key, or table/prefix*")
         }
         var hook = Hook(
-            topics: topics, url: object.text("url") ?? [], secret: secret, point: [], waitMs: 0,
+            topics: topics, url: object.string(forField: "url") ?? [], secret: secret, point: [],
+            waitMs: 0,
             maker: maker)
         guard (given("url") == nil) != (given("push") == nil) else {
             throw HookFault("A hook needs either url or push")
@@ -47,9 +48,10 @@ public enum HookBody {
         if let push = given("push") {
             let subscription = JSONText(object: push.bytes, membersMax: 16)
             let keys = subscription?["keys"].flatMap { JSONText(object: $0.bytes, membersMax: 16) }
-            guard let endpoint = subscription?.text("endpoint"),
+            guard let endpoint = subscription?.string(forField: "endpoint"),
                 let receiver = WebPush.Receiver(
-                    p256dh: keys?.text("p256dh") ?? [], auth: keys?.text("auth") ?? [])
+                    p256dh: keys?.string(forField: "p256dh") ?? [],
+                    auth: keys?.string(forField: "auth") ?? [])
             else {
                 throw HookFault(
                     "push must be a browser's PushSubscription: endpoint, and keys with p256dh and auth"
@@ -81,7 +83,8 @@ public enum HookBody {
 
     public static func seen(_ body: [UInt8]) throws(HookFault) -> (Subject, LogOffset) {
         guard let object = object(body, of: ["seen", "offset"]),
-            let log = subject(object.text("seen")), let text = object.text("offset"),
+            let log = subject(object.string(forField: "seen")),
+            let text = object.string(forField: "offset"),
             let offset = LogOffset(text.bytes)
         else {
             throw HookFault(

@@ -65,7 +65,7 @@ public struct HookNote: Sendable {
     /// The number of the record's owner.
     public var owner: UInt32
     /// Whose turn it takes, and whose share it fills.
-    public var payer: Payer
+    public var payer: Tenant
     /// A scan for the changes since this time finds all of this one.
     public var sinceMs: Int64
     public var stamp: Stamp

@@ -3,24 +3,24 @@ public import Pools
 
 /// Changes for which a queue had no room. Their records still have them, so a scan can find them.
 public struct MissedChanges: Equatable, Sendable {
-    /// With more payers than this, the scan looks for the changes of all.
+    /// With more tenants than this, the scan looks for the changes of all.
     private static let payersMax = 1024
 
     public private(set) var sinceMs = Int64.max
     /// nil: all.
-    private var payers: Set<Payer>? = []
+    private var payers: Set<Tenant>? = []
 
     public init() {}
 
-    /// `payer` is nil for the changes of all.
-    public init(of payer: Payer?, sinceMs: Int64) {
+    /// `tenant` is nil for the changes of all.
+    public init(of payer: Tenant?, sinceMs: Int64) {
         payers = payer.map { [$0] }
         self.sinceMs = sinceMs
     }
 
     init(from read: inout Unpacker) {
         sinceMs = read.takeVarint()
-        let stored = (0..<read.takeVarintCount()).map { _ in Payer(number: read.takeVarint()) }
+        let stored = (0..<read.takeVarintCount()).map { _ in Tenant(number: read.takeVarint()) }
         payers = stored.isEmpty ? nil : Set(stored)
     }
 
@@ -32,21 +32,21 @@ public struct MissedChanges: Equatable, Sendable {
 
     public var isEmpty: Bool { sinceMs == .max }
 
-    /// Whether changes of the note's payer are missing. A shard counts all of Pusher's records as
+    /// Whether changes of the note's tenant are missing. A shard counts all of Pusher's records as
     /// their one owner's.
     public func includes(_ note: HookNote) -> Bool {
         includes(note.payer) || includes(.user(note.owner))
     }
 
-    func includes(_ payer: Payer) -> Bool { payers?.contains(payer) ?? true }
+    func includes(_ payer: Tenant) -> Bool { payers?.contains(payer) ?? true }
 
     func overlaps(_ other: MissedChanges) -> Bool {
         guard let payers, let others = other.payers else { return true }
         return !payers.isDisjoint(with: others)
     }
 
-    /// Each of its payers; nil stands for all.
-    var eachPayer: [Payer?] { payers?.map { $0 } ?? [nil] }
+    /// Each of its tenants; nil stands for all.
+    var eachPayer: [Tenant?] { payers?.map { $0 } ?? [nil] }
 
     public mutating func add(_ other: MissedChanges) {
         sinceMs = min(sinceMs, other.sinceMs)
@@ -63,8 +63,8 @@ public final class Recovery {
     private static let delayMsMax: Int64 = 5000
 
     public let hook: UInt64
-    /// The one payer that it is for; nil: it is for several.
-    let payer: Payer?
+    /// The one tenant that it is for; nil: it is for several.
+    let payer: Tenant?
     public private(set) var missed = MissedChanges()
     public var shard = 0
     public var cursor: UInt64 = 0
@@ -75,7 +75,7 @@ public final class Recovery {
     /// Deliveries of logs that wait for the scan's end, because it may find earlier entries.
     var logs: [PendingDelivery] = []
 
-    init(of hook: UInt64, for payer: Payer?, atMs nowMs: Int64) {
+    init(of hook: UInt64, for payer: Tenant?, atMs nowMs: Int64) {
         self.hook = hook
         self.payer = payer
         openedMs = nowMs

@@ -5,10 +5,10 @@ public import Pools
 public struct NoticeQueue {
     private final class Notice: Scheduled {
         let message: [UInt8]
-        let payer: Payer
+        let payer: Tenant
         var failures = 0
 
-        init(_ message: [UInt8], _ payer: Payer) {
+        init(_ message: [UInt8], _ payer: Tenant) {
             self.message = message
             self.payer = payer
         }
@@ -16,7 +16,7 @@ public struct NoticeQueue {
         var bytes: Int { message.count + 128 }
     }
 
-    /// One payer gets half: a hundred of the longest client events, or about 4,000 short ones.
+    /// One tenant gets half: a hundred of the longest client events, or about 4,000 short ones.
     static let bytesMax = 2 << 20
     /// The pauses between this many attempts add up to four minutes.
     static let attemptsMax = 9
@@ -41,10 +41,10 @@ public struct NoticeQueue {
     }
 
     /// `merges`: an equal notice that is pending stands for this one. False: it adds nothing to send.
-    public mutating func add(_ message: [UInt8], for payer: Payer, merges: Bool) -> Bool {
+    public mutating func add(_ message: [UInt8], for payer: Tenant, merges: Bool) -> Bool {
         if merges, merged.contains(message) { return false }
         let notice = Notice(message, payer)
-        guard due.add(notice, amount: notice.bytes, for: payer) else {
+        guard due.tryEnqueue(notice, amount: notice.bytes, for: payer) else {
             metrics.drops += 1
             return false
         }
@@ -56,9 +56,11 @@ public struct NoticeQueue {
     public mutating func next(atMs nowMs: Int64) -> (number: UInt64, message: [UInt8])? {
         while let notice = retries.first, notice.dueMs <= nowMs {
             retries.set(notice, dueMs: nil)
-            due.add(paid: notice, for: notice.payer)
+            due.enqueue(alreadyCounted: notice, for: notice.payer)
         }
-        guard sending.count < DeliveryQueue.ofHookMax, let notice = due.next() else { return nil }
+        guard sending.count < DeliveryQueue.ofHookMax, let notice = due.popNext() else {
+            return nil
+        }
         nextNumber += 1
         sending[nextNumber] = notice
         return (nextNumber, notice.message)
@@ -77,7 +79,7 @@ public struct NoticeQueue {
             metrics.drops += 1
         }
         merged.remove(notice.message)
-        due.pool.give(notice.bytes, from: notice.payer)
+        due.pool.release(notice.bytes, from: notice.payer)
         metrics.owed -= 1
     }
 }

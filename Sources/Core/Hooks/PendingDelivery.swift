@@ -12,8 +12,8 @@ public final class PendingDelivery: Scheduled {
     public internal(set) var sinceMs: Int64 = 0
     /// When it was first due. Retries are not stored, so a restart tries again at once.
     var firstDueMs: Int64
-    /// Deliveries that were stored without a payer share this one.
-    var payer = Payer.user(.max)
+    /// Deliveries that were stored without a tenant share this one.
+    var payer = Tenant.user(.max)
     /// A webhook's delivery has this place in `HookAccount.ages`.
     var age: Scheduled?
     /// Orders the deliveries of a hook by age.
@@ -23,8 +23,8 @@ public final class PendingDelivery: Scheduled {
     var isDue = false
     /// A `Recovery` has added it.
     var isRecovered = false
-    /// The payer of that scan.
-    var scannedPayer: Payer?
+    /// The tenant of that scan.
+    var scannedPayer: Tenant?
     var isSending = false
     /// When the key changed again, while a request was under way.
     var changedMs: Int64?
@@ -78,7 +78,7 @@ public final class PendingDelivery: Scheduled {
                 after: read.takeOffset(), end: read.takeOffset(), count: read.takeVarint(),
                 closes: read.takeFlag())
         }
-        let payer = read.left == 0 ? nil : Payer(number: read.takeVarint())
+        let payer = read.left == 0 ? nil : Tenant(number: read.takeVarint())
         guard read.isWhole else { return nil }
         self.init(subject, event, dueMs: dueMs)
         self.sinceMs = sinceMs

@@ -55,7 +55,7 @@ public enum APIKey {
         var scratch = InlineArray<32, UInt8>(repeating: 0)
         var span = scratch.mutableSpan
         var raw = unsafe span.mutableBytes
-        guard Base64.decode(text, 4..<textCount, .urlSafe, into: &raw) == randomBytes else {
+        guard Base64.decode(text, range: 4..<textCount, .urlSafe, into: &raw) == randomBytes else {
             return nil
         }
         return .sha256(text)

@@ -245,10 +245,10 @@ extension EndedLogins.End {
         guard let object = JSONText(object: Array(encoded)) else {
             return nil
         }
-        let user = object.text("user").flatMap { Identifier($0.bytes) }
+        let user = object.string(forField: "user").flatMap { Identifier($0.bytes) }
         if let lastS = object.seconds("issued_up_to") {
             if let user, let untilS = object.seconds("until") {
-                let isByBackend = object.has("by")
+                let isByBackend = object.hasField("by")
                 var revocation = Revocation(
                     user: user, session: isByBackend ? identifier.twin : identifier,
                     issuedUpToS: lastS, untilS: untilS)

@@ -25,7 +25,7 @@ public struct KeyRequest: Equatable, Sendable {
         if let other = object.names.first(where: { !known.contains($0) }) {
             throw .unknown(Array(other.utf8))
         }
-        guard let name = object.text("name"),
+        guard let name = object.string(forField: "name"),
             (1...StoredKey.nameCharactersMax).contains(name.characterCount),
             UTF8Text.isValid(name.bytes),
             name.allSatisfy({ $0 >= 0x20 && $0 != 0x7f })

@@ -101,14 +101,14 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         var saltSpan = salt.mutableSpan
         var saltBytes = unsafe saltSpan.mutableBytes
         guard
-            Base64.decode(encoded, dollars[2] + 1..<dollars[3], .unpadded, into: &saltBytes)
+            Base64.decode(encoded, range: dollars[2] + 1..<dollars[3], .unpadded, into: &saltBytes)
                 == Self.saltBytes
         else { return nil }
         var hash = InlineArray<32, UInt8>(repeating: 0)
         var hashSpan = hash.mutableSpan
         var hashBytes = unsafe hashSpan.mutableBytes
         guard
-            Base64.decode(encoded, dollars[3] + 1..<dollars[4], .unpadded, into: &hashBytes)
+            Base64.decode(encoded, range: dollars[3] + 1..<dollars[4], .unpadded, into: &hashBytes)
                 == Digest.byteCount, let derived = Digest(hashBytes.bytes)
         else { return nil }
         self.init(cost: cost, salt: salt, derived: derived)

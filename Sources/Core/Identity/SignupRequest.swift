@@ -19,11 +19,13 @@ public struct SignupRequest: Sendable {
     /// `{"email":…,"username":…,"password":…}`
     public init(signingUp body: [UInt8]) throws(Fault) {
         let object = try Self.object(body)
-        guard let email = object.text("email").flatMap({ EMailAddress($0) }) else { throw .email }
-        guard let name = object.text("username").flatMap({ UserName($0.bytes) }) else {
+        guard let email = object.string(forField: "email").flatMap({ EMailAddress($0) }) else {
+            throw .email
+        }
+        guard let name = object.string(forField: "username").flatMap({ UserName($0.bytes) }) else {
             throw .username
         }
-        guard let password = object.text("password"),
+        guard let password = object.string(forField: "password"),
             password.characterCount >= Self.passwordCharactersMin, password.count <= Secret.bytesMax
         else { throw .password }
         self.email = email
@@ -34,20 +36,20 @@ public struct SignupRequest: Sendable {
     /// `{"email":…,"password":…}`. An account without an address uses `username` instead.
     public init(loggingIn body: [UInt8]) throws(Fault) {
         let object = try Self.object(body)
-        if object.has("email") {
-            guard !object.has("username"),
-                let email = object.text("email").flatMap({ EMailAddress($0) })
+        if object.hasField("email") {
+            guard !object.hasField("username"),
+                let email = object.string(forField: "email").flatMap({ EMailAddress($0) })
             else { throw .email }
             self.email = email
             name = nil
         } else {
-            guard object.has("username") else { throw .email }
-            guard let name = object.text("username").flatMap({ UserName($0.bytes) })
+            guard object.hasField("username") else { throw .email }
+            guard let name = object.string(forField: "username").flatMap({ UserName($0.bytes) })
             else { throw .username }
             self.name = name
             email = nil
         }
-        guard let password = object.text("password"),
+        guard let password = object.string(forField: "password"),
             (1...Secret.bytesMax).contains(password.count)
         else { throw .password }
         self.password = password
@@ -68,6 +70,6 @@ public struct SignupRequest: Sendable {
         else {
             return nil
         }
-        return object.text("refresh_token")
+        return object.string(forField: "refresh_token")
     }
 }

@@ -67,7 +67,7 @@ public struct StoredKey: Equatable, Sendable {
         let head = JSONText([
             "id": id.text, "user": user.text, "owner": owner.text, "hash": JSONText(string: hash),
         ])
-        return head.adding(commonFields { $0 }).bytes
+        return head.addingFields(of: commonFields { $0 }).bytes
     }
 
     /// The JSON shown to the key's user. `secret` adds the key itself, which is shown only once.
@@ -75,7 +75,7 @@ public struct StoredKey: Equatable, Sendable {
         let head = JSONText([
             "id": id.text, "key": secret.map { JSONText(string: $0) }, "is_active": true,
         ])
-        return head.adding(commonFields { HTTPDate.rfc3339(epochMs: $0) }).bytes
+        return head.addingFields(of: commonFields { HTTPDate.rfc3339(epochMs: $0) }).bytes
     }
 
     private func commonFields(time: (UInt64) -> any JSONWritable) -> JSONText {
@@ -104,17 +104,19 @@ public struct StoredKey: Equatable, Sendable {
         guard encoded.count <= Self.encodedBytesMax,
             let object = JSONText(object: encoded, membersMax: 16),
             object.names.allSatisfy({ known.contains($0) }),
-            let id = object.text("id").flatMap({ Identifier($0.bytes) }),
-            let user = object.text("user").flatMap({ Identifier($0.bytes) }),
-            let owner = object.text("owner").flatMap({ UserName($0.bytes) }),
+            let id = object.string(forField: "id").flatMap({ Identifier($0.bytes) }),
+            let user = object.string(forField: "user").flatMap({ Identifier($0.bytes) }),
+            let owner = object.string(forField: "owner").flatMap({ UserName($0.bytes) }),
             let digest = object.number("hash").flatMap({ Digest($0.bytes) }),
-            let name = object.text("name"), let prefix = object.text("key_prefix"),
+            let name = object.string(forField: "name"),
+            let prefix = object.string(forField: "key_prefix"),
             let scopes = object["scopes"].flatMap({ Scopes(list: $0.bytes) }),
             let createdAtMs = object.seconds("created_at")
         else { return nil }
         read = object["read"].flatMap { TopicList(array: $0.bytes) }
         write = object["write"].flatMap { TopicList(array: $0.bytes) }
-        guard (read != nil) == object.has("read"), (write != nil) == object.has("write") else {
+        guard (read != nil) == object.hasField("read"), (write != nil) == object.hasField("write")
+        else {
             return nil
         }
         self.id = id

@@ -120,7 +120,7 @@ public struct TokenVerifier: ~Copyable {
         var scratch = InlineArray<1536, UInt8>(repeating: 0)
         var output = scratch.mutableSpan
         var raw = unsafe output.mutableBytes
-        guard let count = Base64.decode(token, parts.payload, .urlSafe, into: &raw) else {
+        guard let count = Base64.decode(token, range: parts.payload, .urlSafe, into: &raw) else {
             return .refused(.malformed)
         }
         guard let claims = Claims(raw.bytes.extracting(0..<count)) else {
@@ -158,7 +158,8 @@ public struct TokenVerifier: ~Copyable {
         var given = InlineArray<32, UInt8>(repeating: 0)
         var span = given.mutableSpan
         var raw = unsafe span.mutableBytes
-        guard Base64.decode(token, parts.signature, .urlSafe, into: &raw) == Digest.byteCount,
+        guard
+            Base64.decode(token, range: parts.signature, .urlSafe, into: &raw) == Digest.byteCount,
             let signature = Digest(raw.bytes)
         else { return false }
         let message = token.extracting(0..<parts.payload.upperBound)
@@ -176,7 +177,9 @@ public struct TokenVerifier: ~Copyable {
         var scratch = InlineArray<192, UInt8>(repeating: 0)
         var span = scratch.mutableSpan
         var raw = unsafe span.mutableBytes
-        guard let count = Base64.decode(token, range, .urlSafe, into: &raw) else { return false }
+        guard let count = Base64.decode(token, range: range, .urlSafe, into: &raw) else {
+            return false
+        }
         let header = raw.bytes.extracting(0..<count)
         var object = FlatObject(header)
         var algorithmSeen = false

@@ -163,7 +163,7 @@ public struct UsageHistory: Equatable, Sendable {
             let lengthMs = isByHour ? Self.hourMs : Self.dayMs
             let usage = (isByHour ? hours : days).map { period in
                 let time = HTTPDate.rfc3339(epochMs: period.number * lengthMs)
-                return JSONText(["time": time]).adding(period.counts.shown)
+                return JSONText(["time": time]).addingFields(of: period.counts.shown)
             }
             return JSONText(["period": isByHour ? "hour" : "day", "usage": usage]).bytes
         }

@@ -36,10 +36,10 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
         } else if let colon = text.lastIndex(of: ":") {
             hostText = text[..<colon]
             portText = text[text.index(after: colon)...]
-            guard hostText.isEmpty || Address.isIPv4(hostText) || Address.isName(hostText) else {
+            guard hostText.isEmpty || Address.isIPv4(hostText) || Address.isDNSName(hostText) else {
                 return nil
             }
-        } else if ValueText.whole(text) != nil {
+        } else if ValueText.parseWholeNumber(text) != nil {
             hostText = "127.0.0.1"
             portText = text[...]
         } else {
@@ -48,7 +48,9 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
         }
         var port = Address.portDefault
         if let portText {
-            guard let number = ValueText.whole(portText), let small = UInt16(exactly: number) else {
+            guard let number = ValueText.parseWholeNumber(portText),
+                let small = UInt16(exactly: number)
+            else {
                 return nil
             }
             port = small
@@ -59,9 +61,10 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
     /// Reads `http://` or `https://` with a host, perhaps a port, and nothing else.
     init?(url: String) {
         guard let scheme = ["http://", "https://"].first(where: url.hasPrefix) else { return nil }
-        let place = String(url.dropFirst(scheme.count).dropLast(url.last == "/" ? 1 : 0))
+        let authority = String(url.dropFirst(scheme.count).dropLast(url.last == "/" ? 1 : 0))
         let usual = scheme == "https://" ? ":443" : ":80"
-        guard !place.isEmpty, let address = Address(place + usual) ?? Address(place) else {
+        guard !authority.isEmpty, let address = Address(authority + usual) ?? Address(authority)
+        else {
             return nil
         }
         self = address
@@ -78,7 +81,8 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
         let pieces = text.split(separator: ".", omittingEmptySubsequences: false)
         return pieces.count == 4
             && pieces.allSatisfy { piece in
-                piece.utf8.count <= 3 && ValueText.whole(piece).map { $0 <= 255 } ?? false
+                piece.utf8.count <= 3
+                    && ValueText.parseWholeNumber(piece).map { $0 <= 255 } ?? false
             }
     }
 
@@ -94,7 +98,7 @@ public struct Address: Sendable, Equatable, CustomStringConvertible {
 
     /// A DNS name (RFC 1123), underscores allowed as container networks use them. Digits and dots
     /// alone are a mistyped IPv4 address, not a name.
-    private static func isName(_ text: Substring) -> Bool {
+    private static func isDNSName(_ text: Substring) -> Bool {
         let labels = text.split(separator: ".", omittingEmptySubsequences: false)
         return text.utf8.count <= 253
             && labels.allSatisfy { label in

@@ -52,60 +52,67 @@ enum BackupCommand {
 
         """
 
-    static func read(
-        _ words: [String], environment: (String) -> String?
+    static func parse(
+        _ arguments: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
-        let (places, flags) = split(words)
-        try require(places, count: 1...2, "backup", usage)
+        let (positionals, flags) = splitArguments(arguments)
+        try requirePositionals(positionals, count: 1...2, command: "backup", usage: usage)
         let source: BackupRequest.Source
-        if places.count == 2 {
-            source = try node(places[0], "backup") ?? .directory(places[0])
-        } else if try node(places[0], "backup") == nil {
+        if positionals.count == 2 {
+            source =
+                try parseNodeURL(positionals[0], command: "backup") ?? .directory(positionals[0])
+        } else if try parseNodeURL(positionals[0], command: "backup") == nil {
             source = .node(try NodeURL(environment: environment))
         } else {
             throw OptionsError("backup: DEST is missing; usage: \(usage)")
         }
-        var request = try request(for: source, flags, "backup", usage, environment)
-        request.destination = places[places.count - 1]
+        var request = try makeRequest(
+            for: source, flags: flags, command: "backup", usage: usage, environment: environment)
+        request.destination = positionals[positionals.count - 1]
         return .backup(request)
     }
 
-    static func readRestore(
-        _ words: [String], environment: (String) -> String?
+    static func parseRestore(
+        _ arguments: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
-        let isForNode = words.contains { $0.hasPrefix("http://") || $0.hasPrefix("https://") }
-        let (places, flags) = isForNode ? split(words) : (words, [])
-        try require(places, count: 2...2, "restore", restoreUsage)
-        let source = places[0]
-        let target = places[1]
-        guard let node = try node(target, "restore") else {
+        let isForNode = arguments.contains { $0.hasPrefix("http://") || $0.hasPrefix("https://") }
+        let (positionals, flags) = isForNode ? splitArguments(arguments) : (arguments, [])
+        try requirePositionals(positionals, count: 2...2, command: "restore", usage: restoreUsage)
+        let source = positionals[0]
+        let target = positionals[1]
+        guard let node = try parseNodeURL(target, command: "restore") else {
             return .restore(source, directory: target)
         }
         return .restoreInto(
-            source, try request(for: node, flags, "restore", restoreUsage, environment))
+            source,
+            try makeRequest(
+                for: node, flags: flags, command: "restore", usage: restoreUsage,
+                environment: environment))
     }
 
-    private static func split(_ words: [String]) -> (places: [String], flags: [String]) {
-        var (places, flags): ([String], [String]) = ([], [])
-        var scanner = ArgumentScanner(words)
+    private static func splitArguments(_ arguments: [String]) -> (
+        positionals: [String], flags: [String]
+    ) {
+        var (positionals, flags): ([String], [String]) = ([], [])
+        var scanner = ArgumentScanner(arguments)
         while let argument = scanner.next() {
             if argument.name == "--dir" {
                 flags = ["--dir", scanner.value(of: argument) ?? ""]
             } else {
-                places.append(argument.text)
+                positionals.append(argument.text)
             }
         }
-        return (places, flags)
+        return (positionals, flags)
     }
 
-    private static func request(
-        for source: BackupRequest.Source, _ flags: [String], _ command: String, _ usage: String,
-        _ environment: (String) -> String?
+    private static func makeRequest(
+        for source: BackupRequest.Source, flags: [String], command: String, usage: String,
+        environment: (String) -> String?
     ) throws(OptionsError) -> BackupRequest {
         guard flags.last != "" else {
             throw OptionsError("\(command): --dir needs a value; usage: \(usage)")
         }
-        let token = try TokenCommand.request(
+        let token = try TokenCommand.parseRequest(
             ["--admin", "--for", "5m"] + flags, environment: environment)
         let password = environment("ADMIN_PASSWORD").flatMap { $0.isEmpty ? nil : Secret($0) }
         return BackupRequest(
@@ -113,26 +120,26 @@ enum BackupCommand {
             password: flags.isEmpty ? password : nil, token: token)
     }
 
-    private static func require(
-        _ words: [String], count: ClosedRange<Int>, _ command: String, _ usage: String
+    private static func requirePositionals(
+        _ arguments: [String], count: ClosedRange<Int>, command: String, usage: String
     ) throws(OptionsError) {
-        if let flag = words.first(where: { $0.hasPrefix("-") && $0 != "-" }) {
+        if let flag = arguments.first(where: { $0.hasPrefix("-") && $0 != "-" }) {
             let name = ValueText.quoted(String(flag.prefix { $0 != "=" }))
             throw OptionsError("\(command): \(name): no such flag; usage: \(usage)")
         }
-        guard count.contains(words.count), !words.contains("") else {
+        guard count.contains(arguments.count), !arguments.contains("") else {
             throw OptionsError("\(command): needs a source and a destination; usage: \(usage)")
         }
     }
 
-    /// nil: the word is no URL.
-    private static func node(_ word: String, _ command: String) throws(OptionsError)
+    /// nil: the text is not a URL.
+    private static func parseNodeURL(_ text: String, command: String) throws(OptionsError)
         -> BackupRequest.Source?
     {
-        let isSecure = word.hasPrefix("https://")
-        guard isSecure || word.hasPrefix("http://") else { return nil }
+        let isSecure = text.hasPrefix("https://")
+        guard isSecure || text.hasPrefix("http://") else { return nil }
         // The URL is not repeated in the error, because it may hold a password.
-        guard let address = Address(url: word) else {
+        guard let address = Address(url: text) else {
             throw OptionsError(
                 "\(command): the URL takes a host and a port only, as in http://127.0.0.1:6660; "
                     + "set a password in ADMIN_PASSWORD")

@@ -23,12 +23,12 @@ enum CertCommand {
 
         """
 
-    static func read(_ words: [String]) throws(OptionsError) -> Invocation {
+    static func parse(_ arguments: [String]) throws(OptionsError) -> Invocation {
         var request = CertRequest()
-        var scanner = ArgumentScanner(words)
+        var scanner = ArgumentScanner(arguments)
         while let argument = scanner.next() {
-            let word = argument.text
-            if word == "--p12" {
+            let text = argument.text
+            if text == "--p12" {
                 request.withP12 = true
             } else if argument.name == "--out" {
                 guard let value = scanner.valueUnlessFlag(of: argument), !value.isEmpty else {
@@ -37,12 +37,12 @@ enum CertCommand {
                 request.directory = value
             } else if argument.isFlag {
                 throw OptionsError(
-                    "cert: \(ValueText.quoted(word)): no such flag; usage: \(usage)")
-            } else if isName(word) {
-                request.names.append(word)
+                    "cert: \(ValueText.quoted(text)): no such flag; usage: \(usage)")
+            } else if isHostOrAddress(text) {
+                request.names.append(text)
             } else {
                 throw OptionsError(
-                    "cert: \(ValueText.quoted(word)): not a host name or IP address; give it "
+                    "cert: \(ValueText.quoted(text)): not a host name or IP address; give it "
                         + "without https:// and without a port")
             }
         }
@@ -51,10 +51,10 @@ enum CertCommand {
 
     /// Checks only for the characters of host names and IP addresses. Addresses are validated when
     /// the certificate is created.
-    private static func isName(_ word: String) -> Bool {
-        let colons = word.utf8.count { $0 == UInt8(ascii: ":") }
-        return (1...253).contains(word.utf8.count) && colons != 1
-            && word.utf8.allSatisfy {
+    private static func isHostOrAddress(_ text: String) -> Bool {
+        let colons = text.utf8.count { $0 == UInt8(ascii: ":") }
+        return (1...253).contains(text.utf8.count) && colons != 1
+            && text.utf8.allSatisfy {
                 switch $0 {
                 case 0x30...0x39, 0x41...0x5A, 0x61...0x7A, 0x2E, 0x2D, 0x5F, 0x3A, 0x2A: true
                 default: false

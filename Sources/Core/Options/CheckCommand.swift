@@ -20,24 +20,24 @@ enum CheckCommand {
 
         """
 
-    static func read(_ words: [String]) throws(OptionsError) -> Invocation {
+    static func parse(_ arguments: [String]) throws(OptionsError) -> Invocation {
         var request = CheckRequest(directory: "")
-        var scanner = ArgumentScanner(words, dashesEndFlags: true)
+        var scanner = ArgumentScanner(arguments, dashesEndFlags: true)
         while let argument = scanner.next() {
-            let word = argument.text
+            let text = argument.text
             if argument.isFlag {
                 guard argument.name == "--repair" else {
-                    throw OptionsError("check: \(ValueText.quoted(word)): no such flag; \(remedy)")
+                    throw OptionsError("check: \(ValueText.quoted(text)): no such flag; \(remedy)")
                 }
                 guard let value = scanner.valueUnlessFlag(of: argument), !value.isEmpty else {
                     throw OptionsError("check: --repair needs a value: the path of a new directory")
                 }
                 request.repairInto = value
-            } else if request.directory.isEmpty, !word.isEmpty {
-                request.directory = word
+            } else if request.directory.isEmpty, !text.isEmpty {
+                request.directory = text
             } else {
                 throw OptionsError(
-                    "check: \(ValueText.quoted(word)): unexpected argument; \(remedy)")
+                    "check: \(ValueText.quoted(text)): unexpected argument; \(remedy)")
             }
         }
         if request.directory.isEmpty { throw OptionsError("check: DIR is missing; \(remedy)") }

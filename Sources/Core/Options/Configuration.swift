@@ -148,30 +148,31 @@ public struct Configuration: Sendable {
     /// For each option that was given, the name of its flag or environment variable.
     var sources: [String: String] = [:]
 
-    /// The minimum memory per shard. With less, its internal structures would leave hardly any room
-    /// for records.
+    /// The minimum memory per shard. With less, its internal structures would leave hardly any
+    /// space for records.
     public static let memoryBytesOfShardMin = 4 << 20
 
     /// The defaults of the option table.
     public init() {
         for option in Option.table {
             guard case .value(let text) = option.default else { continue }
-            guard option.meaning.read(text, &self) else {
+            guard option.parser.parse(text, &self) else {
                 fatalError("the default of \(option.spelling), \(text), is out of its own range")
             }
         }
     }
 
     /// Describes a conflict between options that are each valid alone.
-    public func contradiction() -> String? {
+    public func findConflict() -> String? {
         if bodyBudgetBytes < valueBytesMax {
-            return "--body-budget: \(ValueText.size(bodyBudgetBytes)) is less than --max-value, "
-                + "\(ValueText.size(valueBytesMax)), so the largest value could never arrive; "
+            return
+                "--body-budget: \(ValueText.formatSize(bodyBudgetBytes)) is less than --max-value, "
+                + "\(ValueText.formatSize(valueBytesMax)), so the largest value could never arrive; "
                 + "raise --body-budget or lower --max-value"
         }
         if let clientBytesMax, clientBytesMax / 2 < valueBytesMax {
-            return "--client-memory: \(ValueText.size(clientBytesMax)) is less than twice "
-                + "--max-value, \(ValueText.size(valueBytesMax)), so the largest value could not "
+            return "--client-memory: \(ValueText.formatSize(clientBytesMax)) is less than twice "
+                + "--max-value, \(ValueText.formatSize(valueBytesMax)), so the largest value could not "
                 + "be read; raise --client-memory or lower --max-value"
         }
         if consistency == .strong, eviction == .lru {
@@ -197,14 +198,14 @@ public struct Configuration: Sendable {
         if let memoryBytesMax, let shards,
             memoryBytesMax / shards < Configuration.memoryBytesOfShardMin
         {
-            return "--max-memory: \(ValueText.size(memoryBytesMax)) is less than "
-                + "\(ValueText.size(Configuration.memoryBytesOfShardMin)) for each of "
+            return "--max-memory: \(ValueText.formatSize(memoryBytesMax)) is less than "
+                + "\(ValueText.formatSize(Configuration.memoryBytesOfShardMin)) for each of "
                 + "\(shards) shards; raise it or lower --shards"
         }
-        return tlsContradiction() ?? pusherContradiction()
+        return findTLSConflict() ?? findPusherConflict()
     }
 
-    private func pusherContradiction() -> String? {
+    private func findPusherConflict() -> String? {
         let given = [pusherAppID != nil, pusherAppKey != nil, pusherAppSecret != nil]
         guard given.contains(false),
             given.contains(true) || pusherWebhookURL != nil || pusherClientEvents
@@ -213,7 +214,7 @@ public struct Configuration: Sendable {
             + "three in the environment"
     }
 
-    private func tlsContradiction() -> String? {
+    private func findTLSConflict() -> String? {
         if tlsCertificate != nil, tlsKey == nil {
             return "--tls-cert: needs --tls-key as well, the file of the certificate's key"
         }
@@ -234,7 +235,7 @@ public struct Configuration: Sendable {
     }
 }
 
-/// Which way a shard talks to the kernel.
+/// A shard's I/O backend.
 public enum IOChoice: String, Sendable, CaseIterable {
     /// io_uring where a probe succeeds, else epoll.
     case auto

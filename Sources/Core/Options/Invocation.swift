@@ -24,58 +24,60 @@ public enum Invocation: Sendable {
     case token(TokenRequest)
     /// `migrate`: makes or updates the tables in the databases of these URLs.
     case migrate(accounts: Secret?, outbox: Secret?)
-    /// `help` or `version`, also with dashes: print this on stdout and exit 0.
+    /// The commands help and version, also with dashes: print this on stdout and exit 0.
     case print(String)
 
     /// `arguments` is argv without the program's name. An environment variable that is set to
     /// nothing counts as not set: that is how compose files and unit files switch one off.
-    public static func read(
+    public static func parse(
         _ arguments: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
-        let words = arguments.prefix { $0 != "--" }
-        if let text = try help(Array(words)) { return .print(text) }
-        if arguments.first == "check" { return try CheckCommand.read(Array(arguments.dropFirst())) }
-        if arguments.first == "cert" { return try CertCommand.read(Array(arguments.dropFirst())) }
+        let beforeDashes = arguments.prefix { $0 != "--" }
+        if let text = try requestedHelpText(in: Array(beforeDashes)) { return .print(text) }
+        if arguments.first == "check" {
+            return try CheckCommand.parse(Array(arguments.dropFirst()))
+        }
+        if arguments.first == "cert" { return try CertCommand.parse(Array(arguments.dropFirst())) }
         if arguments.first == "token" {
-            return try TokenCommand.read(
+            return try TokenCommand.parse(
                 Array(arguments.dropFirst()), environment: environment)
         }
         if arguments.first == "backup" {
-            return try BackupCommand.read(Array(arguments.dropFirst()), environment: environment)
+            return try BackupCommand.parse(Array(arguments.dropFirst()), environment: environment)
         }
         if arguments.first == "restore" {
-            return try BackupCommand.readRestore(
+            return try BackupCommand.parseRestore(
                 Array(arguments.dropFirst()), environment: environment)
         }
         if arguments.first == "status" {
-            return try StatusCommand.read(Array(arguments.dropFirst()), environment: environment)
+            return try StatusCommand.parse(Array(arguments.dropFirst()), environment: environment)
         }
         if arguments == ["version"] { return .print(OptionsText.version) }
-        if words.contains("--version") { return .print(OptionsText.version) }
+        if beforeDashes.contains("--version") { return .print(OptionsText.version) }
 
         var configuration = Configuration()
-        let read = try Arguments(arguments)
-        let given = read.given
+        let matched = try MatchedArguments(arguments)
+        let given = matched.given
         for option in Option.table {
             if let last = given.last(where: { $0.option.name == option.name }) {
-                try set(option, last.value, as: option.spelling, &configuration)
+                try apply(option, value: last.value, source: option.spelling, to: &configuration)
                 continue
             }
             for name in option.environment {
                 guard let value = environment(name), !value.isEmpty else { continue }
-                try set(option, value, as: name, &configuration)
+                try apply(option, value: value, source: name, to: &configuration)
                 break
             }
         }
         configuration.isEngineOnCommandLine = given.contains { $0.option.name == "engine" }
-        if let contradiction = configuration.contradiction() {
-            throw OptionsError(contradiction)
+        if let conflict = configuration.findConflict() {
+            throw OptionsError(conflict)
         }
-        guard let subcommand = read.subcommand else { return .serve(configuration) }
+        guard let subcommand = matched.subcommand else { return .serve(configuration) }
         if subcommand == .migrate {
             let accounts = configuration.databaseURL
             let outbox = configuration.outboxURL
-            guard read.file == nil, accounts != nil || outbox != nil else {
+            guard matched.file == nil, accounts != nil || outbox != nil else {
                 throw OptionsError(
                     "migrate: reads the database URL from the environment, as in "
                         + "DATABASE_URL=postgres://HOST/DATABASE needletail migrate, or "
@@ -83,7 +85,7 @@ public enum Invocation: Sendable {
             }
             return .migrate(accounts: accounts, outbox: outbox)
         }
-        guard let file = read.file else {
+        guard let file = matched.file else {
             throw OptionsError(
                 "\(subcommand.rawValue): needs a FILE, as in "
                     + "needletail \(subcommand.rawValue) dump.rdb --dir ./data")
@@ -92,39 +94,41 @@ public enum Invocation: Sendable {
             ? .importDump(file, configuration) : .exportDump(file, configuration)
     }
 
-    /// The help that the words ask for, if any. It wins over mistakes elsewhere on the line.
-    private static func help(_ words: [String]) throws(OptionsError) -> String? {
-        if words.contains("--help-all") { return OptionsText.helpAll }
-        guard words.first == "help" || words.contains("--help") || words.contains("-h") else {
+    /// The help that the arguments ask for, if any. It wins over mistakes elsewhere on the line.
+    private static func requestedHelpText(in arguments: [String]) throws(OptionsError) -> String? {
+        if arguments.contains("--help-all") { return OptionsText.helpAll }
+        guard arguments.first == "help" || arguments.contains("--help") || arguments.contains("-h")
+        else {
             return nil
         }
-        if let command = words.compactMap(Subcommand.init).first { return command.help }
-        guard words.first == "help", words.count > 1, !["help", "version"].contains(words[1]),
-            !words[1].hasPrefix("-")
+        if let command = arguments.compactMap(Subcommand.init).first { return command.help }
+        guard arguments.first == "help", arguments.count > 1,
+            !["help", "version"].contains(arguments[1]),
+            !arguments[1].hasPrefix("-")
         else { return OptionsText.help }
         let names = Subcommand.allCases.map(\.rawValue)
         let remedy =
-            Spelling.nearest(to: words[1], in: names).map { "did you mean \($0)?" }
-            ?? "try \(ValueText.oneOf(names)), or needletail --help-all"
-        throw OptionsError("help: \(ValueText.quoted(words[1])): no such command; \(remedy)")
+            Spelling.nearest(to: arguments[1], in: names).map { "did you mean \($0)?" }
+            ?? "try \(ValueText.formatAlternatives(names)), or needletail --help-all"
+        throw OptionsError("help: \(ValueText.quoted(arguments[1])): no such command; \(remedy)")
     }
 
-    private static func set(
-        _ option: Option, _ value: String, as source: String, _ configuration: inout Configuration
+    private static func apply(
+        _ option: Option, value: String, source: String, to configuration: inout Configuration
     ) throws(OptionsError) {
         configuration.sources[option.name] = source
-        guard !option.meaning.read(value, &configuration) else { return }
+        guard !option.parser.parse(value, &configuration) else { return }
         let remedy =
             switch option.default {
             case .value(let text): "leave it out for the default, \(text)"
             case .automatic(let text): "leave it out for the default: \(text)"
             case .none: "see needletail --help-all"
             }
-        if option.meaning.isSecret {
-            throw OptionsError("\(source): must be \(option.meaning.expects); \(remedy)")
+        if option.parser.isSecret {
+            throw OptionsError("\(source): must be \(option.parser.expects); \(remedy)")
         }
         let quoted = ValueText.quoted(value)
-        throw OptionsError("\(source): \(quoted) is not \(option.meaning.expects); \(remedy)")
+        throw OptionsError("\(source): \(quoted) is not \(option.parser.expects); \(remedy)")
     }
 }
 
@@ -140,9 +144,9 @@ public struct OptionsError: Error, Sendable, Equatable, CustomStringConvertible 
 }
 
 /// Flags and positional arguments, each matched to its option but not yet parsed.
-private struct Arguments {
+private struct MatchedArguments {
     var given: [(option: Option, value: String)] = []
-    private var positions = Option.table.filter { $0.way == .position }[...]
+    private var remainingPositionals = Option.table.filter { $0.kind == .positional }[...]
 
     /// The commands that take the node's options. The others read their own.
     private static let subcommands: [Subcommand] = [.importDump, .exportDump, .migrate]
@@ -154,33 +158,34 @@ private struct Arguments {
         var scanner = ArgumentScanner(arguments, dashesEndFlags: true)
         while let argument = scanner.next() {
             if argument.isFlag {
-                try takeFlag(argument, &scanner)
+                try matchFlag(argument, scanner: &scanner)
             } else {
-                try takePosition(argument.text)
+                try matchPositional(argument.text)
             }
         }
     }
 
-    private mutating func takeFlag(
-        _ argument: ArgumentScanner.Argument, _ scanner: inout ArgumentScanner
+    private mutating func matchFlag(
+        _ argument: ArgumentScanner.Argument, scanner: inout ArgumentScanner
     ) throws(OptionsError) {
         let flag = argument.name
-        guard let option = Option.table.first(where: { $0.way == .flag && $0.spelling == flag })
-        else { throw Arguments.unknown(flag) }
-        guard option.meaning.takesValue else {
+        guard let option = Option.table.first(where: { $0.kind == .flag && $0.spelling == flag })
+        else { throw MatchedArguments.unknownFlagError(flag) }
+        guard option.parser.takesValue else {
             if argument.attachedValue != nil { throw OptionsError("\(flag): takes no value") }
             given.append((option, "1"))
             return
         }
         guard let value = scanner.valueUnlessFlag(of: argument) else {
-            throw OptionsError("\(flag): needs a value: \(option.meaning.expects)")
+            throw OptionsError("\(flag): needs a value: \(option.parser.expects)")
         }
         given.append((option, value))
     }
 
-    private mutating func takePosition(_ word: String) throws(OptionsError) {
-        if given.allSatisfy({ $0.option.way != .position }), subcommand == nil {
-            if let known = Subcommand(rawValue: word), Arguments.subcommands.contains(known) {
+    private mutating func matchPositional(_ text: String) throws(OptionsError) {
+        if given.allSatisfy({ $0.option.kind != .positional }), subcommand == nil {
+            if let known = Subcommand(rawValue: text), MatchedArguments.subcommands.contains(known)
+            {
                 subcommand = known
                 return
             }
@@ -188,44 +193,44 @@ private struct Arguments {
         if let subcommand {
             guard file == nil || subcommand == .migrate else {
                 throw OptionsError(
-                    "\(ValueText.quoted(word)): unexpected argument; \(subcommand.rawValue) takes "
+                    "\(ValueText.quoted(text)): unexpected argument; \(subcommand.rawValue) takes "
                         + "one FILE")
             }
-            file = word
+            file = text
             return
         }
         let commands = Subcommand.allCases.map(\.rawValue) + ["help", "version"]
-        if Address(word) == nil, let near = Spelling.nearest(to: word, in: commands) {
+        if Address(text) == nil, let near = Spelling.nearest(to: text, in: commands) {
             throw OptionsError(
-                "\(ValueText.quoted(word)): neither an address nor a command; did you mean \(near)?"
+                "\(ValueText.quoted(text)): neither an address nor a command; did you mean \(near)?"
             )
         }
-        guard let option = positions.popFirst() else {
+        guard let option = remainingPositionals.popFirst() else {
             throw OptionsError(
-                "\(ValueText.quoted(word)): unexpected argument; needletail takes [LISTEN] [JOIN] "
+                "\(ValueText.quoted(text)): unexpected argument; needletail takes [LISTEN] [JOIN] "
                     + "and flags that begin with --")
         }
-        given.append((option, word))
+        given.append((option, text))
     }
 
-    private static func unknown(_ flag: String) -> OptionsError {
+    private static func unknownFlagError(_ flag: String) -> OptionsError {
         let quoted = ValueText.quoted(flag)
         if let position = Option.table.first(where: {
-            $0.way == .position && "--\($0.name.lowercased())" == flag
+            $0.kind == .positional && "--\($0.name.lowercased())" == flag
         }) {
             return OptionsError(
                 "\(quoted): give \(position.name) without a flag: needletail "
-                    + Option.table.filter { $0.way == .position }.map { "[\($0.name)]" }
+                    + Option.table.filter { $0.kind == .positional }.map { "[\($0.name)]" }
                     .joined(separator: " "))
         }
         if let secret = Option.table.first(where: {
-            $0.way == .environment
+            $0.kind == .environment
                 && flag == "--" + $0.name.lowercased().split(separator: "_").joined(separator: "-")
         }) {
             return OptionsError(
                 "\(quoted): a secret is set in the environment only, as \(secret.name)")
         }
-        let known = Option.table.filter { $0.way == .flag }.map(\.spelling)
+        let known = Option.table.filter { $0.kind == .flag }.map(\.spelling)
         let others = ["--help", "--help-all", "--version"]
         guard let near = Spelling.nearest(to: flag, in: known + others) else {
             return OptionsError("\(quoted): no such flag; see needletail --help-all")
@@ -244,7 +249,7 @@ enum Spelling {
         guard word.utf8.count <= lengthMax else { return nil }
         var best: (word: String, edits: Int)?
         for candidate in known {
-            let edits = edits(from: Array(word.utf8), to: Array(candidate.utf8))
+            let edits = editDistance(from: Array(word.utf8), to: Array(candidate.utf8))
             if edits * 3 <= candidate.utf8.count, edits < best?.edits ?? Int.max {
                 best = (candidate, edits)
             }
@@ -253,17 +258,17 @@ enum Spelling {
     }
 
     /// Insertions, deletions, replacements and swaps of neighbours (optimal string alignment).
-    private static func edits(from a: [UInt8], to b: [UInt8]) -> Int {
+    private static func editDistance(from a: [UInt8], to b: [UInt8]) -> Int {
         var rows = [Array(0...b.count)]
         for i in a.indices {
             var row = [i + 1]
             for j in b.indices {
-                var least = min(rows[i][j + 1], row[j]) + 1
-                least = min(least, rows[i][j] + (a[i] == b[j] ? 0 : 1))
+                var minimum = min(rows[i][j + 1], row[j]) + 1
+                minimum = min(minimum, rows[i][j] + (a[i] == b[j] ? 0 : 1))
                 if i > 0, j > 0, a[i] == b[j - 1], a[i - 1] == b[j] {
-                    least = min(least, rows[i - 1][j - 1] + 1)
+                    minimum = min(minimum, rows[i - 1][j - 1] + 1)
                 }
-                row.append(least)
+                row.append(minimum)
             }
             rows.append(row)
         }

@@ -7,7 +7,7 @@ enum Network {
     static let listCountMax = 64
 
     /// Splits at commas and trims blanks. Returns nil if an entry is not a valid network.
-    static func list(_ text: String) -> [String]? {
+    static func parseList(_ text: String) -> [String]? {
         let pieces = text.split(separator: ",", omittingEmptySubsequences: false)
         guard pieces.count <= listCountMax else { return nil }
         var networks: [String] = []
@@ -23,43 +23,43 @@ enum Network {
 
     static func isNetwork(_ text: String) -> Bool {
         let pieces = text.split(separator: "/", omittingEmptySubsequences: false)
-        guard (1...2).contains(pieces.count), let octets = octets(String(pieces[0])) else {
+        guard (1...2).contains(pieces.count), let octets = parseOctets(String(pieces[0])) else {
             return false
         }
         guard pieces.count == 2 else { return true }
-        guard pieces[1].utf8.count <= 3, let length = ValueText.whole(pieces[1]),
-            length <= octets.count * 8, !isMapped(octets)
+        guard pieces[1].utf8.count <= 3, let length = ValueText.parseWholeNumber(pieces[1]),
+            length <= octets.count * 8, !isIPv4Mapped(octets)
         else { return false }
-        return octets.indices.allSatisfy { place in
-            let kept = min(max(length - place * 8, 0), 8)
-            return octets[place] & ~(UInt8(truncatingIfNeeded: 0xFF00 >> kept)) == 0
+        return octets.indices.allSatisfy { index in
+            let kept = min(max(length - index * 8, 0), 8)
+            return octets[index] & ~(UInt8(truncatingIfNeeded: 0xFF00 >> kept)) == 0
         }
     }
 
     /// Detects IPv4-mapped addresses (`::ffff:10.0.0.0`), whose prefix length is ambiguous.
-    private static func isMapped(_ octets: [UInt8]) -> Bool {
+    private static func isIPv4Mapped(_ octets: [UInt8]) -> Bool {
         octets.count == 16 && octets[..<10].allSatisfy { $0 == 0 } && octets[10] == 0xFF
             && octets[11] == 0xFF
     }
 
     /// Four or sixteen bytes; nil where the text is no address.
-    private static func octets(_ text: String) -> [UInt8]? {
-        text.contains(":") ? octetsV6(text) : octetsV4(text)
+    private static func parseOctets(_ text: String) -> [UInt8]? {
+        text.contains(":") ? parseIPv6(text) : parseIPv4(text)
     }
 
     /// Four numbers without leading zeros, which some readers take for octal ones.
-    private static func octetsV4(_ text: String) -> [UInt8]? {
+    private static func parseIPv4(_ text: String) -> [UInt8]? {
         let pieces = text.split(separator: ".", omittingEmptySubsequences: false)
         let octets = pieces.compactMap { piece in
             piece.utf8.count > 1 && piece.hasPrefix("0")
-                ? nil : ValueText.whole(piece).flatMap { UInt8(exactly: $0) }
+                ? nil : ValueText.parseWholeNumber(piece).flatMap { UInt8(exactly: $0) }
         }
         return pieces.count == 4 && octets.count == 4 ? octets : nil
     }
 
     /// Eight groups, or fewer around one `::` (RFC 4291 2.2). The form that ends in an IPv4 address
     /// is not supported, because proxies do not use it.
-    private static func octetsV6(_ text: String) -> [UInt8]? {
+    private static func parseIPv6(_ text: String) -> [UInt8]? {
         var sides: [[UInt8]] = [[]]
         var rest = text[...]
         if rest.hasPrefix("::") {
@@ -68,10 +68,10 @@ enum Network {
         }
         while let digit = rest.first, digit != ":" {
             let group = rest.prefix { $0.isASCII && $0.isHexDigit }
-            guard (1...4).contains(group.count), let word = UInt16(group, radix: 16) else {
+            guard (1...4).contains(group.count), let value = UInt16(group, radix: 16) else {
                 return nil
             }
-            sides[sides.count - 1] += [UInt8(word >> 8), UInt8(word & 0xFF)]
+            sides[sides.count - 1] += [UInt8(value >> 8), UInt8(value & 0xFF)]
             rest = rest.dropFirst(group.count)
             if rest.isEmpty { break }
             if rest.hasPrefix("::") {

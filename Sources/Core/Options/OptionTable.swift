@@ -6,27 +6,29 @@ extension Option {
     private static let node: [Option] = [
         Option(
             "LISTEN", .node, .address(ports: 0...65535) { $0.listen = $1 },
-            default: .value("127.0.0.1:6660"), way: .position,
+            default: .value("127.0.0.1:6660"), kind: .positional,
             brief: "HOST:PORT, or :PORT for every address.",
             doc: "The listen address. 8080 means 127.0.0.1:8080 (this machine only), and :8080 "
                 + "means all IPv4 addresses. With port 0 the kernel picks a free port."),
         Option(
             "JOIN", .node, .addresses { $0.join = $1 },
             default: .automatic("none: the node runs alone, or rejoins its cluster"),
-            way: .position,
+            kind: .positional,
             brief: "All nodes of the cluster, with commas, or one to join.",
             doc: "The addresses of all nodes of the cluster, or of any one to join. A list may "
                 + "name this node. Its first node founds the cluster once all others have "
                 + "answered that they have no data. All need the same CLUSTER_SECRET."),
         Option(
             "dir", .node,
-            .text("PATH", "the path of a directory", where: { !$0.isEmpty }) { $0.dir = $1 },
+            .text("PATH", expects: "the path of a directory", where: { !$0.isEmpty }) {
+                $0.dir = $1
+            },
             default: .value("./data"),
             brief: "Where the node keeps its data.",
             doc: "The data directory. It is created with mode 0700, and locked against a second "
                 + "process."),
         Option(
-            "shards", .node, .whole(1...256) { $0.shards = $1 },
+            "shards", .node, .integer(1...256) { $0.shards = $1 },
             default: .automatic("the number of available CPU cores, or fewer if memory is small"),
             doc: "The number of shards. Each is one thread with its own connections and keys. "
                 + "A number that does not fit the memory is refused."),
@@ -35,7 +37,7 @@ extension Option {
             doc: "The I/O backend. auto tries io_uring and falls back to epoll."
         ),
         Option(
-            "max-connections", .node, .whole(1...1_000_000) { $0.connectionsMax = $1 },
+            "max-connections", .node, .integer(1...1_000_000) { $0.connectionsMax = $1 },
             default: .automatic("the open file limit minus a reserve"),
             doc: "The maximum number of open sockets. Further connections get 503 with "
                 + "Retry-After and are closed. The last 5 % are reserved for clients that do not "
@@ -60,7 +62,9 @@ extension Option {
             doc: "The port range for passive FTP data connections. Open it in the firewall."),
         Option(
             "ftp-address", .node,
-            .text("HOST", "a host name or IPv4 address", where: { Address($0 + ":1") != nil }) {
+            .text(
+                "HOST", expects: "a host name or IPv4 address", where: { Address($0 + ":1") != nil }
+            ) {
                 $0.ftpHost = $1
             },
             default: .automatic("the address that the client connected to"),
@@ -74,19 +78,19 @@ extension Option {
         Option(
             "node-id", .node,
             .text(
-                "ID", "1 to 64 of A-Z a-z 0-9 . _ -",
+                "ID", expects: "1 to 64 of A-Z a-z 0-9 . _ -",
                 where: { (1...64).contains($0.utf8.count) && $0.utf8.allSatisfy(isIDByte) }
             ) { $0.nodeID = $1 },
             default: .automatic("a random id kept in --dir"), alias: "NODE_ID",
             doc: "The name of this node."),
         Option(
             "max-memory", .node,
-            .size(Configuration.memoryBytesOfShardMin...(1 << 45)) { $0.memoryBytesMax = $1 },
+            .byteSize(Configuration.memoryBytesOfShardMin...(1 << 45)) { $0.memoryBytesMax = $1 },
             default: .automatic("75 % of the machine's (or cgroup's) memory that the shards leave"),
             brief: "The memory limit for records, as in 512MiB.",
             doc: "The memory limit for records, divided equally among the shards."),
         Option(
-            "client-memory", .node, .size((1 << 20)...(1 << 45)) { $0.clientBytesMax = $1 },
+            "client-memory", .node, .byteSize((1 << 20)...(1 << 45)) { $0.clientBytesMax = $1 },
             default: .automatic(
                 "half of the machine's (or cgroup's) memory that remains after the shards and "
                     + "--max-memory, capped at --max-memory or 256 MiB, whichever is larger"),
@@ -100,7 +104,7 @@ extension Option {
                 + "work. lru: the least recently used records are evicted."
                 + sharedNote),
         Option(
-            "max-value", .node, .size(1...(512 << 20)) { $0.valueBytesMax = $1 },
+            "max-value", .node, .byteSize(1...(512 << 20)) { $0.valueBytesMax = $1 },
             default: .value("8MiB"),
             doc: "The maximum size of a value or request body. Larger "
                 + "ones get 413."),
@@ -111,7 +115,8 @@ extension Option {
                 + "or when the kernel decides. In all three modes a write is in the journal file "
                 + "before it is acknowledged."),
         Option(
-            "snapshot-after", .node, .size((1 << 20)...(1 << 40)) { $0.snapshotAfterBytes = $1 },
+            "snapshot-after", .node,
+            .byteSize((1 << 20)...(1 << 40)) { $0.snapshotAfterBytes = $1 },
             default: .value("64MiB"),
             doc: "Take a snapshot when the journal has grown by this much. The journal must also "
                 + "be twice as large as the last snapshot, and as large as all records."),
@@ -123,7 +128,7 @@ extension Option {
         Option(
             "dbfilename", .node,
             .text(
-                "NAME", "a file name without a slash",
+                "NAME", expects: "a file name without a slash",
                 where: { !$0.isEmpty && !$0.contains("/") && $0 != "." && $0 != ".." }
             ) { $0.dumpName = $1 },
             default: .value("dump.rdb"),
@@ -136,7 +141,7 @@ extension Option {
         Option(
             "notify-keyspace-events", .node,
             .text(
-                "CLASSES", "letters from Ag$lshzxeKEtdmn, as in Redis",
+                "CLASSES", expects: "letters from Ag$lshzxeKEtdmn, as in Redis",
                 where: { $0.allSatisfy { "Ag$lshzxeKEtdmn".contains($0) } }
             ) { $0.keyEvents = $1 },
             default: .automatic("the last value from CONFIG SET, or none"),
@@ -147,8 +152,8 @@ extension Option {
             "cors-origin", .node,
             .text(
                 "ORIGINS",
-                "* or up to 64 comma-separated origins, as in https://app.example",
-                where: areOrigins
+                expects: "* or up to 64 comma-separated origins, as in https://app.example",
+                where: isValidOriginList
             ) {
                 $0.corsOrigin = $1
             }, default: .value("*"),
@@ -168,7 +173,7 @@ extension Option {
         Option(
             "push-contact", .node,
             .text(
-                "URL", "mailto:ADDRESS or https://…",
+                "URL", expects: "mailto:ADDRESS or https://…",
                 where: {
                     ($0.hasPrefix("mailto:") || $0.hasPrefix("https://"))
                         && (9...256).contains($0.utf8.count)
@@ -183,7 +188,7 @@ extension Option {
             doc: "Allow Pusher clients to send events to private and presence channels."),
         Option(
             "pusher-max-event", .node,
-            .size((10 << 10)...(1 << 20)) { $0.pusherEventBytesMax = $1 },
+            .byteSize((10 << 10)...(1 << 20)) { $0.pusherEventBytesMax = $1 },
             default: .value("100KiB"),
             doc: "The maximum size of an event's data in Pusher's HTTP API. Larger ones get 413."),
         Option(
@@ -192,7 +197,7 @@ extension Option {
             doc: "The heartbeat interval on idle streams. Heartbeats keep proxies from closing "
                 + "them."),
         Option(
-            "stream-buffer", .node, .size(1024...(512 << 20)) { $0.streamBufferBytes = $1 },
+            "stream-buffer", .node, .byteSize(1024...(512 << 20)) { $0.streamBufferBytes = $1 },
             default: .value("256KiB"),
             doc: "The send buffer limit for a slow subscriber; it always fits one event. When it "
                 + "is full, the subscriber gets only the latest state of each key."),
@@ -213,7 +218,8 @@ extension Option {
         Option(
             "engine", .cluster,
             .text(
-                "PATH|URL", "the path of nats-server, or nats://HOST:PORT", where: { !$0.isEmpty }
+                "PATH|URL", expects: "the path of nats-server, or nats://HOST:PORT",
+                where: { !$0.isEmpty }
             ) { $0.engine = $1 },
             default: .automatic(
                 "nats-server of the package, beside the executable, in --dir or in PATH"),
@@ -221,7 +227,7 @@ extension Option {
                 + "own NATS servers, give their URLs, separated by commas: "
                 + "docs/guides/cluster.md."),
         Option(
-            "engine-port", .cluster, .whole(1...65535) { $0.enginePort = $1 },
+            "engine-port", .cluster, .integer(1...65535) { $0.enginePort = $1 },
             default: .automatic("the node's port + 10000"),
             doc: "The port on which this node's NATS server listens for the other nodes."),
         Option(
@@ -254,7 +260,7 @@ extension Option {
         Option(
             "zone", .cluster,
             .text(
-                "NAME", "1 to 64 letters, digits, dots, dashes or underscores",
+                "NAME", expects: "1 to 64 letters, digits, dots, dashes or underscores",
                 where: { (1...64).contains($0.utf8.count) && $0.utf8.allSatisfy(isIDByte) }
             ) { $0.zone = $1 }, default: .none,
             doc:
@@ -271,22 +277,22 @@ extension Option {
 
     private static let tls: [Option] = [
         Option(
-            "tls-cert", .tls, file { $0.tlsCertificate = $1 }, default: .none,
+            "tls-cert", .tls, filePathParser { $0.tlsCertificate = $1 }, default: .none,
             brief: "The certificate for TLS and HTTP/2, as PEM.",
             doc:
                 "The certificate chain, as PEM, server certificate first. With it and --tls-key, "
                 + "the node serves TLS and plain text on the same port. Both files are reloaded "
                 + "when they change, and on SIGHUP."),
         Option(
-            "tls-key", .tls, file { $0.tlsKey = $1 }, default: .none,
+            "tls-key", .tls, filePathParser { $0.tlsKey = $1 }, default: .none,
             brief: "The certificate's private key, as PEM.",
             doc: "The certificate's private key, as unencrypted PEM."),
         Option(
-            "tls-p12", .tls, file { $0.tlsPKCS12 = $1 }, default: .none,
+            "tls-p12", .tls, filePathParser { $0.tlsPKCS12 = $1 }, default: .none,
             doc: "A PKCS#12 file with certificate and key, instead of --tls-cert and --tls-key. "
                 + "Its password is TLS_P12_PASSWORD."),
         Option(
-            "tls-client-ca", .tls, file { $0.tlsClientCA = $1 }, default: .none,
+            "tls-client-ca", .tls, filePathParser { $0.tlsClientCA = $1 }, default: .none,
             doc:
                 "CA certificates for mutual TLS, as PEM. Clients must present a certificate "
                 + "signed by one of them. Implies --tls-only."),
@@ -296,10 +302,10 @@ extension Option {
                 + "are refused."),
     ]
 
-    private static func file(
+    private static func filePathParser(
         _ set: @escaping @Sendable (inout Configuration, String) -> Void
-    ) -> Meaning {
-        .text("FILE", "the path of a file", where: { !$0.isEmpty }, set)
+    ) -> OptionParser {
+        .text("FILE", expects: "the path of a file", where: { !$0.isEmpty }, set)
     }
 
     private static let access: [Option] = [
@@ -320,20 +326,21 @@ extension Option {
             doc: "Who may write to tables that have no write rule of their own."
                 + sharedNote),
         Option(
-            "quota-keys", .access, .whole(1...1_000_000_000) { $0.quotaKeys = $1 }, default: .none,
+            "quota-keys", .access, .integer(1...1_000_000_000) { $0.quotaKeys = $1 },
+            default: .none,
             doc:
                 "The maximum number of records per user, across all tables and /v1. Writes over "
                 + "it get 507 or -OOM. The admin and backends are exempt."),
         Option(
-            "quota-bytes", .access, .size(1...(1 << 45)) { $0.quotaBytes = $1 }, default: .none,
+            "quota-bytes", .access, .byteSize(1...(1 << 45)) { $0.quotaBytes = $1 }, default: .none,
             doc: "The maximum size of all records per user. Each counts with its key, its value "
                 + "and 64 bytes. It is enforced like --quota-keys."),
         Option(
-            "max-file", .access, .size(1...(1 << 45)) { $0.fileBytesMax = $1 },
+            "max-file", .access, .byteSize(1...(1 << 45)) { $0.fileBytesMax = $1 },
             default: .value("4GiB"),
             doc: "The maximum file size. Larger uploads get 507 (FTP: 552)."),
         Option(
-            "file-quota", .access, .size(1...(1 << 50)) { $0.fileQuotaBytes = $1 },
+            "file-quota", .access, .byteSize(1...(1 << 50)) { $0.fileQuotaBytes = $1 },
             default: .value("1GiB"),
             doc:
                 "The maximum size of all files in one user's folder. Uploads over it get 507 "
@@ -350,7 +357,9 @@ extension Option {
                 + "Redis clients on this machine that have not logged in." + sharedNote),
         Option(
             "token-keys", .access,
-            .text("FILE|URL", "the path of a file or an https URL", where: isKeySource) {
+            .text(
+                "FILE|URL", expects: "the path of a file or an https URL", where: isSecureKeySource
+            ) {
                 $0.tokenKeys = $1
             }, default: .none,
             doc:
@@ -358,12 +367,12 @@ extension Option {
                 + "them are accepted. A URL is refreshed while the node runs."),
         Option(
             "token-issuer", .access,
-            .text("TEXT", "a text", where: { !$0.isEmpty }) {
+            .text("TEXT", expects: "a text", where: { !$0.isEmpty }) {
                 $0.tokenIssuer = $1
             }, default: .none, doc: "The iss claim required in tokens verified by --token-keys."),
         Option(
             "token-audience", .access,
-            .text("TEXT", "a text", where: { !$0.isEmpty }) {
+            .text("TEXT", expects: "a text", where: { !$0.isEmpty }) {
                 $0.tokenAudience = $1
             }, default: .none,
             doc: "The aud claim required in tokens verified by --token-keys. It must be set if "
@@ -371,19 +380,19 @@ extension Option {
     ]
 
     /// With plain http, an attacker on the network could replace the keys that the node trusts.
-    private static func isKeySource(_ text: String) -> Bool {
+    private static func isSecureKeySource(_ text: String) -> Bool {
         !text.isEmpty && (!text.contains("://") || text.hasPrefix("https://"))
             && text.utf8.count <= 2048
     }
 
     private static let http: [Option] = [
         Option(
-            "header-bytes", .http, .size(256...(1 << 20)) { $0.headerBytesMax = $1 },
+            "header-bytes", .http, .byteSize(256...(1 << 20)) { $0.headerBytesMax = $1 },
             default: .value("16KiB"),
             doc: "The maximum size of the request line and headers. "
                 + "Larger requests get 431."),
         Option(
-            "header-count", .http, .whole(1...10_000) { $0.headerCountMax = $1 },
+            "header-count", .http, .integer(1...10_000) { $0.headerCountMax = $1 },
             default: .value("100"),
             doc: "The maximum number of headers in a request. Requests "
                 + "with more get 431."),
@@ -402,22 +411,22 @@ extension Option {
             doc: "The timeout for receiving a request body. Slower requests get 408, unless they "
                 + "keep sending at least 1 KiB a second."),
         Option(
-            "pipeline-depth", .http, .whole(1...65_536) { $0.pipelineDepthMax = $1 },
+            "pipeline-depth", .http, .integer(1...65_536) { $0.pipelineDepthMax = $1 },
             default: .value("1024"),
             doc: "The maximum number of requests in flight per connection. Further ones wait in "
                 + "the socket."),
         Option(
-            "turn-requests", .http, .whole(1...65_536) { $0.turnRequestsMax = $1 },
+            "turn-requests", .http, .integer(1...65_536) { $0.turnRequestsMax = $1 },
             default: .value("64"),
             doc: "How many requests of one connection are executed before the next connection is "
                 + "served."),
         Option(
-            "turn-bytes", .http, .size(1024...(16 << 20)) { $0.turnBytesMax = $1 },
+            "turn-bytes", .http, .byteSize(1024...(16 << 20)) { $0.turnBytesMax = $1 },
             default: .value("64KiB"),
             doc: "How many bytes of one connection are read or written before the next connection "
                 + "is served."),
         Option(
-            "body-budget", .http, .size(1024...(1 << 40)) { $0.bodyBudgetBytes = $1 },
+            "body-budget", .http, .byteSize(1024...(1 << 40)) { $0.bodyBudgetBytes = $1 },
             default: .value("64MiB"),
             doc: "The memory limit for all incoming request bodies. Requests over it get 503."),
     ]
@@ -434,63 +443,63 @@ extension Option {
     private static let secrets: [Option] = [
         Option(
             "JWT_SECRET", .secret, .secret(32...1024) { $0.jwtSecret = $1 },
-            default: .automatic("a random key made once and kept in --dir"), way: .environment,
+            default: .automatic("a random key made once and kept in --dir"), kind: .environment,
             brief: "The key that signs tokens. Your backend may use it too.",
             doc: "The key that signs tokens. Your backend may sign tokens with it, too."),
         Option(
             "JWT_SECRET_OLD", .secret, .secret(32...1024) { $0.formerJWTSecret = $1 },
-            default: .none, way: .environment,
+            default: .none, kind: .environment,
             doc: "The previous JWT_SECRET, for key rotation. Its tokens are accepted until you "
                 + "unset it."),
         Option(
             "JWT_EXPIRATION", .secret,
             .duration(1000...(365 * 86_400_000)) {
                 $0.jwtExpirationMs = $1
-            }, default: .value("1h"), way: .environment, doc: "The lifetime of a token."),
+            }, default: .value("1h"), kind: .environment, doc: "The lifetime of a token."),
         Option(
             "ADMIN_PASSWORD", .secret, .secret(1...1024) { $0.adminPassword = $1 },
-            default: .automatic("no admin over the network"), way: .environment,
+            default: .automatic("no admin over the network"), kind: .environment,
             brief: "The password of the user admin.",
             doc: "The password of the user admin."),
         Option(
             "CLUSTER_SECRET", .secret, .secret(16...1024) { $0.clusterSecret = $1 },
-            default: .automatic("the node runs alone, and nobody can join it"), way: .environment,
+            default: .automatic("the node runs alone, and nobody can join it"), kind: .environment,
             brief: "The same on all nodes of a cluster; 16 bytes or more.",
             doc: "The shared secret with which the nodes of a cluster authenticate each other. It "
                 + "is never sent over the network."),
         Option(
             "DATABASE_URL", .secret, .databaseURL { $0.databaseURL = $1 },
-            default: .automatic("accounts are kept in --dir"), way: .environment,
+            default: .automatic("accounts are kept in --dir"), kind: .environment,
             doc: "The PostgreSQL database that keeps accounts, API keys and usage: "
                 + "docs/guides/postgresql.md."),
         Option(
             "OUTBOX_URL", .secret, .databaseURL { $0.outboxURL = $1 },
-            default: .automatic("no outbox is read"), way: .environment,
+            default: .automatic("no outbox is read"), kind: .environment,
             doc: "The PostgreSQL database whose transactions write to this node: "
                 + "docs/guides/push-from-postgresql.md."),
         Option(
             "PUSHER_APP_ID", .secret,
-            .text("ID", pusherNames, where: isPusherName) { $0.pusherAppID = $1 },
-            default: .none, way: .environment,
+            .text("ID", expects: pusherNames, where: isValidPusherName) { $0.pusherAppID = $1 },
+            default: .none, kind: .environment,
             doc: "Enables the Pusher protocol, together with PUSHER_APP_KEY and "
                 + "PUSHER_APP_SECRET. Its HTTP API is at /apps/ID."),
         Option(
             "PUSHER_APP_KEY", .secret,
-            .text("KEY", pusherNames, where: isPusherName) { $0.pusherAppKey = $1 },
-            default: .none, way: .environment,
+            .text("KEY", expects: pusherNames, where: isValidPusherName) { $0.pusherAppKey = $1 },
+            default: .none, kind: .environment,
             doc: "Pusher's clients connect to /app/KEY. The key is public."),
         Option(
             "PUSHER_APP_SECRET", .secret, .secret(1...1024) { $0.pusherAppSecret = $1 },
-            default: .none, way: .environment,
+            default: .none, kind: .environment,
             doc: "Signs Pusher's requests, subscriptions and webhooks."),
         Option(
             "PUSHER_WEBHOOK_URL", .secret,
             .secretURL("https://HOST/PATH", schemes: ["https", "http"]) {
                 $0.pusherWebhookURL = $1
-            }, default: .none, way: .environment, doc: "Where Pusher's webhooks are sent."),
+            }, default: .none, kind: .environment, doc: "Where Pusher's webhooks are sent."),
         Option(
             "TLS_P12_PASSWORD", .secret, .secret(1...1024) { $0.tlsPKCS12Password = $1 },
-            default: .automatic("no password"), way: .environment,
+            default: .automatic("no password"), kind: .environment,
             doc: "The password of the --tls-p12 file."),
     ]
 
@@ -518,7 +527,7 @@ extension Option {
 
     private static let pusherNames = "1 to 128 of A-Z, a-z, 0-9, '.', '_' and '-'"
 
-    @Sendable private static func isPusherName(_ text: String) -> Bool {
+    @Sendable private static func isValidPusherName(_ text: String) -> Bool {
         (1...128).contains(text.utf8.count) && text.utf8.allSatisfy(isIDByte)
     }
 
@@ -531,12 +540,12 @@ extension Option {
 
     /// `*`, or `scheme://host[:port]` with nothing after it, as in the Origin field (RFC 6454):
     /// it is compared byte for byte, and copied into a header, so it holds nothing but URL bytes.
-    private static func areOrigins(_ text: String) -> Bool {
+    private static func isValidOriginList(_ text: String) -> Bool {
         let items = text.split(separator: ",", omittingEmptySubsequences: false)
-        return items.count <= 64 && items.allSatisfy { isOrigin(String($0)) }
+        return items.count <= 64 && items.allSatisfy { isValidOrigin(String($0)) }
     }
 
-    private static func isOrigin(_ text: String) -> Bool {
+    private static func isValidOrigin(_ text: String) -> Bool {
         if text == "*" { return true }
         for scheme in ["http://", "https://"] where text.hasPrefix(scheme) {
             let rest = text.dropFirst(scheme.count)

@@ -1,8 +1,8 @@
 /// Generates the text of `--help`, `--help-all`, `--version` and docs/reference/options.md.
 public enum OptionsText {
     /// Bumped by the commit that releases it; CHANGELOG.md has the same heading.
-    public static let number = "1.2.0"
-    public static let version = "needletail \(number)\n"
+    public static let versionNumber = "1.2.0"
+    public static let version = "needletail \(versionNumber)\n"
 
     /// The sections of `--help-all`, in order. The others appear only in docs/reference/options.md.
     private static let helpSections: [Option.Section] = [
@@ -14,7 +14,7 @@ public enum OptionsText {
 
     /// What `--help` and `--help-all` begin with.
     private static let introduction: String = {
-        let commands = Subcommand.allCases.map { entry($0.rawValue, $0.brief) }
+        let commands = Subcommand.allCases.map { helpEntry(name: $0.rawValue, doc: $0.brief) }
         return """
             Needletail is an event server: HTTP, Server-Sent Events, WebSocket and Redis' protocol on one port.
 
@@ -36,19 +36,19 @@ public enum OptionsText {
 
     /// Two screens: examples, commands, and the options whose rows have a `brief`.
     public static let help: String = {
-        func lines(_ options: [Option]) -> String {
+        func briefLines(_ options: [Option]) -> String {
             options.compactMap { option -> String? in
                 guard var doc = option.brief else { return nil }
                 if case .value(let text) = option.default { doc += " Default: \(text)." }
-                return entry(synopsis(option), doc)
+                return helpEntry(name: synopsis(of: option), doc: doc)
             }.joined()
         }
         return """
             \(introduction)
             Common options
-            \(lines(Option.table.filter { $0.way != .environment }))
+            \(briefLines(Option.table.filter { $0.kind != .environment }))
             \(Option.Section.secret.rawValue)
-            \(lines(rows(.secret)))
+            \(briefLines(options(in: .secret)))
             More: needletail --help-all, needletail help COMMAND, needletail --version.
             A running node serves its documentation at http://127.0.0.1:6660/docs.
 
@@ -67,7 +67,7 @@ public enum OptionsText {
             """
         for section in helpSections {
             text += "\n\(section.rawValue)\n"
-            for option in rows(section) { text += helpLines(option) }
+            for option in options(in: section) { text += helpLines(for: option) }
         }
         return text
     }()
@@ -99,19 +99,21 @@ public enum OptionsText {
             text += "\n## \(section.rawValue)\n\n"
             text +=
                 "| option | environment | default | allowed | meaning |\n|---|---|---|---|---|\n"
-            for option in rows(section) {
-                text += "| \(usage(option)) | \(environment(option)) | \(defaultText(option)) "
-                text += "| \(cell(option.meaning.expects)) | \(cell(option.doc)) |\n"
+            for option in options(in: section) {
+                text +=
+                    "| \(usageCell(option)) | \(environmentCell(option)) | \(defaultCell(option)) "
+                text +=
+                    "| \(escapedForCell(option.parser.expects)) | \(escapedForCell(option.doc)) |\n"
             }
         }
         return text
     }()
 
-    private static func rows(_ section: Option.Section) -> [Option] {
+    private static func options(in section: Option.Section) -> [Option] {
         Option.table.filter { $0.section == section }
     }
 
-    static func helpLines(_ option: Option) -> String {
+    static func helpLines(for option: Option) -> String {
         var doc = option.doc
         switch option.default {
         case .value(let text): doc += " Default: \(text)."
@@ -119,12 +121,12 @@ public enum OptionsText {
         case .none: break
         }
         if option.environment.count > 1 { doc += " Also \(option.environment[1])." }
-        if option.section == .expert { doc += " Takes \(option.meaning.expects)." }
-        return entry(synopsis(option), doc)
+        if option.section == .expert { doc += " Takes \(option.parser.expects)." }
+        return helpEntry(name: synopsis(of: option), doc: doc)
     }
 
     /// A name on the left, and its description on the right.
-    private static func entry(_ name: String, _ doc: String) -> String {
+    private static func helpEntry(name: String, doc: String) -> String {
         let head = "  \(name)"
         let body = wrapped(doc, indent: docColumn)
         guard head.count + 2 <= docColumn else { return head + "\n" + body }
@@ -145,29 +147,29 @@ public enum OptionsText {
         return lines + line + "\n"
     }
 
-    private static func synopsis(_ option: Option) -> String {
-        let takes = option.way == .flag && option.meaning.takesValue
-        return takes ? "\(option.spelling) \(option.meaning.form)" : option.spelling
+    private static func synopsis(of option: Option) -> String {
+        let takesValue = option.kind == .flag && option.parser.takesValue
+        return takesValue ? "\(option.spelling) \(option.parser.placeholder)" : option.spelling
     }
 
-    private static func usage(_ option: Option) -> String { code(synopsis(option)) }
+    private static func usageCell(_ option: Option) -> String { markdownCode(synopsis(of: option)) }
 
-    private static func environment(_ option: Option) -> String {
-        option.environment.map(code).joined(separator: ", ")
+    private static func environmentCell(_ option: Option) -> String {
+        option.environment.map(markdownCode).joined(separator: ", ")
     }
 
-    private static func defaultText(_ option: Option) -> String {
+    private static func defaultCell(_ option: Option) -> String {
         switch option.default {
-        case .value(let text): code(text)
-        case .automatic(let text): cell(text)
+        case .value(let text): markdownCode(text)
+        case .automatic(let text): escapedForCell(text)
         case .none: "none"
         }
     }
 
-    private static func code(_ text: String) -> String { "`\(cell(text))`" }
+    private static func markdownCode(_ text: String) -> String { "`\(escapedForCell(text))`" }
 
     /// A bar would end the table's cell, inside code marks too.
-    private static func cell(_ text: String) -> String {
+    private static func escapedForCell(_ text: String) -> String {
         text.split(separator: "|", omittingEmptySubsequences: false).joined(separator: "\\|")
     }
 }

@@ -16,14 +16,16 @@ public struct Rate: Sendable, Equatable {
     /// before it: `5/10s,2`. Without `,BURST` the burst is N.
     init?(_ text: String) {
         let halves = text.split(separator: "/", omittingEmptySubsequences: false)
-        guard halves.count == 2, let count = ValueText.whole(halves[0]) else { return nil }
+        guard halves.count == 2, let count = ValueText.parseWholeNumber(halves[0]) else {
+            return nil
+        }
         let pieces = halves[1].split(separator: ",", omittingEmptySubsequences: false)
         guard (1...2).contains(pieces.count) else { return nil }
         let digits = pieces[0].prefix { $0.isASCII && $0.isNumber }
         let unit = String(pieces[0].dropFirst(digits.count))
-        guard let periods = digits.isEmpty ? 1 : ValueText.whole(digits),
+        guard let periods = digits.isEmpty ? 1 : ValueText.parseWholeNumber(digits),
             let unitS = Self.unitsS.first(where: { $0.names.contains(unit) })?.seconds,
-            let burst = pieces.count == 1 ? count : ValueText.whole(pieces[1]),
+            let burst = pieces.count == 1 ? count : ValueText.parseWholeNumber(pieces[1]),
             (1...Self.countMax).contains(count), (1...Self.countMax).contains(burst),
             (1...Self.periodSMax / unitS).contains(periods)
         else { return nil }

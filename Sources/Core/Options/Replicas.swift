@@ -13,7 +13,9 @@ public enum Replicas: Equatable, Sendable, CustomStringConvertible {
         case "auto": self = .auto
         case "all": self = .all
         default:
-            guard let count = ValueText.whole(text), Self.counts.contains(count) else { return nil }
+            guard let count = ValueText.parseWholeNumber(text), Self.counts.contains(count) else {
+                return nil
+            }
             self = .count(count)
         }
     }
@@ -27,7 +29,7 @@ public enum Replicas: Equatable, Sendable, CustomStringConvertible {
     }
 
     /// The copies in a cluster of this size.
-    public func copies(among members: Int) -> Int {
+    public func replicaCount(forMembers members: Int) -> Int {
         switch self {
         case .auto: min(members, max(3, members / 2 + 1))
         case .all: members

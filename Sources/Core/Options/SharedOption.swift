@@ -14,7 +14,7 @@ public enum SharedOption: String, Sendable, CaseIterable {
     case healAfter = "heal-after"
     case respCluster = "resp-cluster"
 
-    /// The words that `CONFIG SET` takes.
+    /// The keywords that `CONFIG SET` takes.
     private var choices: [String] {
         switch self {
         case .tableRead: ReadChoice.allCases.map(\.rawValue)
@@ -33,16 +33,19 @@ public enum SharedOption: String, Sendable, CaseIterable {
     public var canChange: Bool { !choices.isEmpty || self == .healAfter }
 
     /// A value of `CONFIG SET` as a number; nil if the value is invalid.
-    public func code(of value: String) -> UInt32? {
-        if let place = choices.firstIndex(of: value) { return UInt32(place) }
-        var read = Configuration()
-        guard self == .replicas || self == .healAfter, read.set(self, to: value) else { return nil }
-        return UInt32(self == .replicas ? read.replicas.copies(among: .max) : read.healAfterMs)
+    public func encodeValue(_ value: String) -> UInt32? {
+        if let index = choices.firstIndex(of: value) { return UInt32(index) }
+        var parsed = Configuration()
+        guard self == .replicas || self == .healAfter, parsed.set(self, to: value) else {
+            return nil
+        }
+        return UInt32(
+            self == .replicas ? parsed.replicas.replicaCount(forMembers: .max) : parsed.healAfterMs)
     }
 
-    public func value(ofCode code: UInt32) -> String {
+    public func decodeValue(_ code: UInt32) -> String {
         if Int(code) < choices.count { return choices[Int(code)] }
-        return self == .healAfter ? ValueText.duration(Int(code)) : "\(code)"
+        return self == .healAfter ? ValueText.formatDuration(Int(code)) : "\(code)"
     }
 
     /// Completes the sentence "the value must be …".
@@ -50,20 +53,20 @@ public enum SharedOption: String, Sendable, CaseIterable {
         guard self == .replicas || self == .healAfter else {
             return "one of the following: " + choices.joined(separator: ", ")
         }
-        return Option.table.first { $0.name == rawValue }?.meaning.expects ?? ""
+        return Option.table.first { $0.name == rawValue }?.parser.expects ?? ""
     }
 
     /// A cluster's rules. One that began before `--replicas` existed keeps every record everywhere.
-    public static func rules(ofCluster saved: [String]) -> [String] {
-        saved.contains(where: replicas.isSet) ? saved : saved + [replicas.rule("all")]
+    public static func rulesWithLegacyDefaults(ofCluster saved: [String]) -> [String] {
+        saved.contains(where: replicas.isSet) ? saved : saved + [replicas.rule(forValue: "all")]
     }
 
-    public func rule(_ value: String?) -> String {
+    public func rule(forValue value: String?) -> String {
         value.map { "--\(rawValue) \($0)" } ?? "no --\(rawValue)"
     }
 
     fileprivate func isSet(by rule: String) -> Bool {
-        rule.hasPrefix(self.rule("")) || rule == self.rule(nil)
+        rule.hasPrefix(self.rule(forValue: "")) || rule == self.rule(forValue: nil)
     }
 }
 
@@ -81,19 +84,19 @@ extension Configuration {
         case .minorityWrites: minorityWrites ? "yes" : "no"
         case .eviction: eviction.rawValue
         case .replicas: replicas.description
-        case .healAfter: ValueText.duration(healAfterMs)
+        case .healAfter: ValueText.formatDuration(healAfterMs)
         case .respCluster: respCluster.rawValue
         }
     }
 
-    public var sharedRules: [String] { SharedOption.allCases.map { $0.rule(self[$0]) } }
+    public var sharedRules: [String] { SharedOption.allCases.map { $0.rule(forValue: self[$0]) } }
 
     /// The rules that a member keeps when it restarts. Its `--token-*` flags replace the saved ones,
     /// because no command changes those. On the last survivor of a cluster, all flags do.
-    public func rules(restartingWith saved: [String], isAlone: Bool = false) -> [String] {
+    public func rulesAfterRestart(saved: [String], isAlone: Bool = false) -> [String] {
         var rules = saved
         for option in SharedOption.allCases where isAlone || option != .consistency {
-            let rule = option.rule(self[option])
+            let rule = option.rule(forValue: self[option])
             let isReplaced = (isAlone || !option.canChange) && sources[option.rawValue] != nil
             guard isReplaced, !rules.contains(rule) else { continue }
             rules.removeAll(where: option.isSet)
@@ -104,14 +107,14 @@ extension Configuration {
 
     /// Applies the cluster's settings. If an option has several rules, the last one wins. Returns
     /// the reason why this node must not start with them, or nil.
-    public mutating func takeOver(
+    public mutating func applyClusterRules(
         _ rules: [String], of options: [SharedOption] = SharedOption.allCases
     ) -> String? {
         for option in options {
-            let start = option.rule("")
-            let unset = option.rule(nil)
+            let start = option.rule(forValue: "")
+            let unset = option.rule(forValue: nil)
             guard let rule = rules.last(where: option.isSet),
-                rule != option.rule(self[option])
+                rule != option.rule(forValue: self[option])
             else { continue }
             if let source = sources[option.rawValue] {
                 // The URL of the keys may hold a password.
@@ -123,22 +126,25 @@ extension Configuration {
                 return "the cluster runs with \(rule), which this version does not know: update it"
             }
         }
-        return contradiction().map { "an option of the cluster conflicts with \($0)" }
+        return findConflict().map { "an option of the cluster conflicts with \($0)" }
     }
 
     /// Applies a rule unless a flag or a variable sets its option. False: the rule is invalid.
-    public mutating func setDefault(_ rule: String) -> Bool {
-        guard let option = SharedOption.allCases.first(where: { rule.hasPrefix($0.rule("")) })
+    public mutating func applyRuleAsDefault(_ rule: String) -> Bool {
+        guard
+            let option = SharedOption.allCases.first(where: {
+                rule.hasPrefix($0.rule(forValue: ""))
+            })
         else { return false }
         return sources[option.rawValue] != nil
-            || set(option, to: String(rule.dropFirst(option.rule("").count)))
+            || set(option, to: String(rule.dropFirst(option.rule(forValue: "").count)))
     }
 
     /// Returns false if the value is invalid for the option.
     public mutating func set(_ option: SharedOption, to value: String) -> Bool {
-        guard let meaning = Option.table.first(where: { $0.name == option.rawValue })?.meaning
+        guard let meaning = Option.table.first(where: { $0.name == option.rawValue })?.parser
         else { return false }
         let text = meaning.takesValue ? value : ["yes": "1", "no": "0"][value]
-        return text.map { meaning.read($0, &self) } ?? false
+        return text.map { meaning.parse($0, &self) } ?? false
     }
 }

@@ -16,15 +16,17 @@ enum StatusCommand {
 
         """
 
-    static func read(
-        _ words: [String], environment: (String) -> String?
+    static func parse(
+        _ arguments: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
-        guard let word = words.first else { return .status(try NodeURL(environment: environment)) }
-        // The word is not repeated in the error, because it may hold a password.
-        guard words.count <= 1, let address = Address(url: word) ?? Address(word) else {
+        guard let text = arguments.first else {
+            return .status(try NodeURL(environment: environment))
+        }
+        // The argument is not repeated in the error, because it may hold a password.
+        guard arguments.count <= 1, let address = Address(url: text) ?? Address(text) else {
             throw OptionsError(
                 "status: takes one URL with a host and a port only, as in http://127.0.0.1:6660")
         }
-        return .status(NodeURL(address, isSecure: word.hasPrefix("https://")))
+        return .status(NodeURL(address, isSecure: text.hasPrefix("https://")))
     }
 }

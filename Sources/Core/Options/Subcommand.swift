@@ -43,17 +43,20 @@ enum Subcommand: String, CaseIterable {
         case .check: CheckCommand.help
         case .backup: BackupCommand.help
         case .restore: BackupCommand.restoreHelp
-        case .importDump: help("needletail import dump.rdb --dir data", "dir", "max-memory")
-        case .exportDump: help("needletail export out.rdb --dir data", "dir", "dump-for")
+        case .importDump:
+            helpText(example: "needletail import dump.rdb --dir data", options: "dir", "max-memory")
+        case .exportDump:
+            helpText(example: "needletail export out.rdb --dir data", options: "dir", "dump-for")
         case .migrate:
-            help(
-                "DATABASE_URL=postgres://HOST/DATABASE needletail migrate", "DATABASE_URL",
+            helpText(
+                example: "DATABASE_URL=postgres://HOST/DATABASE needletail migrate",
+                options: "DATABASE_URL",
                 "OUTBOX_URL")
         }
     }
 
     /// The help of a command whose options are rows of the option table.
-    private func help(_ example: String, _ names: String...) -> String {
+    private func helpText(example: String, options names: String...) -> String {
         let note = self == .migrate ? "" : " Stop any node that uses the directory first."
         let options = Option.table.filter { names.contains($0.name) }.map(OptionsText.helpLines)
         return "Usage: \(usage)\n\n\(brief)\(note)\n\n  \(example)\n\n" + options.joined()

@@ -43,32 +43,32 @@ enum TokenCommand {
     /// Up to ten years, because a token in a device's firmware may need a long life.
     private static let lifetimeMs = 1000...(10 * 366 * 86_400_000)
 
-    static func read(
-        _ words: [String], environment: (String) -> String?
+    static func parse(
+        _ arguments: [String], environment: (String) -> String?
     ) throws(OptionsError) -> Invocation {
-        .token(try request(words, environment: environment))
+        .token(try parseRequest(arguments, environment: environment))
     }
 
-    static func request(
-        _ words: [String], environment: (String) -> String?
+    static func parseRequest(
+        _ arguments: [String], environment: (String) -> String?
     ) throws(OptionsError) -> TokenRequest {
         var request = TokenRequest()
-        request.directory = given(environment("NEEDLETAIL_DIR")) ?? Configuration().dir
-        if let secret = given(environment("JWT_SECRET")) {
+        request.directory = nonEmpty(environment("NEEDLETAIL_DIR")) ?? Configuration().dir
+        if let secret = nonEmpty(environment("JWT_SECRET")) {
             guard (32...1024).contains(secret.utf8.count) else {
                 throw OptionsError("JWT_SECRET: must be 32 to 1024 bytes long")
             }
             request.secret = Secret(secret)
         }
-        var scanner = ArgumentScanner(words)
+        var scanner = ArgumentScanner(arguments)
         while let argument = scanner.next() {
-            let (word, flag) = (argument.text, argument.name)
-            if word == "--admin" || word == "--backend" {
-                if word == "--admin" { request.isAdmin = true } else { request.isBackend = true }
+            let (text, flag) = (argument.text, argument.name)
+            if text == "--admin" || text == "--backend" {
+                if text == "--admin" { request.isAdmin = true } else { request.isBackend = true }
                 continue
             }
             guard ["--sub", "--read", "--write", "--for", "--dir"].contains(flag) else {
-                throw OptionsError("token: \(ValueText.quoted(word)): no such flag; \(remedy)")
+                throw OptionsError("token: \(ValueText.quoted(text)): no such flag; \(remedy)")
             }
             guard let value = scanner.value(of: argument), !value.isEmpty else {
                 throw OptionsError("token: \(flag) needs a value; \(remedy)")
@@ -79,11 +79,12 @@ enum TokenCommand {
             case "--write": request.write = (request.write ?? []) + [value]
             case "--dir": request.directory = value
             default:
-                guard let time = ValueText.milliseconds(value), lifetimeMs.contains(time) else {
+                guard let time = ValueText.parseDurationMs(value), lifetimeMs.contains(time) else {
                     throw OptionsError(
                         "token: --for: \(ValueText.quoted(value)) is not a duration from "
-                            + "\(ValueText.duration(lifetimeMs.lowerBound)) to "
-                            + "\(ValueText.duration(lifetimeMs.upperBound)), as in 90s, 1h or 30d")
+                            + "\(ValueText.formatDuration(lifetimeMs.lowerBound)) to "
+                            + "\(ValueText.formatDuration(lifetimeMs.upperBound)), as in 90s, 1h or 30d"
+                    )
                 }
                 request.lifetimeMs = time
             }
@@ -99,7 +100,9 @@ enum TokenCommand {
         return request
     }
 
-    private static func given(_ value: String?) -> String? { value?.isEmpty == false ? value : nil }
+    private static func nonEmpty(_ value: String?) -> String? {
+        value?.isEmpty == false ? value : nil
+    }
 
     private static let remedy = "usage: \(usage)"
 }

@@ -22,44 +22,47 @@ public enum ValueText {
     /// Further decimals would add less than a millisecond or a bit in every unit above.
     private static let fractionDigitsMax = 9
 
-    public static func whole(_ text: some StringProtocol) -> Int? {
+    public static func parseWholeNumber(_ text: some StringProtocol) -> Int? {
         guard !text.isEmpty, text.utf8.allSatisfy({ (0x30...0x39).contains($0) }) else {
             return nil
         }
         return Int(text)
     }
 
-    public static func bytes(_ text: String) -> Int? {
-        let (digits, unit) = parted(text)
-        guard let number = whole(digits),
+    public static func parseByteSize(_ text: String) -> Int? {
+        let (digits, unit) = splitNumberAndUnit(text)
+        guard let number = parseWholeNumber(digits),
             let shift = sizeUnits.first(where: { $0.names.contains(unit.lowercased()) })?.shift
         else { return nil }
         let (product, overflow) = number.multipliedReportingOverflow(by: 1 << shift)
         return overflow ? nil : product
     }
 
-    static func milliseconds(_ text: String) -> Int? {
-        let (number, unit) = parted(text)
+    static func parseDurationMs(_ text: String) -> Int? {
+        let (number, unit) = splitNumberAndUnit(text)
         guard let scale = timeUnits.first(where: { $0.name == unit })?.ms else { return nil }
-        return decimal(number, times: scale)
+        return parseDecimal(number, times: scale)
     }
 
     /// Bits a second: `100Mbit`, `100Mbit/s` or `100Mbps`. `MBps` would be bytes.
-    static func bits(_ text: String) -> Int? {
-        let (number, unit) = parted(text)
+    static func parseBitRate(_ text: String) -> Int? {
+        let (number, unit) = splitNumberAndUnit(text)
         var name = unit.hasSuffix("/s") ? unit.dropLast(2) : unit
         if unit.hasSuffix("bps") { name = unit.dropLast(3) + "bit" }
-        return bitUnits[name.lowercased()].flatMap { decimal(number, times: $0) }
+        return bitUnits[name.lowercased()].flatMap { parseDecimal(number, times: $0) }
     }
 
-    private static func decimal(_ number: Substring, times scale: Int) -> Int? {
+    private static func parseDecimal(_ number: Substring, times scale: Int) -> Int? {
         let pieces = number.split(separator: ".", omittingEmptySubsequences: false)
-        guard pieces.count <= 2, let first = pieces.first, let units = whole(first) else {
+        guard pieces.count <= 2, let first = pieces.first, let units = parseWholeNumber(first)
+        else {
             return nil
         }
         var fraction = 0
         if pieces.count == 2 {
-            guard pieces[1].utf8.count <= fractionDigitsMax, let digits = whole(pieces[1]) else {
+            guard pieces[1].utf8.count <= fractionDigitsMax,
+                let digits = parseWholeNumber(pieces[1])
+            else {
                 return nil
             }
             var divisor = 1
@@ -72,21 +75,21 @@ public enum ValueText {
     }
 
     /// The shortest exact spelling, for ranges and the start-up report.
-    static func size(_ bytes: Int) -> String {
+    static func formatSize(_ bytes: Int) -> String {
         for (names, shift) in [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)]
         where bytes != 0 && bytes % (1 << shift) == 0 { return "\(bytes >> shift)\(names)" }
         return "\(bytes)"
     }
 
-    static func duration(_ ms: Int) -> String {
+    static func formatDuration(_ ms: Int) -> String {
         for (name, scale) in [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)]
         where ms != 0 && ms % scale == 0 { return "\(ms / scale)\(name)" }
         return ms == 0 ? "0s" : "\(ms)ms"
     }
 
-    static func oneOf(_ words: [String]) -> String {
-        guard let last = words.last, words.count > 1 else { return words.joined() }
-        return words.dropLast().joined(separator: ", ") + " or " + last
+    static func formatAlternatives(_ choices: [String]) -> String {
+        guard let last = choices.last, choices.count > 1 else { return choices.joined() }
+        return choices.dropLast().joined(separator: ", ") + " or " + last
     }
 
     /// Quotes text for a message: one short line of printable characters.
@@ -109,7 +112,7 @@ public enum ValueText {
     }
 
     /// Splits the text into its leading number (digits and dots) and the unit.
-    private static func parted(_ text: String) -> (number: Substring, unit: Substring) {
+    private static func splitNumberAndUnit(_ text: String) -> (number: Substring, unit: Substring) {
         let end =
             text.firstIndex { !($0 == "." || ($0.isASCII && $0.isNumber)) } ?? text.endIndex
         return (text[..<end], text[end...])

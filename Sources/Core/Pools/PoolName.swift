@@ -1,6 +1,6 @@
 import Synchronization
 
-/// Everything that clients share. Tests/System/attacks/test_pools.py fills each from one payer,
+/// Everything that clients share. Tests/System/attacks/test_pools.py fills each from one tenant,
 /// and fails for a name without a case.
 public enum PoolName: String, CaseIterable, Sendable {
     case connections
@@ -13,7 +13,7 @@ public enum PoolName: String, CaseIterable, Sendable {
     case replyBlocks = "reply_blocks"
     case pendingReplies = "pending_replies"
     case subscriptions
-    /// Tables that have listeners, but don't exist yet.
+    /// Tables that have subscribers, but don't exist yet.
     case awaitedTables = "awaited_tables"
     /// PSUBSCRIBE's patterns that each message is compared with.
     case patterns
@@ -53,7 +53,7 @@ public final class PoolCounters: Sendable {
     public var refusals: UInt64 { all.load(ordering: .relaxed) }
     /// The refusals of backends, and of clients within their share. Each is a problem of the node.
     public var unfairRefusals: UInt64 { unfair.load(ordering: .relaxed) }
-    /// How often such a client has found little free: see `Pool.claimRoom`.
+    /// How often such a client has found little free: see `Pool.requestReclaim`.
     public var claims: UInt64 { claimed.load(ordering: .relaxed) }
     public static var allClaims: UInt64 { claimsOfAll.load(ordering: .acquiring) }
 
@@ -69,7 +69,7 @@ public final class PoolCounters: Sendable {
         return true
     }
 
-    func countClaim() {
+    func countReclaimRequest() {
         claimed.add(1, ordering: .relaxed)
         Self.claimsOfAll.add(1, ordering: .releasing)
     }

@@ -28,31 +28,33 @@ public struct QuotaPacer: Sendable {
     }
 
     /// Counts the processor time that the node has used since the last call.
-    public mutating func charge(_ ns: UInt64, atNs nowNs: UInt64) {
+    public mutating func chargeCPUTime(_ ns: UInt64, atNs nowNs: UInt64) {
         let number = max(slotNumber, nowNs / slotNs)
-        let passedCount = number - slotNumber
-        for step in 0..<min(passedCount, UInt64(slots.count)) {
+        let elapsedSlots = number - slotNumber
+        for step in 0..<min(elapsedSlots, UInt64(slots.count)) {
             let index = index(ofSlot: slotNumber + 1 + step)
             windowNs -= slots[index]
             slots[index] = 0
         }
         slotNumber = number
         // After a long silence, the time was used before the last period.
-        let recentNs = passedCount > Self.slotCount ? 0 : min(ns, quotaNs)
+        let recentNs = elapsedSlots > Self.slotCount ? 0 : min(ns, quotaNs)
         slots[index(ofSlot: number)] += recentNs
         windowNs += recentNs
-        guard windowNs >= part(Self.burstPercent) else {
+        guard windowNs >= quotaShareNs(percent: Self.burstPercent) else {
             pacedNs = nowNs
             return
         }
-        let stretch = Double(periodNs) / Double(part(Self.pacedPercent))
+        let stretch = Double(periodNs) / Double(quotaShareNs(percent: Self.pacedPercent))
         pacedNs += UInt64(Double(recentNs) * stretch)
         pacedNs = min(max(pacedNs + Self.lateNsMax, nowNs) - Self.lateNsMax, nowNs + periodNs / 4)
     }
 
     /// When to ask again. nil: bulk work may run now.
-    public func resumeNs(atNs nowNs: UInt64) -> UInt64? {
-        if windowNs >= part(Self.stopPercent) { return max(pacedNs, (slotNumber + 1) * slotNs) }
+    public func pausedUntilNs(atNs nowNs: UInt64) -> UInt64? {
+        if windowNs >= quotaShareNs(percent: Self.stopPercent) {
+            return max(pacedNs, (slotNumber + 1) * slotNs)
+        }
         return pacedNs > nowNs ? pacedNs : nil
     }
 
@@ -60,7 +62,7 @@ public struct QuotaPacer: Sendable {
 
     private func index(ofSlot number: UInt64) -> Int { Int(number % UInt64(slots.count)) }
 
-    private func part(_ percent: UInt64) -> UInt64 { max(1, quotaNs / 100 * percent) }
+    private func quotaShareNs(percent: UInt64) -> UInt64 { max(1, quotaNs / 100 * percent) }
 }
 
 /// One shard's pause of its bulk work.

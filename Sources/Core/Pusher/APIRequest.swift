@@ -100,11 +100,12 @@ public struct APIRequest {
         }
     }
 
-    private static func decoded(_ text: ArraySlice<UInt8>, _ part: Percent.Part) throws(APIRefusal)
+    private static func decoded(_ text: ArraySlice<UInt8>, _ part: PercentEncoding.Part)
+        throws(APIRefusal)
         -> [UInt8]
     {
         let text = Array(text)
-        guard let bytes = Percent.decoded(text.bytes, as: part) else {
+        guard let bytes = PercentEncoding.decoded(text.bytes, as: part) else {
             throw APIRefusal("A % must be followed by two hexadecimal digits")
         }
         return bytes

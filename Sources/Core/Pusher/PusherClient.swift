@@ -52,7 +52,7 @@ public struct PusherClient {
     let app: PusherApp
     let rosters: Rosters
     /// The client's address, until it shows a signature.
-    public private(set) var payer: Payer
+    public private(set) var payer: Tenant
     private var paysByUserID = false
     var subscriptions: [Subscription] = [] {
         didSet { isSettled = subscriptions.allSatisfy { $0.stage == .joined } }

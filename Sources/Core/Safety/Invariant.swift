@@ -29,8 +29,8 @@ nonisolated(unsafe) public var abortProcess: () -> Never = { abort() }
 /// Stops the process unless `index` is in `0..<count`. It takes one compare.
 @inlinable @inline(always)
 public func checkIndex(_ index: Int, count: Int) {
-    if _slowPath(UInt(bitPattern: index) >= UInt(bitPattern: count)) { indexOutOfRange() }
+    if _slowPath(UInt(bitPattern: index) >= UInt(bitPattern: count)) { trapIndexOutOfRange() }
 }
 
 @usableFromInline @inline(never)
-func indexOutOfRange() -> Never { invariantBroken("an index is out of range") }
+func trapIndexOutOfRange() -> Never { invariantBroken("an index is out of range") }

@@ -27,7 +27,7 @@ import Glibc
     }
 
     /// Returns whole pages to the kernel. Their content is lost, and they next read as zero.
-    public func giveBack(_ offset: Int, _ byteCount: Int) {
+    public func releaseMemory(offset: Int, byteCount: Int) {
         invariant(offset >= 0 && offset + byteCount <= self.byteCount, "gives back too much")
         unsafe _ = madvise(base + offset, byteCount, MADV_DONTNEED)
     }

@@ -35,7 +35,7 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
     @usableFromInline var isUsed: UnsafeMutablePointer<Bool>
     @usableFromInline var capacity: Int
     /// The first slot that was never used.
-    @usableFromInline var untouched: UInt32 = 0
+    @usableFromInline var firstUnused: UInt32 = 0
     /// The head of the free list. Each free slot holds the ID of the next.
     @usableFromInline var firstFree = ID.null
     @usableFromInline var usedCount = 0
@@ -47,12 +47,12 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
         invariant(countMax < Int(UInt32.max), "a slab has more slots than IDs")
         self.countMax = countMax
         self.capacity = max(1, min(capacity, countMax))
-        unsafe elements = resized(nil, to: self.capacity)
-        unsafe isUsed = resized(nil, to: self.capacity)
+        unsafe elements = reallocate(nil, to: self.capacity)
+        unsafe isUsed = reallocate(nil, to: self.capacity)
     }
 
     deinit {
-        for index in 0..<Int(untouched) where unsafe isUsed[index] {
+        for index in 0..<Int(firstUnused) where unsafe isUsed[index] {
             unsafe (elements + index).deinitialize(count: 1)
         }
         unsafe free(elements)
@@ -64,7 +64,7 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
 
     /// The memory of the slots that were used once, and are free now.
     @inlinable public var spareBytes: Int {
-        (Int(untouched) - usedCount) * MemoryLayout<Element>.stride
+        (Int(firstUnused) - usedCount) * MemoryLayout<Element>.stride
     }
 
     /// Returns the memory that a burst has left. Otherwise a slab never shrinks.
@@ -74,7 +74,7 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
 
     @inlinable @inline(always)
     public func contains(_ id: ID) -> Bool {
-        guard id.rawValue < untouched else { return false }
+        guard id.rawValue < firstUnused else { return false }
         return unsafe isUsed[Int(id.rawValue)]
     }
 
@@ -92,10 +92,10 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
             let slot = unsafe UnsafeRawPointer(elements + Int(id.rawValue))
             firstFree = unsafe slot.loadUnaligned(as: ID.self)
         } else {
-            guard untouched < countMax else { return nil }
-            if untouched == capacity { grow() }
-            id = ID(rawValue: untouched)
-            untouched += 1
+            guard firstUnused < countMax else { return nil }
+            if firstUnused == capacity { grow() }
+            id = ID(rawValue: firstUnused)
+            firstUnused += 1
         }
         usedCount += 1
         unsafe isUsed[Int(id.rawValue)] = true
@@ -105,7 +105,7 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
 
     /// Inserts into a slab that another limit keeps from filling up.
     @inlinable
-    public mutating func insertWithinLimit(_ element: consuming Element) -> ID {
+    public mutating func insertAssumingCapacity(_ element: consuming Element) -> ID {
         guard let id = insert(element) else { invariantBroken("a slab is full") }
         return id
     }
@@ -123,23 +123,23 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
 
     @inlinable @inline(always)
     func address(of id: ID) -> UnsafeMutablePointer<Element> {
-        if _slowPath(!contains(id)) { slotIsNotInUse() }
+        if _slowPath(!contains(id)) { trapUnusedSlot() }
         return unsafe elements + Int(id.rawValue)
     }
 
     @usableFromInline
     mutating func grow() {
         capacity = min(capacity * 2, countMax)
-        unsafe elements = resized(elements, to: capacity)
-        unsafe isUsed = resized(isUsed, to: capacity)
+        unsafe elements = reallocate(elements, to: capacity)
+        unsafe isUsed = reallocate(isUsed, to: capacity)
     }
 }
 
 @usableFromInline @inline(never)
-func slotIsNotInUse() -> Never { invariantBroken("a slot of a slab is not in use") }
+func trapUnusedSlot() -> Never { invariantBroken("a slot of a slab is not in use") }
 
 /// For a large block, the kernel remaps the pages instead of copying them.
-private func resized<Value: ~Copyable>(
+private func reallocate<Value: ~Copyable>(
     _ block: UnsafeMutablePointer<Value>?, to count: Int
 ) -> UnsafeMutablePointer<Value> {
     guard let memory = unsafe realloc(block, count * MemoryLayout<Value>.stride) else {

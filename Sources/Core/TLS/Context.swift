@@ -41,10 +41,10 @@ public enum TLSApplication: String, Sendable, CaseIterable {
             throw TLSFailure("OpenSSL cannot be initialized", hint: TLSFailure.openSSLReason)
         }
         unsafe self.handle = handle
-        let shared = TLSShared(tickets: tickets, applications: applications)
+        let shared = TLSCallbackData(tickets: tickets, applications: applications)
         // Freed with the last connection that uses the context.
         unsafe SSL_CTX_set_ex_data(
-            handle, TLSShared.place, Unmanaged.passRetained(shared).toOpaque())
+            handle, TLSCallbackData.contextIndex, Unmanaged.passRetained(shared).toOpaque())
         unsafe SSL_CTX_ctrl(handle, SSL_CTRL_SET_MIN_PROTO_VERSION, Int(TLS1_2_VERSION), nil)
         unsafe SSL_CTX_set_options(handle, Self.options)
         unsafe SSL_CTX_ctrl(handle, SSL_CTRL_MODE, Int(SSL_MODE_RELEASE_BUFFERS), nil)
@@ -69,9 +69,9 @@ public enum TLSApplication: String, Sendable, CaseIterable {
             // OpenSSL takes its own reference to the certificate.
             unsafe SSL_CTX_ctrl(handle, SSL_CTRL_CHAIN_CERT, 1, UnsafeMutableRawPointer(further))
         }
-        unsafe SSL_CTX_set_tlsext_ticket_key_evp_cb(handle, ticketKey)
-        unsafe SSL_CTX_set_alpn_select_cb(handle, chooseApplication, nil)
-        if let clientAuthorities { try require(clientsOf: clientAuthorities) }
+        unsafe SSL_CTX_set_tlsext_ticket_key_evp_cb(handle, selectTicketKey)
+        unsafe SSL_CTX_set_alpn_select_cb(handle, selectALPNProtocol, nil)
+        if let clientAuthorities { try requireClientCertificates(signedBy: clientAuthorities) }
     }
 
     deinit { unsafe SSL_CTX_free(handle) }
@@ -84,11 +84,11 @@ public enum TLSApplication: String, Sendable, CaseIterable {
         | 1 << 22  // CIPHER_SERVER_PREFERENCE
         | 1 << 30  // NO_RENEGOTIATION: a client could make the node sign again and again.
 
-    /// OpenSSL makes room for a client's certificates as soon as a stranger announces their length.
-    /// A real chain has a few thousand bytes.
+    /// OpenSSL allocates memory for a client's certificates as soon as an unauthenticated client
+    /// announces their length. A real chain has a few thousand bytes.
     private static let clientChainBytesMax = 16_384
 
-    private func require(clientsOf pem: [UInt8]) throws(TLSFailure) {
+    private func requireClientCertificates(signedBy pem: [UInt8]) throws(TLSFailure) {
         let authorities = unsafe readCertificates(pem)
         guard unsafe !authorities.isEmpty else {
             throw TLSFailure(
@@ -112,22 +112,22 @@ public enum TLSApplication: String, Sendable, CaseIterable {
 }
 
 /// The data for OpenSSL's callbacks. It never changes, because they run on any thread.
-final class TLSShared: Sendable {
+final class TLSCallbackData: Sendable {
     let tickets: TicketKeys
     /// The ALPN names in wire format, each with a length prefix.
     let applications: [UInt8]
 
     /// The ex_data index of this pointer in a context. OpenSSL frees the data with the context.
-    static let place: Int32 = unsafe CRYPTO_get_ex_new_index(
+    static let contextIndex: Int32 = unsafe CRYPTO_get_ex_new_index(
         CRYPTO_EX_INDEX_SSL_CTX, 0, nil, nil, nil,
         { _, pointer, _, _, _, _ in
             guard let pointer = unsafe pointer else { return }
-            unsafe Unmanaged<TLSShared>.fromOpaque(pointer).release()
+            unsafe Unmanaged<TLSCallbackData>.fromOpaque(pointer).release()
         })
 
     /// The ex_data index that is set in a session of FTP. A browser that was sent to such a port
     /// offers HTTP, so its handshake fails.
-    static let ftpPlace: Int32 = CRYPTO_get_ex_new_index(
+    static let ftpSessionIndex: Int32 = CRYPTO_get_ex_new_index(
         CRYPTO_EX_INDEX_SSL, 0, nil, nil, nil, nil)
     static let ftpApplications = [3] + Array("ftp".utf8) + [8] + Array("ftp-data".utf8)
 
@@ -138,15 +138,15 @@ final class TLSShared: Sendable {
         }
     }
 
-    static func of(_ session: OpaquePointer?) -> TLSShared {
-        let pointer = unsafe SSL_CTX_get_ex_data(SSL_get_SSL_CTX(session), place)
+    static func from(session: OpaquePointer?) -> TLSCallbackData {
+        let pointer = unsafe SSL_CTX_get_ex_data(SSL_get_SSL_CTX(session), contextIndex)
         return unsafe Unmanaged.fromOpaque(pointer!).takeUnretainedValue()
     }
 }
 
 /// The ALPN callback. The handshake fails if the client offers none of our protocols (RFC 7301,
 /// 3.2). It is not called for a client without ALPN.
-private func chooseApplication(
+private func selectALPNProtocol(
     _ session: OpaquePointer?, _ chosen: UnsafeMutablePointer<UnsafePointer<UInt8>?>?,
     _ chosenCount: UnsafeMutablePointer<UInt8>?, _ offered: UnsafePointer<UInt8>?,
     _ offeredCount: UInt32, _: UnsafeMutableRawPointer?
@@ -155,17 +155,19 @@ private func chooseApplication(
         let offered = unsafe offered
     else { return SSL_TLSEXT_ERR_NOACK }
     let names = unsafe RawSpan(unsafeBuffer: .init(start: offered, count: Int(offeredCount)))
-    let isFTP = unsafe SSL_get_ex_data(session, TLSShared.ftpPlace) != nil
-    let ours = unsafe isFTP ? TLSShared.ftpApplications : TLSShared.of(session).applications
-    var place = 0
-    while place < ours.count {
-        let count = Int(ours[place])
+    let isFTP = unsafe SSL_get_ex_data(session, TLSCallbackData.ftpSessionIndex) != nil
+    let ours =
+        unsafe isFTP
+        ? TLSCallbackData.ftpApplications : TLSCallbackData.from(session: session).applications
+    var offset = 0
+    while offset < ours.count {
+        let count = Int(ours[offset])
         var other = 0
         while other < names.count {
             let otherCount = Int(names[other])
             guard other + 1 + otherCount <= names.count else { break }
             if otherCount == count,
-                (0..<count).allSatisfy({ ours[place + 1 + $0] == names[other + 1 + $0] })
+                (0..<count).allSatisfy({ ours[offset + 1 + $0] == names[other + 1 + $0] })
             {
                 unsafe chosen.pointee = offered + other + 1
                 unsafe chosenCount.pointee = UInt8(count)
@@ -173,57 +175,62 @@ private func chooseApplication(
             }
             other += 1 + otherCount
         }
-        place += 1 + count
+        offset += 1 + count
     }
     return SSL_TLSEXT_ERR_ALERT_FATAL
 }
 
 /// Gives OpenSSL the key for a new ticket, or the key that a client's ticket names. Returns 0 for
 /// an unknown key, which forces a full handshake. Returns 2 to accept and renew the ticket.
-private func ticketKey(
+private func selectTicketKey(
     _ session: OpaquePointer?, _ name: UnsafeMutablePointer<UInt8>?,
-    _ vector: UnsafeMutablePointer<UInt8>?, _ cipher: OpaquePointer?, _ code: OpaquePointer?,
+    _ iv: UnsafeMutablePointer<UInt8>?, _ cipher: OpaquePointer?, _ mac: OpaquePointer?,
     _ writes: Int32
 ) -> Int32 {
-    guard let name = unsafe name, let vector = unsafe vector else { return -1 }
-    let keys = unsafe TLSShared.of(session).tickets
+    guard let name = unsafe name, let vector = unsafe iv else { return -1 }
+    let keys = unsafe TLSCallbackData.from(session: session).tickets
     let nameCount = 16
-    var chosen = keys.present
-    var answer: Int32 = 1
+    var chosen = keys.current
+    var result: Int32 = 1
     if writes == 1 {
         guard unsafe RAND_bytes(vector, EVP_MAX_IV_LENGTH) == 1 else { return -1 }
-        for place in 0..<nameCount { unsafe name[place] = chosen[place] }
-    } else if unsafe !isName(name, of: chosen, nameCount) {
-        guard let previous = keys.previous, unsafe isName(name, of: previous, nameCount) else {
+        for index in 0..<nameCount { unsafe name[index] = chosen[index] }
+    } else if unsafe !matchesTicketKeyName(name, of: chosen, count: nameCount) {
+        guard let previous = keys.previous,
+            unsafe matchesTicketKeyName(name, of: previous, count: nameCount)
+        else {
             return 0
         }
         chosen = previous
-        answer = 2
+        result = 2
     }
     let isReady = unsafe chosen.withUnsafeBufferPointer { key in
         let start = unsafe key.baseAddress.unsafelyUnwrapped + nameCount
         let begun = unsafe EVP_CipherInit_ex(cipher, EVP_aes_256_cbc(), nil, start, vector, writes)
-        return unsafe begun == 1 && setCode(code, key: UnsafeMutablePointer(mutating: start + 32))
+        return unsafe begun == 1
+            && configureHMAC(mac, key: UnsafeMutablePointer(mutating: start + 32))
     }
-    return isReady ? answer : -1
+    return isReady ? result : -1
 }
 
-private func isName(_ name: UnsafeMutablePointer<UInt8>, of key: [UInt8], _ count: Int) -> Bool {
+private func matchesTicketKeyName(_ name: UnsafeMutablePointer<UInt8>, of key: [UInt8], count: Int)
+    -> Bool
+{
     (0..<count).allSatisfy { unsafe name[$0] == key[$0] }
 }
 
 /// Configures HMAC-SHA256 with a 32-byte key. The parameter names must be static, because OpenSSL
 /// does not copy them.
-private func setCode(_ code: OpaquePointer?, key: UnsafeMutablePointer<UInt8>) -> Bool {
+private func configureHMAC(_ mac: OpaquePointer?, key: UnsafeMutablePointer<UInt8>) -> Bool {
     var parameters = unsafe [
-        OSSL_PARAM_construct_octet_string(characters("key"), key, 32),
-        OSSL_PARAM_construct_utf8_string(characters("digest"), characters("SHA256"), 0),
+        OSSL_PARAM_construct_octet_string(cString("key"), key, 32),
+        OSSL_PARAM_construct_utf8_string(cString("digest"), cString("SHA256"), 0),
         OSSL_PARAM_construct_end(),
     ]
-    return unsafe EVP_MAC_CTX_set_params(code, &parameters) == 1
+    return unsafe EVP_MAC_CTX_set_params(mac, &parameters) == 1
 }
 
-private func characters(_ text: StaticString) -> UnsafeMutablePointer<CChar> {
+private func cString(_ text: StaticString) -> UnsafeMutablePointer<CChar> {
     let start = unsafe UnsafeMutableRawPointer(mutating: text.utf8Start)
     return unsafe start.assumingMemoryBound(to: CChar.self)
 }

@@ -22,9 +22,9 @@ internal import Glibc
         unsafe chain.forEach { unsafe X509_free($0) }
     }
 
-    /// Loads the two PEM files that certbot and most authorities issue: `fullchain.pem` and
-    /// `privkey.pem`.
-    public static func pem(
+    /// Loads the two PEM files that certbot and most authorities issue: fullchain.pem and
+    /// privkey.pem.
+    public static func fromPEM(
         certificates: [UInt8], key: [UInt8]
     ) throws(TLSFailure) -> TLSIdentity {
         var all = unsafe readCertificates(certificates)
@@ -45,11 +45,12 @@ internal import Glibc
                     + "FILE -out NEW removes the password")
         }
         let first = unsafe all.removeFirst()
-        return unsafe try TLSIdentity(certificate: first, key: secret, chain: all).checked()
+        return unsafe try TLSIdentity(certificate: first, key: secret, chain: all)
+            .checkingKeyMatches()
     }
 
     /// Reads the certificate, chain and key from a password-protected PKCS#12 file.
-    public static func pkcs12(
+    public static func fromPKCS12(
         _ bytes: [UInt8], password: String
     ) throws(TLSFailure) -> TLSIdentity {
         let parsed = unsafe withBIO(of: bytes) { unsafe d2i_PKCS12_bio($0, nil) }
@@ -83,10 +84,11 @@ internal import Glibc
                 "the PKCS#12 file lacks a certificate or its key",
                 hint: "openssl pkcs12 -export -inkey KEY -in CERT -out FILE writes both")
         }
-        return unsafe try TLSIdentity(certificate: certificate, key: key, chain: chain).checked()
+        return unsafe try TLSIdentity(certificate: certificate, key: key, chain: chain)
+            .checkingKeyMatches()
     }
 
-    private consuming func checked() throws(TLSFailure) -> TLSIdentity {
+    private consuming func checkingKeyMatches() throws(TLSFailure) -> TLSIdentity {
         guard unsafe X509_check_private_key(certificate, key) == 1 else {
             throw TLSFailure(
                 "the key does not belong to the certificate",
@@ -98,10 +100,10 @@ internal import Glibc
     }
 
     /// When the certificate becomes valid and when it expires, in seconds since 1970.
-    public var beginsS: Int64 { unsafe Self.seconds(X509_get0_notBefore(certificate)) }
-    public var endsS: Int64 { unsafe Self.seconds(X509_get0_notAfter(certificate)) }
+    public var notBeforeS: Int64 { unsafe Self.epochSeconds(of: X509_get0_notBefore(certificate)) }
+    public var notAfterS: Int64 { unsafe Self.epochSeconds(of: X509_get0_notAfter(certificate)) }
 
-    private static func seconds(_ moment: UnsafePointer<ASN1_TIME>?) -> Int64 {
+    private static func epochSeconds(of moment: UnsafePointer<ASN1_TIME>?) -> Int64 {
         var time = unsafe tm()
         guard unsafe ASN1_TIME_to_tm(moment, &time) == 1 else { return 0 }
         return unsafe Int64(timegm(&time))

@@ -28,7 +28,7 @@ import Safety
 
     /// - Parameter name: shown in a browser's list of authorities.
     public static func make(name: String, nowS: Int64, serial: UInt64) -> LocalAuthority {
-        unsafe make(name, key: newKey(), nowS: nowS, days: authorityDays, serial: serial)
+        unsafe make(name, key: generateKey(), nowS: nowS, days: authorityDays, serial: serial)
     }
 
     /// Derives an authority from 32 secret bytes. The same bytes give the same authority.
@@ -45,77 +45,87 @@ import Safety
     private static func make(
         _ name: String, key: OpaquePointer, nowS: Int64, days: Int, serial: UInt64
     ) -> LocalAuthority {
-        let certificate = unsafe blank(
+        let certificate = unsafe makeUnsignedCertificate(
             subject: name, key: key, nowS: nowS, days: days, serial: serial)
         unsafe X509_set_issuer_name(certificate, X509_get_subject_name(certificate))
-        unsafe add(
-            NID_basic_constraints, "critical,CA:TRUE,pathlen:0", to: certificate, by: certificate)
-        unsafe add(NID_key_usage, "critical,keyCertSign,cRLSign", to: certificate, by: certificate)
-        unsafe add(NID_subject_key_identifier, "hash", to: certificate, by: certificate)
+        unsafe addExtension(
+            NID_basic_constraints, value: "critical,CA:TRUE,pathlen:0", to: certificate,
+            issuer: certificate)
+        unsafe addExtension(
+            NID_key_usage, value: "critical,keyCertSign,cRLSign", to: certificate,
+            issuer: certificate)
+        unsafe addExtension(
+            NID_subject_key_identifier, value: "hash", to: certificate, issuer: certificate)
         unsafe sign(certificate, with: key)
         return unsafe LocalAuthority(certificate: certificate, key: key)
     }
 
     /// Loads an existing authority from its files.
     public convenience init(certificate: [UInt8], key: [UInt8]) throws(TLSFailure) {
-        let identity = try TLSIdentity.pem(certificates: certificate, key: key)
+        let identity = try TLSIdentity.fromPEM(certificates: certificate, key: key)
         unsafe X509_up_ref(identity.certificate)
         unsafe EVP_PKEY_up_ref(identity.key)
         unsafe self.init(certificate: identity.certificate, key: identity.key)
     }
 
-    public var certificatePEM: [UInt8] { unsafe LocalAuthority.pem(certificate) }
-    public var keyPEM: [UInt8] { unsafe LocalAuthority.pem(key: key) }
+    public var certificatePEM: [UInt8] { unsafe LocalAuthority.encodePEM(certificate: certificate) }
+    public var keyPEM: [UInt8] { unsafe LocalAuthority.encodePEM(key: key) }
 
     /// A certificate for a server under these names: hosts (`*.example.test` too) and addresses.
-    public func certify(
+    public func issueCertificate(
         names: [String], nowS: Int64, serial: UInt64, days: Int = certificateDays
     ) throws(TLSFailure) -> (certificate: [UInt8], key: [UInt8]) {
-        let own = unsafe LocalAuthority.newKey()
+        let own = unsafe LocalAuthority.generateKey()
         defer { unsafe EVP_PKEY_free(own) }
-        let leaf = unsafe LocalAuthority.blank(
+        let leaf = unsafe LocalAuthority.makeUnsignedCertificate(
             subject: names.first ?? "localhost", key: own, nowS: nowS,
             days: days, serial: serial)
         defer { unsafe X509_free(leaf) }
         unsafe X509_set_issuer_name(leaf, X509_get_subject_name(certificate))
         let alternatives = names.map { name in
-            (LocalAuthority.isAddress(name) ? "IP:" : "DNS:") + name
+            (LocalAuthority.isIPAddress(name) ? "IP:" : "DNS:") + name
         }
-        let isNamed = unsafe LocalAuthority.add(
-            NID_subject_alt_name, alternatives.joined(separator: ","), to: leaf, by: certificate)
+        let isNamed = unsafe LocalAuthority.addExtension(
+            NID_subject_alt_name, value: alternatives.joined(separator: ","), to: leaf,
+            issuer: certificate)
         guard isNamed else {
             throw TLSFailure(
                 "no certificate can be made for \(names.joined(separator: ", "))",
                 hint: "give host names or IP addresses, as in localhost 192.168.1.5")
         }
-        unsafe LocalAuthority.add(
-            NID_basic_constraints, "critical,CA:FALSE", to: leaf, by: certificate)
-        unsafe LocalAuthority.add(
-            NID_key_usage, "critical,digitalSignature", to: leaf, by: certificate)
-        unsafe LocalAuthority.add(
-            NID_ext_key_usage, "serverAuth,clientAuth", to: leaf, by: certificate)
-        unsafe LocalAuthority.add(NID_subject_key_identifier, "hash", to: leaf, by: certificate)
-        unsafe LocalAuthority.add(NID_authority_key_identifier, "keyid", to: leaf, by: certificate)
+        unsafe LocalAuthority.addExtension(
+            NID_basic_constraints, value: "critical,CA:FALSE", to: leaf, issuer: certificate)
+        unsafe LocalAuthority.addExtension(
+            NID_key_usage, value: "critical,digitalSignature", to: leaf, issuer: certificate)
+        unsafe LocalAuthority.addExtension(
+            NID_ext_key_usage, value: "serverAuth,clientAuth", to: leaf, issuer: certificate)
+        unsafe LocalAuthority.addExtension(
+            NID_subject_key_identifier, value: "hash", to: leaf, issuer: certificate)
+        unsafe LocalAuthority.addExtension(
+            NID_authority_key_identifier, value: "keyid", to: leaf, issuer: certificate)
         unsafe LocalAuthority.sign(leaf, with: key)
         // The authority's certificate follows the leaf, as in the files of other authorities.
-        return unsafe (LocalAuthority.pem(leaf) + certificatePEM, LocalAuthority.pem(key: own))
+        return unsafe (
+            LocalAuthority.encodePEM(certificate: leaf) + certificatePEM,
+            LocalAuthority.encodePEM(key: own)
+        )
     }
 
     // MARK: Parts
 
-    private static func newKey() -> OpaquePointer {
+    private static func generateKey() -> OpaquePointer {
         var key: OpaquePointer?
-        let maker = unsafe EVP_PKEY_CTX_new_id(EVP_PKEY_EC, nil)
-        defer { unsafe EVP_PKEY_CTX_free(maker) }
+        let context = unsafe EVP_PKEY_CTX_new_id(EVP_PKEY_EC, nil)
+        defer { unsafe EVP_PKEY_CTX_free(context) }
         let isMade =
-            unsafe EVP_PKEY_keygen_init(maker) == 1
-            && EVP_PKEY_CTX_set_ec_paramgen_curve_nid(maker, NID_X9_62_prime256v1) == 1
-            && EVP_PKEY_keygen(maker, &key) == 1
+            unsafe EVP_PKEY_keygen_init(context) == 1
+            && EVP_PKEY_CTX_set_ec_paramgen_curve_nid(context, NID_X9_62_prime256v1) == 1
+            && EVP_PKEY_keygen(context, &key) == 1
         invariant(isMade, "OpenSSL cannot make a key of P-256")
         return unsafe key!
     }
 
-    private static func blank(
+    private static func makeUnsignedCertificate(
         subject: String, key: OpaquePointer, nowS: Int64, days: Int, serial: UInt64
     ) -> OpaquePointer {
         let certificate = unsafe X509_new()!
@@ -135,8 +145,8 @@ import Safety
     }
 
     @discardableResult
-    private static func add(
-        _ kind: Int32, _ value: String, to certificate: OpaquePointer, by issuer: OpaquePointer
+    private static func addExtension(
+        _ kind: Int32, value: String, to certificate: OpaquePointer, issuer: OpaquePointer
     ) -> Bool {
         var context = unsafe X509V3_CTX()
         unsafe X509V3_set_ctx(&context, issuer, certificate, nil, nil, 0)
@@ -153,22 +163,23 @@ import Safety
         unsafe invariant(X509_sign(certificate, key, hash) > 0, "OpenSSL cannot sign")
     }
 
-    static func isAddress(_ name: String) -> Bool {
-        var room = in6_addr()
-        return unsafe inet_pton(AF_INET, name, &room) == 1 || inet_pton(AF_INET6, name, &room) == 1
+    static func isIPAddress(_ name: String) -> Bool {
+        var address = in6_addr()
+        return unsafe inet_pton(AF_INET, name, &address) == 1
+            || inet_pton(AF_INET6, name, &address) == 1
     }
 
-    private static func pem(_ certificate: OpaquePointer) -> [UInt8] {
-        unsafe text { unsafe PEM_write_bio_X509($0, certificate) }
+    private static func encodePEM(certificate: OpaquePointer) -> [UInt8] {
+        unsafe collectBIOOutput { unsafe PEM_write_bio_X509($0, certificate) }
     }
 
-    private static func pem(key: OpaquePointer) -> [UInt8] {
-        unsafe text { unsafe PEM_write_bio_PrivateKey($0, key, nil, nil, 0, nil, nil) }
+    private static func encodePEM(key: OpaquePointer) -> [UInt8] {
+        unsafe collectBIOOutput { unsafe PEM_write_bio_PrivateKey($0, key, nil, nil, 0, nil, nil) }
     }
 }
 
 /// Collects the bytes that `write` sends to a memory BIO.
-private func text(_ write: (OpaquePointer?) -> Int32) -> [UInt8] {
+private func collectBIOOutput(_ write: (OpaquePointer?) -> Int32) -> [UInt8] {
     let bio = unsafe BIO_new(BIO_s_mem())
     defer { unsafe BIO_free(bio) }
     unsafe invariant(write(bio) == 1, "OpenSSL cannot write to memory")
@@ -179,7 +190,7 @@ private func text(_ write: (OpaquePointer?) -> Int32) -> [UInt8] {
 
 extension TLSIdentity {
     /// Exports the certificate, chain and key as a password-protected PKCS#12 file.
-    public func pkcs12(password: String, name: String) -> [UInt8] {
+    public func exportPKCS12(password: String, name: String) -> [UInt8] {
         let further = unsafe OPENSSL_sk_new_null()
         defer { unsafe OPENSSL_sk_free(further) }
         unsafe chain.forEach { certificate in
@@ -187,6 +198,6 @@ extension TLSIdentity {
         }
         let file = unsafe PKCS12_create(password, name, key, certificate, further, 0, 0, 0, 0, 0)
         defer { unsafe PKCS12_free(file) }
-        return unsafe text { unsafe i2d_PKCS12_bio($0, file) }
+        return unsafe collectBIOOutput { unsafe i2d_PKCS12_bio($0, file) }
     }
 }

@@ -4,10 +4,10 @@ import Safety
 
 /// One secure connection without its socket: encrypted bytes in, plain bytes out, and back.
 ///
-/// The owner passes received bytes to `receive`, then calls `read` until no plain bytes are left.
-/// The session buffers all output: replies, handshake messages and alerts. When the socket is free,
-/// the owner calls `takeOutput`, and those bytes stay valid until `outputSent`. So one send is in
-/// flight at a time, and an idle session holds no buffer.
+/// The owner passes received bytes to `feedCiphertext`, then calls `decrypt` until no plain bytes
+/// are left. The session buffers all output: replies, handshake messages and alerts. When the
+/// socket is free, the owner calls `takeOutput`, and those bytes stay valid until `didSendOutput`.
+/// So one send is in flight at a time, and an idle session holds no buffer.
 ///
 /// One thread at a time may use it.
 ///
@@ -28,26 +28,27 @@ import Safety
     private let handle: OpaquePointer
     /// Received bytes that OpenSSL has not read yet. The session's owner owns the memory.
     private var input = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-    private var gathered = Buffer()
+    private var pendingOutput = Buffer()
     private var inFlight = Buffer()
     private var reason: UInt = 0
-    private var opening = Opening()
+    private var helloValidator = ClientHelloValidator()
     public private(set) var phase = Phase.handshake
     private var hasSentCloseNotify = false
 
     /// Checks the headers of each ClientHello and of the records that carry it. A second
     /// ClientHello follows if the first has no usable key share (RFC 8446 4.1.4).
     ///
-    /// OpenSSL makes room for a whole ClientHello as soon as its length has arrived, and takes up
-    /// to 128 KiB for one. So a few bytes could hold much memory for as long as a handshake may
-    /// take. It passes over warnings and early data, so no record of another type ends the check.
-    private struct Opening {
+    /// OpenSSL allocates memory for a whole ClientHello as soon as its length has arrived, and
+    /// takes up to 128 KiB for one. So a few bytes could hold much memory for as long as a
+    /// handshake may take. It skips warnings and early data, so no record of another type ends the
+    /// check.
+    private struct ClientHelloValidator {
         private static let recordHeaderBytes = 5
         private static let helloHeaderBytes = 4
         /// A real ClientHello has a few hundred bytes, or two thousand with post-quantum keys.
         private static let helloBytesMax = 16_384
         private static let handshake: UInt8 = 22
-        private static let changeOfCipher: UInt8 = 20
+        private static let changeCipherSpec: UInt8 = 20
         private static let clientHello: UInt8 = 1
 
         /// How many bytes of the record header and the handshake header have arrived.
@@ -66,7 +67,7 @@ import Safety
         /// Returns false if no legitimate client starts this way. `encryptsAtOnce`: records after
         /// ChangeCipherSpec are encrypted, as in TLS 1.2. In 1.3 that record has no effect and may
         /// come between the two ClientHellos.
-        mutating func take(_ bytes: RawSpan, encryptsAtOnce: Bool) -> Bool {
+        mutating func validate(_ bytes: RawSpan, encryptsAtOnce: Bool) -> Bool {
             var at = 0
             while at < bytes.count, !isOver {
                 if skipped > 0 {
@@ -86,7 +87,7 @@ import Safety
                 case 4: recordBytes = Int(byte)
                 case Self.recordHeaderBytes:
                     recordBytes = recordBytes << 8 | Int(byte)
-                    if !beginRecord(encryptsAtOnce) { return false }
+                    if !beginRecord(encryptsAtOnce: encryptsAtOnce) { return false }
                 case 6: isOver = byte != Self.clientHello
                 case 7, 8: helloBytes = helloBytes << 8 | Int(byte)
                 case Self.recordHeaderBytes + Self.helloHeaderBytes:
@@ -101,9 +102,9 @@ import Safety
             return true
         }
 
-        private mutating func beginRecord(_ encryptsAtOnce: Bool) -> Bool {
+        private mutating func beginRecord(encryptsAtOnce: Bool) -> Bool {
             if type != Self.handshake {
-                if type == Self.changeOfCipher { changedCipher = true }
+                if type == Self.changeCipherSpec { changedCipher = true }
                 skip(recordBytes)
             } else if helloLeft > 0 {
                 helloLeft -= recordBytes
@@ -135,7 +136,7 @@ import Safety
 
         deinit { unsafe free(bytes) }
 
-        mutating func reserve(_ further: Int) {
+        mutating func reserve(additional further: Int) {
             guard capacity - count < further else { return }
             capacity = max(count + further, min(2 * capacity, count + 65_536))
             unsafe bytes = realloc(bytes, capacity)?.assumingMemoryBound(to: UInt8.self)
@@ -143,7 +144,7 @@ import Safety
         }
 
         mutating func append(_ more: UnsafeRawPointer, count moreCount: Int) {
-            reserve(moreCount)
+            reserve(additional: moreCount)
             unsafe memcpy(bytes! + count, more, moreCount)
             count += moreCount
         }
@@ -179,7 +180,9 @@ import Safety
         unsafe BIO_set_init(bio, 1)
         unsafe SSL_set_bio(handle, bio, bio)
         unsafe SSL_set_accept_state(handle)
-        if purpose != .node { unsafe SSL_set_ex_data(handle, TLSShared.ftpPlace, reference) }
+        if purpose != .node {
+            unsafe SSL_set_ex_data(handle, TLSCallbackData.ftpSessionIndex, reference)
+        }
         if purpose == .ftpData { unsafe SSL_set_num_tickets(handle, 0) }
     }
 
@@ -207,27 +210,27 @@ import Safety
 
     // MARK: In
 
-    /// Passes in received bytes. They must stay valid until `read` returns 0, which means that it
-    /// has consumed them all.
-    public func receive(_ cipher: UnsafeRawBufferPointer) {
+    /// Passes in received bytes. They must stay valid until `decrypt` returns 0, which means that
+    /// it has consumed them all.
+    public func feedCiphertext(_ cipher: UnsafeRawBufferPointer) {
         unsafe input = cipher
         guard phase == .handshake else { return }
         let isOlder = unsafe SSL_version(handle) == TLS1_2_VERSION
-        if unsafe !opening.take(cipher.bytes, encryptsAtOnce: isOlder) { fail() }
+        if unsafe !helloValidator.validate(cipher.bytes, encryptsAtOnce: isOlder) { fail() }
     }
 
     /// Decrypts as many bytes as are available and fit, and advances the handshake. Returns 0 if
     /// more input is needed or the session is over (see `phase`).
-    public func read(into room: UnsafeMutableRawBufferPointer) -> Int {
+    public func decrypt(into buffer: UnsafeMutableRawBufferPointer) -> Int {
         guard phase == .handshake || phase == .open else {
             return 0
         }
         var total = 0
-        while total < room.count {
+        while total < buffer.count {
             var count = 0
             ERR_clear_error()
             let result = unsafe SSL_read_ex(
-                handle, room.baseAddress.unsafelyUnwrapped + total, room.count - total, &count)
+                handle, buffer.baseAddress.unsafelyUnwrapped + total, buffer.count - total, &count)
             if phase == .handshake, unsafe SSL_is_init_finished(handle) == 1 {
                 phase = .open
             }
@@ -242,12 +245,13 @@ import Safety
             }
             break
         }
-        if gathered.count > Self.unsentBytesMax { fail() }
+        if pendingOutput.count > Self.unsentBytesMax { fail() }
         return total
     }
 
-    /// A ClientHello has begun after the client's Finished. `Opening` cannot read its length, and
-    /// OpenSSL refuses it only once it is complete. `phase` misses one that came in the same read.
+    /// A ClientHello has begun after the client's Finished. `ClientHelloValidator` cannot read its
+    /// length, and OpenSSL refuses it only once it is complete. `phase` misses one that came in the
+    /// same read.
     private var isRenegotiating: Bool {
         guard unsafe SSL_get_state(handle) == TLS_ST_SR_CLNT_HELLO else {
             return false
@@ -265,12 +269,12 @@ import Safety
     // MARK: Out
 
     /// Encrypts bytes into the output. Returns false if the session cannot send, or not yet.
-    public func write(_ plain: UnsafeRawBufferPointer) -> Bool {
+    public func encrypt(_ plain: UnsafeRawBufferPointer) -> Bool {
         guard canWrite else { return false }
         guard plain.count > 0 else { return true }
         // One buffer of the right size instead of a growing one.
         let records = 1 + plain.count / Self.recordBytesMax
-        gathered.reserve(plain.count + records * Self.recordOverhead)
+        pendingOutput.reserve(additional: plain.count + records * Self.recordOverhead)
         var written = 0
         ERR_clear_error()
         let result = unsafe SSL_write_ex(handle, plain.baseAddress, plain.count, &written)
@@ -288,7 +292,7 @@ import Safety
 
     /// Queues close_notify, so that the peer knows that nothing was truncated. It must be sent
     /// before the socket is shut down for writing.
-    public func finish() {
+    public func queueCloseNotify() {
         guard canWrite else { return }
         hasSentCloseNotify = true
         ERR_clear_error()
@@ -296,43 +300,44 @@ import Safety
         ERR_clear_error()
     }
 
-    public var hasOutput: Bool { gathered.count > 0 }
+    public var hasOutput: Bool { pendingOutput.count > 0 }
 
-    /// Returns all buffered output, which stays valid until `outputSent`. Returns nil if there is
-    /// no output or a send is in flight.
+    /// Returns all buffered output, which stays valid until `didSendOutput`. Returns nil if there
+    /// is no output or a send is in flight.
     public func takeOutput() -> UnsafeRawBufferPointer? {
         guard hasOutput, inFlight.count == 0 else { return nil }
-        swap(&inFlight, &gathered)
+        swap(&inFlight, &pendingOutput)
         return unsafe UnsafeRawBufferPointer(start: inFlight.bytes, count: inFlight.count)
     }
 
-    public func outputSent() { inFlight = Buffer() }
+    public func didSendOutput() { inFlight = Buffer() }
 
     // MARK: What OpenSSL reads from and writes to
 
     /// A custom BIO without buffers. OpenSSL's memory BIO would keep one for each direction.
     private nonisolated(unsafe) static let method: OpaquePointer? = {
         let method = unsafe BIO_meth_new(BIO_TYPE_SOURCE_SINK | BIO_get_new_index(), "needletail")
-        unsafe BIO_meth_set_read(method) { bio, room, count in
+        unsafe BIO_meth_set_read(method) { bio, buffer, count in
             let session = unsafe Unmanaged<TLSSession>.fromOpaque(BIO_get_data(bio))
                 .takeUnretainedValue()
             unsafe BIO_clear_flags(bio, BIO_FLAGS_READ | BIO_FLAGS_WRITE | BIO_FLAGS_SHOULD_RETRY)
-            let taken = unsafe min(Int(count), session.input.count)
-            guard taken > 0, let room = unsafe room, let input = unsafe session.input.baseAddress
+            let readCount = unsafe min(Int(count), session.input.count)
+            guard readCount > 0, let buffer = unsafe buffer,
+                let input = unsafe session.input.baseAddress
             else {
                 unsafe BIO_set_flags(bio, BIO_FLAGS_READ | BIO_FLAGS_SHOULD_RETRY)
                 return -1
             }
-            unsafe memcpy(room, input, taken)
-            unsafe session.input = UnsafeRawBufferPointer(rebasing: session.input[taken...])
-            return Int32(taken)
+            unsafe memcpy(buffer, input, readCount)
+            unsafe session.input = UnsafeRawBufferPointer(rebasing: session.input[readCount...])
+            return Int32(readCount)
         }
         unsafe BIO_meth_set_write(method) { bio, bytes, count in
             let session = unsafe Unmanaged<TLSSession>.fromOpaque(BIO_get_data(bio))
                 .takeUnretainedValue()
             unsafe BIO_clear_flags(bio, BIO_FLAGS_READ | BIO_FLAGS_WRITE | BIO_FLAGS_SHOULD_RETRY)
             guard count > 0, let bytes = unsafe bytes else { return 0 }
-            unsafe session.gathered.append(bytes, count: Int(count))
+            unsafe session.pendingOutput.append(bytes, count: Int(count))
             return count
         }
         unsafe BIO_meth_set_ctrl(method) { _, command, _, _ in command == BIO_CTRL_FLUSH ? 1 : 0 }

@@ -9,22 +9,22 @@ public struct TicketKeys: Sendable {
     /// A name, an AES-256 key and an HMAC key.
     public static let randomBytesCount = 16 + 32 + 32
 
-    let present: [UInt8]
+    let current: [UInt8]
     let previous: [UInt8]?
 
     public init(random: [UInt8]) {
         invariant(random.count == Self.randomBytesCount, "ticket keys of another length")
-        present = random
+        current = random
         previous = nil
     }
 
-    private init(present: [UInt8], previous: [UInt8]) {
-        self.present = present
+    private init(current: [UInt8], previous: [UInt8]) {
+        self.current = current
         self.previous = previous
     }
 
-    public func renewed(random: [UInt8]) -> TicketKeys {
+    public func rotated(random: [UInt8]) -> TicketKeys {
         invariant(random.count == Self.randomBytesCount, "ticket keys of another length")
-        return TicketKeys(present: random, previous: present)
+        return TicketKeys(current: random, previous: current)
     }
 }

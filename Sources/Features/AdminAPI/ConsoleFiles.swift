@@ -44,14 +44,14 @@ enum ConsoleFiles {
         let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)
         if connection.refuseBody(shape, bytes: bytes.count, on: &shard) { return }
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
-        unsafe HTTPReplyHead.field("Content-Type", type.bytes, into: &writer)
-        HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
-        HTTPReplyHead.field("Content-Security-Policy", policy, into: &writer)
-        HTTPReplyHead.field("Referrer-Policy", "no-referrer", into: &writer)
+        unsafe HTTPReplyHead.writeField("Content-Type", type.bytes, into: &writer)
+        HTTPReplyHead.writeField("X-Content-Type-Options", "nosniff", into: &writer)
+        HTTPReplyHead.writeField("Content-Security-Policy", policy, into: &writer)
+        HTTPReplyHead.writeField("Referrer-Policy", "no-referrer", into: &writer)
         // The page changes when the node is upgraded.
-        HTTPReplyHead.field("Cache-Control", "no-cache", into: &writer)
-        HTTPReplyHead.framing(.length(UInt64(bytes.count)), into: &writer)
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeField("Cache-Control", "no-cache", into: &writer)
+        HTTPReplyHead.writeFramingField(.length(UInt64(bytes.count)), into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
         if shape.contains(.headOnly) { return }
         if unsafe !shard.append(connection, bytes.bytes, isNeeded: true) { shard.close(connection) }

@@ -99,9 +99,9 @@ extension DurableCall {
             ) {
                 [batch] in
                 guard isEvents else { return $0.write(batch.bytes.bytes) }
-                if isChunked { HTTPChunkWriter.head(count, into: &$0) }
+                if isChunked { HTTPChunkWriter.writeChunkHead(count, into: &$0) }
                 batch.writeEvents(cursor: cursor, into: &$0)
-                if isChunked { HTTPChunkWriter.tail(into: &$0) }
+                if isChunked { HTTPChunkWriter.writeChunkEnd(into: &$0) }
             }
             if body == nil { shard.replyMemory.callForRoom() }
             if let body, batch.isLong {

@@ -28,7 +28,7 @@ final class DurableCall {
     var location: String?
     /// For a live read: the client's network.
     var network: UInt64 = 0
-    var payer: Payer { Payer(credential.caller(atMs: .min), network: network) }
+    var payer: Tenant { Tenant(credential.caller(atMs: .min), network: network) }
     /// Under a map: the request's head, from which a replica makes the same call.
     var head: [UInt8] = []
 

@@ -94,11 +94,12 @@ enum LogRoute {
         on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(shape, reply.status, on: &shard)
-        HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
-        HTTPReplyHead.field("Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
-        HTTPReplyHead.field("Cross-Origin-Resource-Policy", "same-origin", into: &writer)
+        HTTPReplyHead.writeField("X-Content-Type-Options", "nosniff", into: &writer)
+        HTTPReplyHead.writeField(
+            "Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
+        HTTPReplyHead.writeField("Cross-Origin-Resource-Policy", "same-origin", into: &writer)
         if shape.contains(.crossOrigin) {
-            HTTPReplyHead.field(
+            HTTPReplyHead.writeField(
                 "Access-Control-Expose-Headers", DurableReply.exposedFields, into: &writer)
         }
         if shape.contains(.withToken) { KeyRoute.writeToken(shape, into: &writer, on: &shard) }
@@ -107,16 +108,18 @@ enum LogRoute {
         }
         let errorBody = reply.error?.body ?? []
         if let error = reply.error {
-            HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
-            HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
+            HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
+            HTTPReplyHead.writeField("Cache-Control", "no-store", into: &writer)
             if reply.status.isRefusal { shard.reportRefusal(connection, reply.status, error) }
         }
         let hasBody = reply.status.allowsBody && !shape.contains(.headOnly)
         if isEndless {
-            if !shape.contains(.version10) { HTTPReplyHead.framing(.chunked, into: &writer) }
+            if !shape.contains(.version10) {
+                HTTPReplyHead.writeFramingField(.chunked, into: &writer)
+            }
         } else if hasBody {
             let count = body?.count ?? errorBody.count
-            HTTPReplyHead.framing(.length(UInt64(count)), into: &writer)
+            HTTPReplyHead.writeFramingField(.length(UInt64(count)), into: &writer)
         }
         shard.commit(connection, writer)
         // `Location` can be longer than the room of a head.

@@ -12,7 +12,7 @@ public import Safety
     public static let blockBytes = 16 * 1024
     /// The last part of the pool is reserved for connections that hold no block yet, so that
     /// stalled readers can't block the replies to all other clients.
-    private static let reservedShare = 4
+    private static let reserveDivisor = 4
 
     public struct Link {
         public var next: UInt32
@@ -31,7 +31,7 @@ public import Safety
     public private(set) var used = 0
 
     /// One link per block: the block's content and the next block in its connection's chain.
-    /// `furtherLinks` links without a block follow. The caller uses them to send from other memory.
+    /// `extraLinks` links without a block follow. The caller uses them to send from other memory.
     @usableFromInline let links: UnsafeMutablePointer<Link>
     @usableFromInline let linkCount: Int
 
@@ -41,16 +41,16 @@ public import Safety
     /// The number of free blocks that stay resident: the working set of a quiet shard.
     private static let warmBlocks = 4
     /// The first block that was never allocated.
-    private var untouched = 0
+    private var firstUnused = 0
 
     public static func make(
-        byteCountMax: Int, furtherLinks: Int = 0
+        byteCountMax: Int, extraLinks: Int = 0
     ) throws(SystemError) -> BlockPool {
         let capacity = max(byteCountMax / Self.blockBytes, 16)
         let pages = try Pages(byteCount: capacity * Self.blockBytes)
         let linkPages = try Pages(
-            byteCount: (capacity + furtherLinks) * MemoryLayout<Link>.stride)
-        let free = try FreeList(0, capacity: capacity, kept: Self.warmBlocks)
+            byteCount: (capacity + extraLinks) * MemoryLayout<Link>.stride)
+        let free = try FreeList(0, capacity: capacity, residentCountMin: Self.warmBlocks)
         return BlockPool(capacity: capacity, pages: pages, linkPages: linkPages, free: free)
     }
 
@@ -67,56 +67,56 @@ public import Safety
     }
 
     @inlinable
-    public subscript(link number: UInt32) -> Link {
+    public subscript(link index: UInt32) -> Link {
         @_transparent unsafeAddress {
-            checkIndex(Int(number), count: linkCount)
-            return unsafe UnsafePointer(links + Int(number))
+            checkIndex(Int(index), count: linkCount)
+            return unsafe UnsafePointer(links + Int(index))
         }
         @_transparent unsafeMutableAddress {
-            checkIndex(Int(number), count: linkCount)
-            return unsafe links + Int(number)
+            checkIndex(Int(index), count: linkCount)
+            return unsafe links + Int(index)
         }
     }
 
-    public func canTake(mayUseReserve: Bool) -> Bool {
-        used < (mayUseReserve ? capacity : capacity - capacity / Self.reservedShare)
+    public func canAllocate(mayUseReserve: Bool) -> Bool {
+        used < (mayUseReserve ? capacity : capacity - capacity / Self.reserveDivisor)
     }
 
-    /// Allocates a block and returns its number. Returns nil at the limit; the connection must then
+    /// Allocates a block and returns its index. Returns nil at the limit; the connection must then
     /// wait and retry.
-    public mutating func take(mayUseReserve: Bool) -> UInt32? {
-        guard canTake(mayUseReserve: mayUseReserve) else { return nil }
+    public mutating func allocate(mayUseReserve: Bool) -> UInt32? {
+        guard canAllocate(mayUseReserve: mayUseReserve) else { return nil }
         used += 1
-        if let block = free.take() { return block }
-        untouched += 1
-        return UInt32(untouched - 1)
+        if let block = free.pop() { return block }
+        firstUnused += 1
+        return UInt32(firstUnused - 1)
     }
 
-    public var isExhausted: Bool { !canTake(mayUseReserve: false) }
+    public var isExhausted: Bool { !canAllocate(mayUseReserve: false) }
 
-    public var hasHalfItsReserve: Bool { used < capacity - capacity / Self.reservedShare / 2 }
+    public var hasHalfReserveFree: Bool { used < capacity - capacity / Self.reserveDivisor / 2 }
 
-    public mutating func give(_ block: UInt32) {
+    public mutating func release(_ block: UInt32) {
         invariant(used > 0, "block \(block) is given back twice")
-        free.give(block)
+        free.push(block)
         used -= 1
     }
 
     /// Whether a burst has left memory that is not used now.
-    public var mayGiveBack: Bool { free.isWarm }
+    public var hasUnusedMemory: Bool { free.hasUnusedMemory }
 
-    /// Returns to the kernel up to `most` blocks that were unused since the last call. True: more
+    /// Returns to the kernel up to `limit` blocks that were unused since the last call. True: more
     /// remain.
-    public mutating func giveBack(most: Int) -> Bool {
-        free.cool(pages, partBytes: Self.blockBytes, most: most)
+    public mutating func releaseUnusedMemory(limit: Int) -> Bool {
+        free.releaseUnusedMemory(of: pages, partBytes: Self.blockBytes, limit: limit)
     }
 
     /// The offset at which a block's data starts. Offsets are staggered: equal offsets would map to
     /// the same cache sets, and the replies of one turn would evict each other.
     @inline(__always)
-    public static func firstByte(of block: UInt32) -> UInt32 { (block & 7) &* 448 }
+    public static func dataOffset(of block: UInt32) -> UInt32 { (block & 7) &* 448 }
 
-    public func bytes(of block: UInt32) -> UnsafeMutablePointer<UInt8> {
+    public func address(of block: UInt32) -> UnsafeMutablePointer<UInt8> {
         unsafe (pages.base + Int(block) * Self.blockBytes).assumingMemoryBound(to: UInt8.self)
     }
 }

@@ -23,7 +23,7 @@ public struct CPUQuota: Equatable, Sendable {
     public var thousandths: Int { Int((quotaNs * 1000 - 1) / periodNs + 1) }
 
     /// The tightest quota of our cgroup and its ancestors; nil if there is none.
-    public static func current() -> CPUQuota? { current(read: FileBytes.text) }
+    public static func current() -> CPUQuota? { current(read: FileBytes.readText) }
 
     static func current(read: (String) -> String?) -> CPUQuota? {
         let quotas = ControlGroup.limits(
@@ -53,9 +53,9 @@ public struct CPUQuota: Equatable, Sendable {
         self.folder = folder
     }
 
-    public func throttling() -> Throttling { throttling(read: FileBytes.text) }
+    public func readThrottling() -> Throttling { readThrottling(read: FileBytes.readText) }
 
-    func throttling(read: (String) -> String?) -> Throttling {
+    func readThrottling(read: (String) -> String?) -> Throttling {
         var throttling = Throttling()
         for line in read("\(folder)/cpu.stat")?.split(separator: "\n") ?? [] {
             let fields = line.split(separator: " ")
@@ -73,16 +73,16 @@ public struct CPUQuota: Equatable, Sendable {
     // MARK: Use
 
     /// From now on this child's time counts as ours, in place of an earlier child's.
-    public static func share(withChild id: Int32) {
+    public static func trackChildCPUTime(pid: Int32) {
         var clock = clockid_t()
-        guard unsafe clock_getcpuclockid(id, &clock) == 0 else { return }
+        guard unsafe clock_getcpuclockid(pid, &clock) == 0 else { return }
         childClock.store(clock, ordering: .relaxed)
     }
 
     /// How long all threads of this process have run, and those of its child. The child's time is 0
     /// once it has ended. Each is a system call.
-    public static func usedNs() -> (own: UInt64, child: UInt64) {
+    public static func cpuTimeUsedNs() -> (own: UInt64, child: UInt64) {
         let clock = childClock.load(ordering: .relaxed)
-        return (Clock.read(CLOCK_PROCESS_CPUTIME_ID), clock == 0 ? 0 : Clock.read(clock))
+        return (Clock.readNs(CLOCK_PROCESS_CPUTIME_ID), clock == 0 ? 0 : Clock.readNs(clock))
     }
 }

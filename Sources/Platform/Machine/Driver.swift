@@ -8,8 +8,8 @@ import Safety
 /// across modules, an existential would allocate). Requests are queued and submitted by `wait`,
 /// which returns what completed since, as a batch:
 ///
-/// - `receive` continues until `pause`, EOF or `close`. The owner returns every buffer with
-///   `recycle`. Running out of buffers parks a socket and is never an error.
+/// - `startReceiving` continues until `pauseReceiving`, EOF or `close`. The owner returns every buffer with
+///   `recycleBuffer`. Running out of buffers parks a socket and is never an error.
 /// - One send is in flight per socket. It completes when all of its bytes are sent. A long send
 ///   may start a few turns later; see `LongSends`.
 /// - After `close`, the only new completion for the socket is `closed`. The memory of a send must
@@ -24,22 +24,22 @@ import Safety
     case uring(UnsafeMutablePointer<UringDriver>)
     case epoll(UnsafeMutablePointer<EpollDriver>)
 
-    public static func uring(
+    public static func makeUring(
         limits: DriverLimits, features: IOFeatures, waker: Waker
     ) throws(SystemError) -> Driver {
         let driver = try UringDriver.make(limits: limits, features: features, waker: waker)
-        let place = UnsafeMutablePointer<UringDriver>.allocate(capacity: 1)
-        unsafe place.initialize(to: driver)
-        return unsafe .uring(place)
+        let pointer = UnsafeMutablePointer<UringDriver>.allocate(capacity: 1)
+        unsafe pointer.initialize(to: driver)
+        return unsafe .uring(pointer)
     }
 
-    public static func epoll(
+    public static func makeEpoll(
         limits: DriverLimits, waker: Waker
     ) throws(SystemError) -> Driver {
         let driver = try EpollDriver.make(limits: limits, waker: waker)
-        let place = UnsafeMutablePointer<EpollDriver>.allocate(capacity: 1)
-        unsafe place.initialize(to: driver)
-        return unsafe .epoll(place)
+        let pointer = UnsafeMutablePointer<EpollDriver>.allocate(capacity: 1)
+        unsafe pointer.initialize(to: driver)
+        return unsafe .epoll(pointer)
     }
 
     /// Ends the driver and frees what it holds. Sockets still open are closed by the kernel's
@@ -57,10 +57,10 @@ import Safety
     }
 
     /// Accepts connections on a listening socket until the driver reports `acceptStopped`.
-    public func accept(listener: UInt32, fd: Int32) {
+    public func startAccepting(listener: UInt32, fd: Int32) {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.accept(listener: listener, fd: fd)
-        case .epoll(let driver): unsafe driver.pointee.accept(listener: listener, fd: fd)
+        case .uring(let driver): unsafe driver.pointee.startAccepting(listener: listener, fd: fd)
+        case .epoll(let driver): unsafe driver.pointee.startAccepting(listener: listener, fd: fd)
         }
     }
 
@@ -72,34 +72,34 @@ import Safety
     }
 
     /// Takes over a connected socket. The index must be free: never used, or `closed` since.
-    public func open(_ index: UInt32, fd: Int32) {
+    public func adoptSocket(_ index: UInt32, fd: Int32) {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.open(index, fd: fd)
-        case .epoll(let driver): unsafe driver.pointee.open(index, fd: fd)
+        case .uring(let driver): unsafe driver.pointee.adoptSocket(index, fd: fd)
+        case .epoll(let driver): unsafe driver.pointee.adoptSocket(index, fd: fd)
         }
     }
 
-    public func receive(_ index: UInt32) {
+    public func startReceiving(_ index: UInt32) {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.receive(index)
-        case .epoll(let driver): unsafe driver.pointee.receive(index)
+        case .uring(let driver): unsafe driver.pointee.startReceiving(index)
+        case .epoll(let driver): unsafe driver.pointee.startReceiving(index)
         }
     }
 
-    /// For a listening socket that was given to `open`: reports `ended` with -ENOTCONN, once, when
-    /// a client waits. The owner accepts all that wait before it asks again.
-    public func awaitClient(_ index: UInt32) {
+    /// For a listening socket that was given to `adoptSocket`: reports `ended` with -ENOTCONN,
+    /// once, when a client waits. The owner accepts all that wait before it asks again.
+    public func watchForPendingClient(_ index: UInt32) {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.awaitClient(index)
-        case .epoll(let driver): unsafe driver.pointee.receive(index)
+        case .uring(let driver): unsafe driver.pointee.watchForPendingClient(index)
+        case .epoll(let driver): unsafe driver.pointee.startReceiving(index)
         }
     }
 
     /// Stops receiving. A few buffers that are in flight may still arrive.
-    public func pause(_ index: UInt32) {
+    public func pauseReceiving(_ index: UInt32) {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.pause(index)
-        case .epoll(let driver): unsafe driver.pointee.pause(index)
+        case .uring(let driver): unsafe driver.pointee.pauseReceiving(index)
+        case .epoll(let driver): unsafe driver.pointee.pauseReceiving(index)
         }
     }
 
@@ -114,13 +114,13 @@ import Safety
     /// Whether to submit a few sends at a time, instead of a whole turn's sends in one call. A
     /// non-preemptive kernel keeps the processor for the whole call. That would delay a worker that
     /// must issue its next disk operation.
-    public func sendInSlices(_ isWanted: Bool) {
+    public func setSendsInSlices(_ isEnabled: Bool) {
         // The epoll driver needs no slices, because each send is its own system call.
-        if case .uring(let driver) = self { unsafe driver.pointee.sendsInSlices = isWanted }
+        if case .uring(let driver) = self { unsafe driver.pointee.sendsInSlices = isEnabled }
     }
 
     /// Submits the queued sends now, instead of with the next `wait`.
-    public func submit() {
+    public func submitQueuedSends() {
         if case .uring(let driver) = self { unsafe driver.pointee.submit() }
     }
 
@@ -146,34 +146,34 @@ import Safety
         }
     }
 
-    public func bytes(ofBuffer buffer: UInt16) -> UnsafeMutablePointer<UInt8> {
+    public func address(ofBuffer buffer: UInt16) -> UnsafeMutablePointer<UInt8> {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.bytes(ofBuffer: buffer)
-        case .epoll(let driver): unsafe driver.pointee.bytes(ofBuffer: buffer)
+        case .uring(let driver): unsafe driver.pointee.address(ofBuffer: buffer)
+        case .epoll(let driver): unsafe driver.pointee.address(ofBuffer: buffer)
         }
     }
 
-    public func recycle(_ buffer: UInt16) {
+    public func recycleBuffer(_ buffer: UInt16) {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.recycle(buffer)
-        case .epoll(let driver): unsafe driver.pointee.recycle(buffer)
+        case .uring(let driver): unsafe driver.pointee.recycleBuffer(buffer)
+        case .epoll(let driver): unsafe driver.pointee.recycleBuffer(buffer)
         }
     }
 
     /// Submits the queued requests and waits for a completion or the timeout. 0 polls, and nil
     /// waits for ever. The batch is valid until the next call.
-    public func wait(timeoutMs: UInt64?) -> UnsafeBufferPointer<Completion> {
-        unsafe wait(
+    public func waitForCompletions(timeoutMs: UInt64?) -> UnsafeBufferPointer<Completion> {
+        unsafe waitForCompletions(
             timeoutNs: timeoutMs.map { $0.multipliedReportingOverflow(by: 1_000_000) }
                 .map { $0.overflow ? .max : $0.partialValue })
     }
 
     /// Waits with a timeout in nanoseconds, which a load generator needs to time its requests. The
     /// kernel still rounds by the thread's timer slack.
-    public func wait(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
+    public func waitForCompletions(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.wait(timeoutNs: timeoutNs)
-        case .epoll(let driver): unsafe driver.pointee.wait(timeoutNs: timeoutNs)
+        case .uring(let driver): unsafe driver.pointee.waitForCompletions(timeoutNs: timeoutNs)
+        case .epoll(let driver): unsafe driver.pointee.waitForCompletions(timeoutNs: timeoutNs)
         }
     }
 
@@ -185,19 +185,19 @@ import Safety
     }
 
     /// Whether a burst has left receive buffers that are not needed now.
-    public var mayGiveBack: Bool {
+    public var hasUnusedMemory: Bool {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.mayGiveBack
-        case .epoll(let driver): unsafe driver.pointee.mayGiveBack
+        case .uring(let driver): unsafe driver.pointee.hasUnusedMemory
+        case .epoll(let driver): unsafe driver.pointee.hasUnusedMemory
         }
     }
 
-    /// Returns to the kernel the memory of up to `most` buffers that were unused since the last
+    /// Returns to the kernel the memory of up to `limit` buffers that were unused since the last
     /// call. True: more remain.
-    public func giveBack(most: Int) -> Bool {
+    public func releaseUnusedMemory(limit: Int) -> Bool {
         switch self {
-        case .uring(let driver): unsafe driver.pointee.giveBack(most: most)
-        case .epoll(let driver): unsafe driver.pointee.giveBack(most: most)
+        case .uring(let driver): unsafe driver.pointee.releaseUnusedMemory(limit: limit)
+        case .epoll(let driver): unsafe driver.pointee.releaseUnusedMemory(limit: limit)
         }
     }
 
@@ -235,9 +235,9 @@ public struct Waker: Sendable {
     }
 
     /// Sleeps until a call of `wake`, or until the socket is readable. For a thread without a driver.
-    public func wait(ms: UInt64, orFor socket: Int32 = -1) {
-        var wanted = [fd, socket].map { pollfd(fd: $0, events: Int16(POLLIN), revents: 0) }
-        guard unsafe poll(&wanted, 2, Int32(ms)) > 0, wanted[0].revents != 0 else { return }
+    public func wait(timeoutMs ms: UInt64, orUntilReadable socket: Int32 = -1) {
+        var pollFDs = [fd, socket].map { pollfd(fd: $0, events: Int16(POLLIN), revents: 0) }
+        guard unsafe poll(&pollFDs, 2, Int32(ms)) > 0, pollFDs[0].revents != 0 else { return }
         var count: UInt64 = 0
         _ = unsafe read(fd, &count, 8)
     }

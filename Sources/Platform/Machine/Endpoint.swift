@@ -16,8 +16,8 @@ import Safety
         static let receiving = Flags(rawValue: 1 << 2)
         static let sending = Flags(rawValue: 1 << 3)
         static let closing = Flags(rawValue: 1 << 5)
-        /// Waits in a list: for a receive buffer (io_uring), for its turn to be read (epoll).
-        static let listed = Flags(rawValue: 1 << 6)
+        /// Waits in a queue: for a receive buffer (io_uring), for its turn to be read (epoll).
+        static let queuedToReceive = Flags(rawValue: 1 << 6)
         /// epoll: the peer has ended, so a short read does not mean that the socket is empty.
         static let hungUp = Flags(rawValue: 1 << 7)
         /// io_uring: a poll for writability is armed.
@@ -29,9 +29,9 @@ import Safety
         /// A send waits in `LongSends` and has not started.
         static let postponed = Flags(rawValue: 1 << 11)
         /// The index is in the queue of `LongSends`.
-        static let listedToSend = Flags(rawValue: 1 << 12)
+        static let queuedToSend = Flags(rawValue: 1 << 12)
         /// These flags outlive the socket, because its index stays in the queues.
-        static var keptAfterClose: Flags { [.listed, .listedToSend] }
+        static var keptAfterClose: Flags { [.queuedToReceive, .queuedToSend] }
     }
 
     var fd: Int32

@@ -6,8 +6,8 @@ import Safety
 /// rules.
 ///
 /// Sockets are registered once, edge-triggered, in both directions. A send is tried at once and
-/// nearly always completes. `wait` does one receive per turn for each readable socket, so that a
-/// fast sender can't starve the others.
+/// nearly always completes. `waitForCompletions` does one receive per turn for each readable
+/// socket, so that a fast sender can't starve the others.
 ///
 /// It is safe because it owns its tables and buffers, and each call that takes or returns no
 /// pointer checks its index.
@@ -20,8 +20,8 @@ import Safety
     /// then. Urgent data (PRI), as in FTP's ABOR, is handled alike, because a read stops short at it.
     private static let hangUp = UInt32(
         nt_epoll_hup | nt_epoll_err | nt_epoll_rdhup | nt_epoll_pri)
-    private static let listenerMark: UInt64 = 1 << 62
-    private static let wakeMark: UInt64 = 1 << 63
+    private static let listenerTag: UInt64 = 1 << 62
+    private static let wakeTag: UInt64 = 1 << 63
 
     let epollFD: Int32
     let limits: DriverLimits
@@ -36,9 +36,9 @@ import Safety
     /// The last batch was full, so more events may be waiting.
     private(set) var isBehind = false
     /// Sockets that may have bytes to read and whose owner wants them.
-    private var toRead: IndexQueue
+    private var readQueue: IndexQueue
     private var longSends: LongSends
-    private var own: CompletionList
+    private var localCompletions: CompletionList
     private var batch: CompletionList
     private let events: UnsafeMutablePointer<epoll_event>
     private var listenerFDs = InlineArray<8, Int32>(repeating: -1)
@@ -58,19 +58,19 @@ import Safety
         let toRead = try IndexQueue(capacity: limits.socketsMax)
         let longSends = try LongSends(socketsMax: limits.socketsMax)
         let count = limits.receiveBufferCount
-        let freeBuffers = try FreeList(count, capacity: count, kept: Self.warmBuffers)
+        let freeBuffers = try FreeList(count, capacity: count, residentCountMin: Self.warmBuffers)
         self.epollFD = epollFD
         self.limits = limits
         self.waker = waker
         self.endpoints = endpoints
         self.bufferPages = bufferPages
-        self.toRead = toRead
+        self.readQueue = toRead
         self.longSends = longSends
         self.freeBuffers = freeBuffers
-        own = CompletionList(capacity: limits.batchMax)
+        localCompletions = CompletionList(capacity: limits.batchMax)
         batch = CompletionList(capacity: limits.batchMax * 2)
         unsafe events = .allocate(capacity: limits.batchMax)
-        watch(waker.fd, Self.readable, mark: Self.wakeMark)
+        register(waker.fd, interest: Self.readable, tag: Self.wakeTag)
     }
 
     deinit {
@@ -83,38 +83,38 @@ import Safety
 
     // MARK: Requests
 
-    mutating func accept(listener: UInt32, fd: Int32) {
+    mutating func startAccepting(listener: UInt32, fd: Int32) {
         invariant(listener < UInt32(listenerFDs.count), "listener \(listener) is out of range")
         listenerFDs[Int(listener)] = fd
         // The driver accepts until the backlog is empty, so accept must not block.
         _ = fcntl(fd, F_SETFL, O_NONBLOCK)
-        watch(fd, Self.readable, mark: Self.listenerMark | UInt64(listener))
+        register(fd, interest: Self.readable, tag: Self.listenerTag | UInt64(listener))
     }
 
     mutating func stopAccepting(listener: UInt32) {
         stopWatching(listener: listener, result: -ECANCELED)
     }
 
-    mutating func open(_ index: UInt32, fd: Int32) {
+    mutating func adoptSocket(_ index: UInt32, fd: Int32) {
         invariant(!endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
         endpoints[Int(index)].fd = fd
         endpoints[Int(index)].generation &+= 1
         endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
             .union(.open)
         let interest = Self.readable | Self.writable | Self.hangUp | nt_epoll_edge
-        watch(fd, interest, mark: mark(of: index))
+        register(fd, interest: interest, tag: eventTag(of: index))
     }
 
-    mutating func receive(_ index: UInt32) {
+    mutating func startReceiving(_ index: UInt32) {
         guard
             endpoints[Int(index)].flags.intersection([.open, .closing, .wantsReceive])
                 == .open
         else { return }
         endpoints[Int(index)].flags.insert(.wantsReceive)
-        if endpoints[Int(index)].flags.contains(.receiving) { list(index) }
+        if endpoints[Int(index)].flags.contains(.receiving) { enqueueForRead(index) }
     }
 
-    mutating func pause(_ index: UInt32) {
+    mutating func pauseReceiving(_ index: UInt32) {
         endpoints[Int(index)].flags.remove(.wantsReceive)
     }
 
@@ -125,11 +125,12 @@ import Safety
             "a second send, or one on a closed socket, for slot \(index)")
         unsafe endpoint.pointee.sendBase = bytes
         unsafe endpoint.pointee.sendCount = count
-        guard unsafe longSends.admit(index, endpoint) else { return false }
-        switch sendOn(index) {
+        guard unsafe longSends.admitOrPostpone(index, endpoint) else { return false }
+        switch sendRemaining(index) {
         case .done: return true
         case .blocked: break
-        case .failed(let code): own.append(Completion(.sent, index: index, result: -code))
+        case .failed(let code):
+            localCompletions.append(Completion(.sent, index: index, result: -code))
         }
         return false
     }
@@ -146,43 +147,44 @@ import Safety
         // skipped, because their generation is stale.
         Glibc.close(endpoints[Int(index)].fd)
         endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
-        own.append(Completion(.closed, index: index))
+        localCompletions.append(Completion(.closed, index: index))
     }
 
-    func bytes(ofBuffer buffer: UInt16) -> UnsafeMutablePointer<UInt8> {
+    func address(ofBuffer buffer: UInt16) -> UnsafeMutablePointer<UInt8> {
         unsafe (bufferPages.base + Int(buffer) * limits.receiveBufferBytes)
             .assumingMemoryBound(to: UInt8.self)
     }
 
-    mutating func recycle(_ buffer: UInt16) {
+    mutating func recycleBuffer(_ buffer: UInt16) {
         checkIndex(Int(buffer), count: limits.receiveBufferCount)
-        freeBuffers.give(UInt32(buffer))
+        freeBuffers.push(UInt32(buffer))
     }
 
-    var mayGiveBack: Bool { freeBuffers.isWarm }
+    var hasUnusedMemory: Bool { freeBuffers.hasUnusedMemory }
 
-    mutating func giveBack(most: Int) -> Bool {
-        freeBuffers.cool(bufferPages, partBytes: limits.receiveBufferBytes, most: most)
+    mutating func releaseUnusedMemory(limit: Int) -> Bool {
+        freeBuffers.releaseUnusedMemory(
+            of: bufferPages, partBytes: limits.receiveBufferBytes, limit: limit)
     }
 
     // MARK: Waiting
 
-    mutating func wait(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
+    mutating func waitForCompletions(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
         batch.removeAll()
-        moveOwn()
-        while let index = unsafe longSends.next(of: endpoints.base) { continueSend(index) }
+        flushLocalCompletions()
+        while let index = unsafe longSends.nextPostponed(in: endpoints.base) { continueSend(index) }
         longSends.beginTurn()
-        let mustLook =
-            batch.count > 0 || !longSends.isEmpty || (toRead.count > 0 && freeBuffers.count > 0)
-        let count = waitForEvents(timeoutNs: mustLook ? 0 : timeoutNs)
+        let mustNotBlock =
+            batch.count > 0 || !longSends.isEmpty || (readQueue.count > 0 && freeBuffers.count > 0)
+        let count = waitForEvents(timeoutNs: mustNotBlock ? 0 : timeoutNs)
         isBehind = Int(count) == limits.batchMax
         // EINTR, the only failure possible here, is an empty batch.
-        for place in 0..<Int(max(count, 0)) {
-            let event = unsafe events[place]
-            unsafe understand(event.data.u64, event.events)
+        for index in 0..<Int(max(count, 0)) {
+            let event = unsafe events[index]
+            unsafe handleEvent(tag: event.data.u64, events: event.events)
         }
-        readListed()
-        moveOwn()
+        readQueuedSockets()
+        flushLocalCompletions()
         return unsafe batch.all
     }
 
@@ -199,29 +201,29 @@ import Safety
         return unsafe epoll_pwait2(epollFD, events, eventsMax, &span, nil)
     }
 
-    private mutating func understand(_ mark: UInt64, _ happened: UInt32) {
-        if mark & Self.wakeMark != 0 {
+    private mutating func handleEvent(tag: UInt64, events eventMask: UInt32) {
+        if tag & Self.wakeTag != 0 {
             var value: UInt64 = 0
             _ = unsafe read(waker.fd, &value, 8)
             batch.append(Completion(.woken, index: 0))
             return
         }
-        if mark & Self.listenerMark != 0 {
-            acceptSome(listener: UInt32(truncatingIfNeeded: mark))
+        if tag & Self.listenerTag != 0 {
+            acceptBatch(listener: UInt32(truncatingIfNeeded: tag))
             return
         }
-        let index = UInt32(truncatingIfNeeded: mark)
+        let index = UInt32(truncatingIfNeeded: tag)
         let endpoint = unsafe endpoints.base + Int(index)
         guard unsafe endpoint.pointee.flags.contains(.open),
             unsafe endpoint.pointee.generation & Operation.generationMask
-                == UInt32(truncatingIfNeeded: mark >> 32)
+                == UInt32(truncatingIfNeeded: tag >> 32)
         else { return }
-        if happened & Self.hangUp != 0 { unsafe endpoint.pointee.flags.insert(.hungUp) }
-        if happened & (Self.readable | Self.hangUp) != 0 {
+        if eventMask & Self.hangUp != 0 { unsafe endpoint.pointee.flags.insert(.hungUp) }
+        if eventMask & (Self.readable | Self.hangUp) != 0 {
             unsafe endpoint.pointee.flags.insert(.receiving)
-            if unsafe endpoint.pointee.flags.contains(.wantsReceive) { list(index) }
+            if unsafe endpoint.pointee.flags.contains(.wantsReceive) { enqueueForRead(index) }
         }
-        if happened & (Self.writable | Self.hangUp) != 0,
+        if eventMask & (Self.writable | Self.hangUp) != 0,
             unsafe endpoint.pointee.flags.contains(.sending)
         {
             continueSend(index)
@@ -229,33 +231,33 @@ import Safety
     }
 
     private mutating func continueSend(_ index: UInt32) {
-        switch sendOn(index) {
+        switch sendRemaining(index) {
         case .done: batch.append(Completion(.sent, index: index))
         case .blocked: break
         case .failed(let code): batch.append(Completion(.sent, index: index, result: -code))
         }
     }
 
-    /// One receive for each listed socket, as long as there are buffers.
-    private mutating func readListed() {
-        var turns = min(toRead.count, limits.batchMax)
-        while turns > 0, freeBuffers.count > 0, let index = toRead.popFirst() {
+    /// One receive for each queued socket, as long as there are buffers.
+    private mutating func readQueuedSockets() {
+        var turns = min(readQueue.count, limits.batchMax)
+        while turns > 0, freeBuffers.count > 0, let index = readQueue.popFirst() {
             turns -= 1
             let endpoint = unsafe endpoints.base + Int(index)
-            unsafe endpoint.pointee.flags.remove(.listed)
+            unsafe endpoint.pointee.flags.remove(.queuedToReceive)
             guard
                 unsafe endpoint.pointee.flags.isSuperset(of: [.open, .wantsReceive, .receiving])
             else { continue }
-            take(index)
+            readSocket(index)
         }
     }
 
-    private mutating func take(_ index: UInt32) {
+    private mutating func readSocket(_ index: UInt32) {
         let endpoint = unsafe endpoints.base + Int(index)
-        guard let number = freeBuffers.take() else { return list(index) }
-        let buffer = UInt16(number)
+        guard let freeIndex = freeBuffers.pop() else { return enqueueForRead(index) }
+        let buffer = UInt16(freeIndex)
         let count = unsafe recv(
-            endpoint.pointee.fd, bytes(ofBuffer: buffer), limits.receiveBufferBytes,
+            endpoint.pointee.fd, address(ofBuffer: buffer), limits.receiveBufferBytes,
             Int32(MSG_DONTWAIT))
         if count > 0 {
             // A short read empties the socket, so new bytes trigger a new edge. The exception is a
@@ -263,16 +265,16 @@ import Safety
             if count < limits.receiveBufferBytes, unsafe !endpoint.pointee.flags.contains(.hungUp) {
                 unsafe endpoint.pointee.flags.remove(.receiving)
             } else {
-                list(index)
+                enqueueForRead(index)
             }
             batch.append(
                 Completion(.received, index: index, result: Int32(count), buffer: buffer))
             return
         }
         let code = errno
-        recycle(buffer)
+        recycleBuffer(buffer)
         if count < 0, code == EINTR {
-            list(index)
+            enqueueForRead(index)
         } else if count < 0, code == EAGAIN {
             unsafe endpoint.pointee.flags.remove(.receiving)
         } else {
@@ -281,9 +283,9 @@ import Safety
         }
     }
 
-    private enum Sent { case done, blocked, failed(Int32) }
+    private enum SendResult { case done, blocked, failed(Int32) }
 
-    private mutating func sendOn(_ index: UInt32) -> Sent {
+    private mutating func sendRemaining(_ index: UInt32) -> SendResult {
         let endpoint = unsafe endpoints.base + Int(index)
         while unsafe endpoint.pointee.sendCount > 0 {
             let count = unsafe Glibc.send(
@@ -309,7 +311,7 @@ import Safety
         return .done
     }
 
-    private mutating func acceptSome(listener: UInt32) {
+    private mutating func acceptBatch(listener: UInt32) {
         let fd = listenerFDs[Int(listener)]
         guard fd >= 0 else { return }
         for _ in 0..<Self.acceptsPerTurn {
@@ -330,15 +332,15 @@ import Safety
 
     // MARK: Parts
 
-    private func mark(of index: UInt32) -> UInt64 {
+    private func eventTag(of index: UInt32) -> UInt64 {
         UInt64(endpoints[Int(index)].generation & Operation.generationMask) << 32
             | UInt64(index)
     }
 
-    private func watch(_ fd: Int32, _ interest: UInt32, mark: UInt64) {
+    private func register(_ fd: Int32, interest: UInt32, tag: UInt64) {
         var event = unsafe epoll_event()
         unsafe event.events = interest
-        unsafe event.data.u64 = mark
+        unsafe event.data.u64 = tag
         let result = unsafe epoll_ctl(epollFD, EPOLL_CTL_ADD, fd, &event)
         invariant(result == 0 || errno == ENOMEM || errno == ENOSPC, "epoll_ctl add: \(errno)")
     }
@@ -348,18 +350,20 @@ import Safety
         guard fd >= 0 else { return }
         listenerFDs[Int(listener)] = -1
         _ = epoll_ctl(epollFD, EPOLL_CTL_DEL, fd, nil)
-        own.append(Completion(.acceptStopped, index: listener, result: result))
+        localCompletions.append(Completion(.acceptStopped, index: listener, result: result))
     }
 
-    private mutating func list(_ index: UInt32) {
+    private mutating func enqueueForRead(_ index: UInt32) {
         let endpoint = unsafe endpoints.base + Int(index)
-        guard unsafe !endpoint.pointee.flags.contains(.listed) else { return }
-        unsafe endpoint.pointee.flags.insert(.listed)
-        toRead.append(index)
+        guard unsafe !endpoint.pointee.flags.contains(.queuedToReceive) else { return }
+        unsafe endpoint.pointee.flags.insert(.queuedToReceive)
+        readQueue.append(index)
     }
 
-    private mutating func moveOwn() {
-        for index in 0..<own.count { unsafe batch.append(own.base[index]) }
-        own.removeAll()
+    private mutating func flushLocalCompletions() {
+        for index in 0..<localCompletions.count {
+            unsafe batch.append(localCompletions.base[index])
+        }
+        localCompletions.removeAll()
     }
 }

@@ -10,12 +10,12 @@ public enum Fetch {
         public let reason: String
     }
 
-    public static func https(_ url: String) throws(Fault) -> [UInt8] {
+    public static func download(_ url: String) throws(Fault) -> [UInt8] {
         var reason = [CChar](repeating: 0, count: 300)
         var result = -1
-        let document = unsafe [UInt8](unsafeUninitializedCapacity: bytesMax) { room, count in
+        let document = unsafe [UInt8](unsafeUninitializedCapacity: bytesMax) { buffer, count in
             result = unsafe machine_fetch(
-                url, timeoutMs, room.baseAddress, room.count, &reason, reason.count)
+                url, timeoutMs, buffer.baseAddress, buffer.count, &reason, reason.count)
             count = max(0, result)
         }
         guard result >= 0 else {

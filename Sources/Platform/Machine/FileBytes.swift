@@ -11,15 +11,15 @@ public enum FileBytes {
         guard fd >= 0 else { throw SystemError("open \(path)", errno, hint: hint) }
         defer { close(fd) }
         var bytes: [UInt8] = []
-        var room = [UInt8](repeating: 0, count: 16_384)
+        var buffer = [UInt8](repeating: 0, count: 16_384)
         while bytes.count < bytesMax {
-            let count = unsafe Glibc.read(fd, &room, room.count)
+            let count = unsafe Glibc.read(fd, &buffer, buffer.count)
             if count < 0, errno == EINTR { continue }
             guard count >= 0 else {
                 throw SystemError("read \(path)", errno, hint: "check the disk")
             }
             if count == 0 { break }
-            bytes += room.prefix(count)
+            bytes += buffer.prefix(count)
         }
         return bytes
     }
@@ -27,7 +27,7 @@ public enum FileBytes {
     public static func exists(_ path: String) -> Bool { unsafe access(path, F_OK) == 0 }
 
     /// The start of a file as text, which is enough for those of the kernel.
-    public static func text(_ path: String) -> String? {
+    public static func readText(_ path: String) -> String? {
         (try? read(path, bytesMax: 64 << 10)).map { String(decoding: $0, as: UTF8.self) }
     }
 
@@ -70,7 +70,7 @@ public enum FileBytes {
 
     /// Makes the name of a file durable.
     public static func syncFolder(of path: String) throws(SystemError) {
-        let folder = WholeFile.folder(of: path)
+        let folder = AtomicFile.folder(of: path)
         let fd = unsafe open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC)
         guard fd >= 0 else { throw SystemError("open \(folder)", errno) }
         defer { close(fd) }

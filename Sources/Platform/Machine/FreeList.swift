@@ -1,55 +1,60 @@
 import Safety
 
 /// The indices of the free, equal-sized parts of a memory reservation. Parts are reused last-in
-/// first-out, so few pages are touched. A part that stays free between two calls of `cool` returns
-/// its memory to the kernel. So a burst costs memory only while it lasts.
+/// first-out, so few pages are touched. A part that stays free between two calls of
+/// `releaseUnusedMemory` returns its memory to the kernel. So a burst costs memory only while it
+/// lasts.
 struct FreeList: ~Copyable {
-    private var numbers: PagedArray<UInt32>
+    private var indices: PagedArray<UInt32>
     /// How many entries at the top keep their memory even when unused.
-    private let kept: Int
+    private let residentCountMin: Int
     private(set) var count = 0
-    /// The lowest `count` since the last `cool`. The entries below it have not been used since.
-    private var fewest = 0
+    /// The lowest `count` since the last `releaseUnusedMemory`. The entries below it have not been
+    /// used since.
+    private var lowWaterMark = 0
     /// How many entries at the bottom have no resident memory.
-    private var bare = 0
+    private var releasedCount = 0
 
-    /// Starts with `count` unused numbers, the lowest on top.
-    init(_ count: Int, capacity: Int, kept: Int) throws(SystemError) {
-        numbers = try PagedArray(count: capacity)
-        self.kept = kept
+    /// Starts with `count` unused indices, the lowest on top.
+    init(_ count: Int, capacity: Int, residentCountMin: Int) throws(SystemError) {
+        indices = try PagedArray(count: capacity)
+        self.residentCountMin = residentCountMin
         self.count = count
-        fewest = count
-        bare = count
-        for place in 0..<count { numbers[place] = UInt32(count - 1 - place) }
+        lowWaterMark = count
+        releasedCount = count
+        for position in 0..<count { indices[position] = UInt32(count - 1 - position) }
     }
 
-    mutating func take() -> UInt32? {
+    mutating func pop() -> UInt32? {
         guard count > 0 else { return nil }
         count -= 1
-        if count < fewest { fewest = count }
-        return numbers[count]
+        if count < lowWaterMark { lowWaterMark = count }
+        return indices[count]
     }
 
-    mutating func give(_ number: UInt32) {
-        numbers[count] = number
+    mutating func push(_ index: UInt32) {
+        indices[count] = index
         count += 1
     }
 
-    /// Whether some free parts still have memory that `cool` might release.
-    var isWarm: Bool { min(bare, fewest) < count - kept }
+    /// Whether some free parts still have memory that `releaseUnusedMemory` might release.
+    var hasUnusedMemory: Bool { min(releasedCount, lowWaterMark) < count - residentCountMin }
 
     /// Releases the memory of a limited number of unused parts. True: it stopped at the limit.
-    mutating func cool(_ reservation: borrowing Pages, partBytes: Int, most: Int) -> Bool {
+    mutating func releaseUnusedMemory(of reservation: borrowing Pages, partBytes: Int, limit: Int)
+        -> Bool
+    {
         // Parts taken since the last call are resident again.
-        if fewest < bare { bare = fewest }
-        let cold = min(fewest, count - kept)
-        let end = min(cold, bare + most)
-        while bare < end {
-            reservation.giveBack(Int(numbers[bare]) * partBytes, partBytes)
-            bare += 1
+        if lowWaterMark < releasedCount { releasedCount = lowWaterMark }
+        let cold = min(lowWaterMark, count - residentCountMin)
+        let end = min(cold, releasedCount + limit)
+        while releasedCount < end {
+            reservation.releaseMemory(
+                offset: Int(indices[releasedCount]) * partBytes, byteCount: partBytes)
+            releasedCount += 1
         }
-        if bare < cold { return true }
-        fewest = count
+        if releasedCount < cold { return true }
+        lowWaterMark = count
         return false
     }
 }

@@ -26,16 +26,16 @@ public struct Logger: Sendable {
     /// Replaces the level of every logger in the process, once it is a `Level`'s raw value.
     private static let changedLevel = Atomic(-1)
 
-    private let firstLevel: Level
+    private let initialLevel: Level
     private let format: Format
 
     public init(level: Level, format: Format) {
-        firstLevel = level
+        initialLevel = level
         self.format = format
     }
 
     public var level: Level {
-        Level(rawValue: Self.changedLevel.load(ordering: .relaxed)) ?? firstLevel
+        Level(rawValue: Self.changedLevel.load(ordering: .relaxed)) ?? initialLevel
     }
 
     public static func changeLevel(to level: Level) {
@@ -44,28 +44,36 @@ public struct Logger: Sendable {
 
     public typealias Field = (name: String, value: any LogValue)
 
-    public func debug(_ event: String, _ fields: Field...) { write(.debug, event, fields) }
-    public func info(_ event: String, _ fields: Field...) { write(.info, event, fields) }
-    public func warn(_ event: String, _ fields: Field...) { write(.warn, event, fields) }
-    public func error(_ event: String, _ fields: Field...) { write(.error, event, fields) }
+    public func debug(_ event: String, _ fields: Field...) {
+        write(.debug, event: event, fields: fields)
+    }
+    public func info(_ event: String, _ fields: Field...) {
+        write(.info, event: event, fields: fields)
+    }
+    public func warn(_ event: String, _ fields: Field...) {
+        write(.warn, event: event, fields: fields)
+    }
+    public func error(_ event: String, _ fields: Field...) {
+        write(.error, event: event, fields: fields)
+    }
 
-    private func write(_ level: Level, _ event: String, _ fields: [Field]) {
+    private func write(_ level: Level, event: String, fields: [Field]) {
         guard level.rawValue >= self.level.rawValue else { return }
-        let line = Self.line(
+        let line = Self.formatLine(
             format: format, level: level, event: event, fields: fields,
-            time: Self.time(epochMs: Clock.wallMs()))
+            time: Self.formatTime(epochMs: Clock.wallMs()))
         var bytes = Array(line.utf8)
         bytes.append(0x0a)
         _ = unsafe bytes.withUnsafeBytes { unsafe Glibc.write(2, $0.baseAddress, $0.count) }
     }
 
-    static func line(
+    static func formatLine(
         format: Format, level: Level, event: String, fields: [Field], time: String
     ) -> String {
         switch format {
         case .text:
             var line = "\(time) \(level.name) \(event)"
-            for field in fields { line += " \(field.name)=\(plain("\(field.value)"))" }
+            for field in fields { line += " \(field.name)=\(quotedIfNeeded("\(field.value)"))" }
             return line
         case .json:
             var line = "{\"time\":\(quoted(time)),\"level\":\(quoted(level.name)),"
@@ -80,7 +88,7 @@ public struct Logger: Sendable {
     }
 
     /// RFC 3339, in UTC with milliseconds.
-    public static func time(epochMs: UInt64) -> String {
+    public static func formatTime(epochMs: UInt64) -> String {
         var seconds = Int(epochMs / 1000)
         var parts = unsafe tm()
         unsafe gmtime_r(&seconds, &parts)
@@ -91,7 +99,7 @@ public struct Logger: Sendable {
     }
 
     /// Quotes a value if part of it could be taken for the next field.
-    private static func plain(_ value: String) -> String {
+    private static func quotedIfNeeded(_ value: String) -> String {
         let isPlain = value.utf8.allSatisfy { $0 > 0x20 && $0 != 0x22 && $0 != 0x7f }
         return isPlain && !value.isEmpty ? value : quoted(value)
     }

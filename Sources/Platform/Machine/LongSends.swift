@@ -19,9 +19,12 @@ struct LongSends: ~Copyable {
 
     var isEmpty: Bool { waiting.count == 0 }
 
-    /// Whether the endpoint's new send may start now. If not, `next` returns its index later.
+    /// Whether the endpoint's new send may start now. If not, `nextPostponed` returns its index
+    /// later.
     @inline(__always)
-    mutating func admit(_ index: UInt32, _ endpoint: UnsafeMutablePointer<Endpoint>) -> Bool {
+    mutating func admitOrPostpone(_ index: UInt32, _ endpoint: UnsafeMutablePointer<Endpoint>)
+        -> Bool
+    {
         let count = unsafe endpoint.pointee.sendCount
         guard count > Self.shortBytesMax else { return true }
         if isEmpty, bytesLeft > 0 {
@@ -29,18 +32,18 @@ struct LongSends: ~Copyable {
             return true
         }
         // The slot's previous socket may have left the index in the queue.
-        if unsafe !endpoint.pointee.flags.contains(.listedToSend) { waiting.append(index) }
-        unsafe endpoint.pointee.flags.formUnion([.postponed, .listedToSend])
+        if unsafe !endpoint.pointee.flags.contains(.queuedToSend) { waiting.append(index) }
+        unsafe endpoint.pointee.flags.formUnion([.postponed, .queuedToSend])
         return false
     }
 
-    /// The next postponed send that this turn has room for.
+    /// The next postponed send that this turn has budget for.
     @inline(__always)
-    mutating func next(of endpoints: UnsafeMutablePointer<Endpoint>) -> UInt32? {
+    mutating func nextPostponed(in endpoints: UnsafeMutablePointer<Endpoint>) -> UInt32? {
         while !isEmpty, bytesLeft > 0, let index = waiting.popFirst() {
             let endpoint = unsafe endpoints + Int(index)
             let flags = unsafe endpoint.pointee.flags
-            unsafe endpoint.pointee.flags.subtract([.postponed, .listedToSend])
+            unsafe endpoint.pointee.flags.subtract([.postponed, .queuedToSend])
             guard flags.intersection([.postponed, .closing]) == .postponed else { continue }
             bytesLeft -= unsafe endpoint.pointee.sendCount
             return index

@@ -4,10 +4,11 @@ public import Synchronization
 /// Messages from one shard to one other, without a lock: a ring of bytes with one writing and one
 /// reading thread.
 ///
-/// A message is written in place and never copied. `reserve` returns room, and `publish` makes all
-/// reserved messages visible with one store. `next` lends a message's bytes, and `consume` frees
-/// all read messages with one store. Each side caches the other's position and reloads it only when
-/// needed, so a batch transfers each of the two shared cache lines about once.
+/// A message is written in place and never copied. `reserve` returns space, and `publish` makes all
+/// reserved messages visible with one store. `next` lends a message's bytes, and
+/// `releaseReadMessages` frees all read messages with one store. Each side caches the other's
+/// position and reloads it only when needed, so a batch transfers each of the two shared cache
+/// lines about once.
 ///
 /// A record is 8 bytes of header and the message, rounded up to 8. One that would cross the end of
 /// the ring starts over at its beginning; a header there says to skip the rest.
@@ -111,8 +112,8 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         /// to leave almost its own length unused.
         public var messageBytesMax: Int { capacity / 2 - Mailbox.headerBytes }
 
-        /// Room for a message of `byteCount` bytes, aligned to 8, or nil while the ring is full.
-        /// Reserved messages take up room even before they are published.
+        /// Returns space for a message of `byteCount` bytes, aligned to 8, or nil while the ring is
+        /// full. Reserved messages use space even before they are published.
         @inlinable
         public func reserve(_ byteCount: Int) -> UnsafeMutableRawPointer? {
             invariant(
@@ -133,19 +134,20 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             return unsafe data + index + Mailbox.headerBytes
         }
 
-        /// Whether `reserve` would succeed. A shard that waits for room must check this again after
-        /// `fallAsleep` and before it blocks. The reader must then check that shard's `WakeFlag`
-        /// after `consume`.
+        /// Whether `reserve` would succeed. A shard that waits for space must check this again
+        /// after `markAsleep` and before it blocks. The reader must then check that shard's
+        /// `WakeFlag` after `releaseReadMessages`.
         @inlinable
-        public func hasRoom(_ byteCount: Int) -> Bool { endOfRecord(byteCount) != nil }
+        public func hasCapacity(for byteCount: Int) -> Bool { endOfRecord(byteCount) != nil }
 
-        /// The ring position after a record of this size; nil if the reader has not freed the room.
+        /// The ring position after a record of this size; nil if the reader has not freed the
+        /// space.
         @inlinable @inline(__always)
         func endOfRecord(_ byteCount: Int) -> UInt64? {
-            let need = Mailbox.recordBytes(byteCount)
+            let size = Mailbox.recordBytes(byteCount)
             let position = unsafe state.pointee.reserved
             let rest = capacity - Int(truncatingIfNeeded: position) & (capacity - 1)
-            let end = position + UInt64(rest < need ? rest + need : need)
+            let end = position + UInt64(rest < size ? rest + size : size)
             if unsafe end - state.pointee.headSeen > state.pointee.unreadMax {
                 unsafe state.pointee.headSeen = head.pointee.load(ordering: .acquiring)
                 let writing = unsafe state.pointee
@@ -158,7 +160,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         /// Shortens the message reserved last, for one whose length is only known once it is
         /// written. It must not be published yet.
         @inlinable
-        public func trim(to byteCount: Int) {
+        public func trimLastMessage(to byteCount: Int) {
             let position = unsafe state.pointee.lastRecord
             let index = Int(truncatingIfNeeded: position) & (capacity - 1)
             let before = unsafe Int((data + index).load(as: UInt32.self))
@@ -206,13 +208,14 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             self.capacity = capacity
         }
 
-        /// Whether there is nothing to read. Check it again after `fallAsleep`, before blocking.
+        /// Whether there is nothing to read. Check it again after `markAsleep`, before blocking.
         @inlinable
         public var isEmpty: Bool {
             unsafe state.pointee.read == tail.pointee.load(ordering: .acquiring)
         }
 
-        /// The next message, or nil when all have been read. Its bytes stay until `consume`.
+        /// The next message, or nil when all have been read. Its bytes stay until
+        /// `releaseReadMessages`.
         @inlinable
         public func next() -> UnsafeRawBufferPointer? {
             var position = unsafe state.pointee.read
@@ -237,9 +240,9 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
                 start: data + index + Mailbox.headerBytes, count: byteCount)
         }
 
-        /// Frees the room of all messages read so far. Call it once per batch.
+        /// Frees the space of all messages read so far. Call it once per batch.
         @inlinable
-        public func consume() {
+        public func releaseReadMessages() {
             let read = unsafe state.pointee.read
             if unsafe read == state.pointee.consumed { return }
             unsafe state.pointee.consumed = read
@@ -256,10 +259,10 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
 /// Shows whether a shard sleeps, so that other shards wake it only when needed. A wake-up costs a
 /// system call, and 50 µs on a halted processor.
 ///
-/// The sleeper calls `fallAsleep`, checks all its mailboxes again, and blocks only if they are
-/// empty. When it wakes for any reason, it calls `wakeUp`. A writer publishes, then wakes the
-/// sleeper if `claimWake` returns true. Both sides store before they load, with a full fence in
-/// between. So at least one sees the other's store, and no wake-up is lost. `claimWake` returns
+/// The sleeper calls `markAsleep`, checks all its mailboxes again, and blocks only if they are
+/// empty. When it wakes for any reason, it calls `markAwake`. A writer publishes, then wakes the
+/// sleeper if `tryClaimWake` returns true. Both sides store before they load, with a full fence in
+/// between. So at least one sees the other's store, and no wake-up is lost. `tryClaimWake` returns
 /// true to exactly one writer per sleep.
 ///
 /// It is safe because its memory is never freed.
@@ -275,20 +278,20 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
 
     /// Called by the shard before it sleeps. From now on, writers will wake it.
     @inlinable
-    public func fallAsleep() {
+    public func markAsleep() {
         unsafe asleep.pointee.store(1, ordering: .relaxed)
         atomicMemoryFence(ordering: .sequentiallyConsistent)
     }
 
     /// Called by the shard when it wakes. It polls its mailboxes again and needs no wake-up.
     @inlinable
-    public func wakeUp() {
+    public func markAwake() {
         unsafe asleep.pointee.store(0, ordering: .relaxed)
     }
 
     /// Called by a writer after `publish`. Returns true if this writer must wake the shard.
     @inlinable
-    public func claimWake() -> Bool {
+    public func tryClaimWake() -> Bool {
         atomicMemoryFence(ordering: .sequentiallyConsistent)
         if unsafe asleep.pointee.load(ordering: .relaxed) == 0 { return false }
         return unsafe asleep.pointee.exchange(0, ordering: .relaxed) == 1

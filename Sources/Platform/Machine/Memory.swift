@@ -4,26 +4,26 @@ import CMachine
 public enum Memory {
     /// Bytes: the machine's memory or the cgroup's limit, whichever is less; nil where neither can
     /// be found out.
-    public static func available() -> Int? { available(read: FileBytes.text) }
+    public static func availableBytes() -> Int? { availableBytes(read: FileBytes.readText) }
 
     /// Bytes that the process has in memory, apart from its code and other files.
-    public static func resident() -> Int? {
+    public static func residentBytes() -> Int? {
         let bytes = machine_resident_bytes()
         return bytes < 0 ? nil : bytes
     }
 
     /// Bytes that are allocated and not freed. In a fragmented heap this takes milliseconds.
-    public static func heapInUse() -> Int { machine_heap_in_use() }
+    public static func heapBytesInUse() -> Int { machine_heap_in_use() }
 
     /// Returns the heap's completely free pages to the kernel.
-    public static func giveBackFreed() { machine_trim_heap() }
+    public static func trimHeap() { machine_trim_heap() }
 
     /// Makes the allocator return large blocks to the kernel as soon as they are freed. A limit on
     /// allocated bytes then also limits resident memory.
-    public static func returnLongBlocks() { machine_return_long_blocks() }
+    public static func releaseLargeBlocksOnFree() { machine_return_long_blocks() }
 
-    static func available(read: (String) -> String?) -> Int? {
-        let machine = read("/proc/meminfo").flatMap(parseTotal)
+    static func availableBytes(read: (String) -> String?) -> Int? {
+        let machine = read("/proc/meminfo").flatMap(parseMemTotal)
         let group = ControlGroup.limits(
             of: "memory", read: read,
             version2: { read("\($0)/memory.max").flatMap(parseLimit) },
@@ -34,7 +34,7 @@ public enum Memory {
     }
 
     /// `MemTotal:       2097152 kB`, the first line of /proc/meminfo.
-    static func parseTotal(_ text: String) -> Int? {
+    static func parseMemTotal(_ text: String) -> Int? {
         for line in text.split(separator: "\n") where line.hasPrefix("MemTotal:") {
             let fields = line.split(separator: " ")
             guard fields.count == 3, fields[2] == "kB", let number = Int(fields[1]) else {

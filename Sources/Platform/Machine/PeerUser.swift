@@ -5,7 +5,7 @@ import Glibc
 public enum PeerUser {
     /// Whether the peer is a local process with the same user as ours. False if it has closed its
     /// socket.
-    public static func isOwn(_ socket: Int32) throws(SystemError) -> Bool {
+    public static func isCurrentUser(socket: Int32) throws(SystemError) -> Bool {
         let user = machine_peer_user(socket)
         guard user >= 0 || user == -Int(ENOTCONN) else {
             throw SystemError(

@@ -28,7 +28,7 @@ public final class Problems: Sendable {
         var log: Logger?
         var causes: [Cause] = []
         var entries: [Entry] = []
-        /// The main thread looks at the node once a second until this time has passed.
+        /// The main thread checks the node once a second until this time has passed.
         var checksUntilMs: UInt64 = 0
         /// 0: the main thread needs no signal, because it will ask for its next deadline.
         var sleepsUntilMs: UInt64 = 0
@@ -40,14 +40,14 @@ public final class Problems: Sendable {
     private let state = Guarded(State())
 
     /// Problems are logged from now on.
-    public func start(_ log: Logger) { state.withLock { $0.log = log } }
+    public func startLogging(to log: Logger) { state.withLock { $0.log = log } }
 
-    /// Begins a problem, or replaces its message and its times. The log gets one line for it.
+    /// Raises a problem, or replaces its message and its times. The log gets one line for it.
     ///
     /// - `source` tells causes apart, such as shards. The problem lasts until all have ended.
     /// - `afterMs` delays it. Work that repeats the call at each step is a problem once it stalls.
-    /// - `forMs` ends it without a call of `end`.
-    public func begin(
+    /// - `forMs` clears it without a call of `clear`.
+    public func raise(
         _ problem: Problem, _ message: String, source: Int = 0, afterMs: UInt64 = 0,
         forMs: UInt64? = nil
     ) {
@@ -58,30 +58,32 @@ public final class Problems: Sendable {
                 untilMs: forMs.map { nowMs + afterMs + $0 } ?? .max)
             state.causes.removeAll { $0.problem == problem && $0.source == source }
             state.causes.append(cause)
-            Self.update(&state, at: nowMs)
-            Self.wake(&state, by: afterMs > 0 ? cause.fromMs : cause.untilMs)
+            Self.updateEntries(&state, at: nowMs)
+            Self.wakeMainThread(&state, by: afterMs > 0 ? cause.fromMs : cause.untilMs)
         }
     }
 
-    public func end(_ problem: Problem, source: Int = 0) {
+    public func clear(_ problem: Problem, source: Int = 0) {
         state.withLock { state in
-            let place = state.causes.firstIndex { $0.problem == problem && $0.source == source }
-            guard let place else { return }
-            state.causes.remove(at: place)
-            Self.update(&state, at: Clock.monotonicMs())
+            let index = state.causes.firstIndex { $0.problem == problem && $0.source == source }
+            guard let index else { return }
+            state.causes.remove(at: index)
+            Self.updateEntries(&state, at: Clock.monotonicMs())
         }
     }
 
-    /// Begins the problem, or ends it if the message is nil.
-    public func set(_ problem: Problem, _ message: String?, source: Int = 0, afterMs: UInt64 = 0) {
-        guard let message else { return end(problem, source: source) }
-        begin(problem, message, source: source, afterMs: afterMs)
+    /// Raises the problem, or clears it if the message is nil.
+    public func raiseOrClear(
+        _ problem: Problem, _ message: String?, source: Int = 0, afterMs: UInt64 = 0
+    ) {
+        guard let message else { return clear(problem, source: source) }
+        raise(problem, message, source: source, afterMs: afterMs)
     }
 
     /// The worst come first.
     public var all: [Entry] {
         state.withLock { state in
-            Self.update(&state, at: Clock.monotonicMs())
+            Self.updateEntries(&state, at: Clock.monotonicMs())
             return Problem.allCases.compactMap { problem in
                 state.entries.first { $0.problem == problem }
             }
@@ -89,7 +91,7 @@ public final class Problems: Sendable {
     }
 
     /// The problems as JSON objects, each followed by a comma.
-    public static func rows(_ entries: [Entry], node: String) -> String {
+    public static func jsonRows(_ entries: [Entry], node: String) -> String {
         entries.map {
             """
             {"name":"\($0.problem.rawValue)","since":\($0.sinceMs),\
@@ -101,20 +103,20 @@ public final class Problems: Sendable {
 
     // MARK: The main thread
 
-    /// Makes the main thread look at the node after all that happens within the next second.
-    public func checkSoon() {
+    /// Makes the main thread check the node after all that happens within the next second.
+    public func scheduleCheck() {
         state.withLock { state in
             state.checksUntilMs = Clock.monotonicMs() + Self.checkEveryMs
-            Self.wake(&state, by: state.checksUntilMs)
+            Self.wakeMainThread(&state, by: state.checksUntilMs)
         }
     }
 
-    /// Begins and ends what is due. Returns when to call again, at `latestMs` or before. If something
-    /// becomes due earlier, the main thread gets `Signals.alarm`.
-    public func advance(latestMs: UInt64) -> UInt64 {
+    /// Raises and clears the problems that are due. Returns when to call again, at `latestMs` or
+    /// before. If something becomes due earlier, the main thread gets `Signals.wakeMainThread`.
+    public func processDue(latestMs: UInt64) -> UInt64 {
         state.withLock { state in
             let nowMs = Clock.monotonicMs()
-            Self.update(&state, at: nowMs)
+            Self.updateEntries(&state, at: nowMs)
             var dueMs = latestMs
             if nowMs < state.checksUntilMs { dueMs = min(dueMs, nowMs + Self.checkEveryMs) }
             for cause in state.causes {
@@ -131,14 +133,14 @@ public final class Problems: Sendable {
         state.withLock { exchange(&$0.longestSleepMs, with: 0) }
     }
 
-    private static func wake(_ state: inout State, by dueMs: UInt64) {
+    private static func wakeMainThread(_ state: inout State, by dueMs: UInt64) {
         guard dueMs < state.sleepsUntilMs else { return }
         state.sleepsUntilMs = 0
-        Signals.alarm()
+        Signals.wakeMainThread()
     }
 
     /// Makes the entries agree with the causes, and logs each difference.
-    private static func update(_ state: inout State, at nowMs: UInt64) {
+    private static func updateEntries(_ state: inout State, at nowMs: UInt64) {
         state.causes.removeAll { $0.untilMs <= nowMs }
         let causes = state.causes
         let log = state.log
@@ -152,8 +154,8 @@ public final class Problems: Sendable {
         // A cause that lasts is written last, so its message wins over that of a past event.
         for lasts in [false, true] {
             for cause in causes where cause.fromMs <= nowMs && (cause.untilMs == .max) == lasts {
-                if let place = state.entries.firstIndex(where: { $0.problem == cause.problem }) {
-                    state.entries[place].message = cause.message
+                if let index = state.entries.firstIndex(where: { $0.problem == cause.problem }) {
+                    state.entries[index].message = cause.message
                     continue
                 }
                 state.entries.append(

@@ -78,7 +78,7 @@ public import Safety
     }
 
     /// Moves the last `count` elements to the front, in their order.
-    public mutating func bringForward(_ count: Int) {
+    public mutating func moveToFront(last count: Int) {
         guard count < waiting else { return }
         for _ in 0..<count {
             var tail = head + waiting - 1

@@ -1,6 +1,6 @@
 /// Random bits that nobody can guess, from the kernel. The pure modules take them as arguments.
 public enum Randomness {
-    public static func word() -> UInt64 {
+    public static func uint64() -> UInt64 {
         var system = SystemRandomNumberGenerator()
         return system.next()
     }
@@ -9,10 +9,10 @@ public enum Randomness {
         var bytes: [UInt8] = []
         bytes.reserveCapacity(count)
         while bytes.count < count {
-            var word = word()
+            var bits = uint64()
             for _ in 0..<min(8, count - bytes.count) {
-                bytes.append(UInt8(truncatingIfNeeded: word))
-                word >>= 8
+                bytes.append(UInt8(truncatingIfNeeded: bits))
+                bits >>= 8
             }
         }
         return bytes

@@ -10,7 +10,7 @@ public struct Signals: Sendable {
 
     /// Call before any thread starts: threads inherit the mask.
     public static func block() -> Signals {
-        var set = ending
+        var set = terminationSignals
         unsafe sigaddset(&set, SIGHUP)
         unsafe sigaddset(&set, SIGALRM)
         unsafe pthread_sigmask(SIG_BLOCK, &set, nil)
@@ -23,19 +23,19 @@ public struct Signals: Sendable {
 
     /// Returns the signal that arrived within `timeoutMs`, or nil.
     public func wait(timeoutMs: UInt64) -> Int32? {
-        var set = Self.ending
+        var set = Self.terminationSignals
         var time = timespec(
             tv_sec: Int(timeoutMs / 1000), tv_nsec: Int(timeoutMs % 1000) * 1_000_000)
         let signal = unsafe sigtimedwait(&set, nil, &time)
         return signal > 0 ? signal : nil
     }
 
-    /// Ends the main thread's `waitOrReload`.
-    public static func alarm() { kill(getpid(), SIGALRM) }
+    /// Ends the main thread's `waitIncludingReloadAndWake`.
+    public static func wakeMainThread() { kill(getpid(), SIGALRM) }
 
     /// Like `wait`, but also returns SIGHUP and SIGALRM. A nil timeout waits for ever.
-    public func waitOrReload(timeoutMs: UInt64?) -> Int32? {
-        var set = Self.ending
+    public func waitIncludingReloadAndWake(timeoutMs: UInt64?) -> Int32? {
+        var set = Self.terminationSignals
         unsafe sigaddset(&set, SIGHUP)
         unsafe sigaddset(&set, SIGALRM)
         let ms = timeoutMs ?? UInt64(Int32.max)
@@ -44,7 +44,7 @@ public struct Signals: Sendable {
         return signal > 0 ? signal : nil
     }
 
-    private static var ending: sigset_t {
+    private static var terminationSignals: sigset_t {
         var set = sigset_t()
         unsafe sigemptyset(&set)
         unsafe sigaddset(&set, SIGTERM)

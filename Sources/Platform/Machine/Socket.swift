@@ -33,28 +33,28 @@ public struct SocketAddress: Sendable {
 
     /// The address of a connected socket's peer; nil if the peer is gone.
     public static func peer(of fd: Int32) -> SocketAddress? {
-        unsafe named { unsafe getpeername(fd, $0, $1) }
+        unsafe query { unsafe getpeername(fd, $0, $1) }
     }
 
     /// Our end of a socket.
     public static func local(of fd: Int32) -> SocketAddress? {
-        unsafe named { unsafe getsockname(fd, $0, $1) }
+        unsafe query { unsafe getsockname(fd, $0, $1) }
     }
 
     /// Whether both ends of a connection have the same address. Its bytes then cross no network.
-    public static func hasEqualEnds(_ fd: Int32) -> Bool {
+    public static func hasSameHostAtBothEnds(_ fd: Int32) -> Bool {
         guard let local = local(of: fd), let peer = peer(of: fd) else { return false }
         return local.with(port: peer.port).text == peer.text
     }
 
     /// Starts a non-blocking connect. The socket becomes writable once the connect has succeeded or
     /// failed (SO_ERROR). The caller closes it. `source` chooses among the machine's addresses.
-    public func beginConnection(from source: SocketAddress? = nil) throws(SystemError) -> Int32 {
+    public func startConnecting(from source: SocketAddress? = nil) throws(SystemError) -> Int32 {
         let kind = SOCK_STREAM.rawValue | SOCK_CLOEXEC.rawValue | SOCK_NONBLOCK.rawValue
         let fd = socket(Int32(storage.ss_family), Int32(kind), 0)
         guard fd >= 0 else { throw SystemError("socket", errno, hint: "raise ulimit -n") }
         SocketOption.enable(TCP_NODELAY, level: Int32(IPPROTO_TCP), on: fd)
-        guard source?.bind(fd) != false, connectStream(fd) || errno == EINPROGRESS else {
+        guard source?.bind(fd) != false, connect(fd) || errno == EINPROGRESS else {
             let code = errno
             close(fd)
             throw SystemError("connect \(text)", code)
@@ -84,15 +84,15 @@ public struct SocketAddress: Sendable {
         }
     }
 
-    private static func named(
-        _ ask: (UnsafeMutablePointer<sockaddr>, UnsafeMutablePointer<socklen_t>) -> Int32
+    private static func query(
+        using getName: (UnsafeMutablePointer<sockaddr>, UnsafeMutablePointer<socklen_t>) -> Int32
     ) -> SocketAddress? {
         var address = SocketAddress(
             storage: sockaddr_storage(), length: socklen_t(MemoryLayout<sockaddr_storage>.size))
         var length = address.length
         let result = unsafe withUnsafeMutablePointer(to: &address.storage) { pointer in
             unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) {
-                unsafe ask($0, &length)
+                unsafe getName($0, &length)
             }
         }
         address.length = length
@@ -105,7 +105,7 @@ public struct SocketAddress: Sendable {
             switch Int32(storage.ss_family) {
             case AF_INET: return unsafe bytes[4] == 127
             case AF_INET6:
-                for place in 8..<23 where unsafe bytes[place] != 0 { return false }
+                for offset in 8..<23 where unsafe bytes[offset] != 0 { return false }
                 return unsafe bytes[23] == 1
             default: return false
             }
@@ -144,11 +144,11 @@ public struct Listener: ~Copyable {
 
     /// `pause` waits between retries while the address is in use.
     public static func listen(
-        on wanted: SocketAddress, pause: (_ milliseconds: Int) -> Void = sleep
+        on address: SocketAddress, pause: (_ milliseconds: Int) -> Void = sleep
     ) throws(SystemError) -> Listener {
-        let name = wanted.text
+        let name = address.text
         let fd = socket(
-            Int32(wanted.storage.ss_family),
+            Int32(address.storage.ss_family),
             Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
         guard fd >= 0 else { throw SystemError("socket", errno, hint: "raise ulimit -n") }
         // A restart must not wait for the connections of the last run to leave TIME_WAIT. Two
@@ -156,7 +156,7 @@ public struct Listener: ~Copyable {
         SocketOption.enable(SO_REUSEADDR, level: SOL_SOCKET, on: fd)
         // Accepted sockets inherit TCP_NODELAY. We batch replies, so the kernel need not.
         SocketOption.enable(TCP_NODELAY, level: Int32(IPPROTO_TCP), on: fd)
-        if let code = bind(fd, wanted, pause) {
+        if let code = bindWithRetry(fd, to: address, pause: pause) {
             close(fd)
             throw SystemError("bind \(name)", code, hint: hint(forBindError: code))
         }
@@ -165,7 +165,7 @@ public struct Listener: ~Copyable {
             close(fd)
             throw SystemError("listen on \(name)", code, hint: "choose another port")
         }
-        return Listener(fd: fd, address: SocketAddress.local(of: fd) ?? wanted)
+        return Listener(fd: fd, address: SocketAddress.local(of: fd) ?? address)
     }
 
     /// Takes over the listening socket of an earlier process.
@@ -186,12 +186,12 @@ public struct Listener: ~Copyable {
     /// Binds, and returns the errno on failure. It retries while the address is in use: the kernel
     /// tears down an io_uring some time after its process ends, and the listener lives until then.
     /// A restart right after a kill must not fail for that reason.
-    private static func bind(
-        _ fd: Int32, _ wanted: SocketAddress, _ pause: (_ milliseconds: Int) -> Void
+    private static func bindWithRetry(
+        _ fd: Int32, to address: SocketAddress, pause: (_ milliseconds: Int) -> Void
     ) -> Int32? {
         var attemptsLeft = inUseMs / inUsePauseMs
         while true {
-            if wanted.bind(fd) { return nil }
+            if address.bind(fd) { return nil }
             guard errno == EADDRINUSE, attemptsLeft > 0 else { return errno }
             attemptsLeft -= 1
             pause(inUsePauseMs)
@@ -200,7 +200,7 @@ public struct Listener: ~Copyable {
 
     /// A non-blocking listener for one expected client, on the first of `ports` that is free. Port 0
     /// lets the kernel choose. It never waits. The caller closes it.
-    public static func listenBriefly(
+    public static func listenForOneClient(
         on host: SocketAddress, ports: some Sequence<UInt16>
     ) -> (fd: Int32, port: UInt16)? {
         let kind = SOCK_STREAM.rawValue | SOCK_CLOEXEC.rawValue | SOCK_NONBLOCK.rawValue
@@ -209,7 +209,7 @@ public struct Listener: ~Copyable {
             guard fd >= 0 else { return nil }
             SocketOption.enable(SO_REUSEADDR, level: SOL_SOCKET, on: fd)
             SocketOption.enable(TCP_NODELAY, level: Int32(IPPROTO_TCP), on: fd)
-            if host.with(port: port).bind(fd), Glibc.listen(fd, briefBacklog) == 0,
+            if host.with(port: port).bind(fd), Glibc.listen(fd, oneClientBacklog) == 0,
                 let bound = SocketAddress.local(of: fd)
             {
                 return (fd, bound.port)
@@ -219,8 +219,8 @@ public struct Listener: ~Copyable {
         return nil
     }
 
-    /// The kernel queues one client more than this for a brief listener.
-    public static let briefBacklog: Int32 = 8
+    /// The kernel queues one client more than this for a listener that expects one client.
+    public static let oneClientBacklog: Int32 = 8
 
     /// The next client that waits at a non-blocking listener.
     public static func accept(from fd: Int32) -> Int32? {
@@ -229,7 +229,7 @@ public struct Listener: ~Copyable {
     }
 
     /// Makes TCP's urgent byte a part of the socket's input. Otherwise the kernel drops it.
-    public static func keepUrgentByte(of fd: Int32) {
+    public static func enableInlineUrgentData(on fd: Int32) {
         SocketOption.enable(SO_OOBINLINE, level: SOL_SOCKET, on: fd)
     }
 
@@ -251,7 +251,7 @@ public struct Listener: ~Copyable {
     }
 
     /// Transfers ownership of the descriptor to the caller, who must close it.
-    public consuming func release() -> Int32 {
+    public consuming func takeDescriptor() -> Int32 {
         let fd = fd
         discard self
         return fd
@@ -262,13 +262,13 @@ public struct Listener: ~Copyable {
 
 extension SocketAddress {
     /// Creates a socket for connecting to this address. Returns -1 on failure.
-    public func openStream() -> Int32 {
+    public func makeSocket() -> Int32 {
         socket(
             Int32(storage.ss_family), Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
     }
 
     /// Connects a socket, blocking until the attempt ends.
-    public func connectStream(_ fd: Int32) -> Bool {
+    public func connect(_ fd: Int32) -> Bool {
         unsafe withSockaddr { address in
             unsafe Glibc.connect(fd, address, length) == 0
         }

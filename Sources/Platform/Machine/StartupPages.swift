@@ -7,5 +7,5 @@ public enum StartupPages {
     /// kernel also maps the fifteen nearby pages, so in time nearly all become resident.
     ///
     /// A page that is needed again is mapped again, which takes a few microseconds.
-    public static func forget() { machine_forget_startup_pages() }
+    public static func release() { machine_forget_startup_pages() }
 }

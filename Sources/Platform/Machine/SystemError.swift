@@ -23,13 +23,13 @@ public struct SystemError: Error, Equatable, Sendable, CustomStringConvertible {
 
     public var description: String {
         guard code != 0 else { return "\(call): \(hint)" }
-        let reason = "\(call): \(SystemError.text(of: code))"
+        let reason = "\(call): \(SystemError.message(for: code))"
         return hint.isEmpty ? reason : "\(reason); \(hint)"
     }
 
     /// What the C library calls this error, in English whatever the locale, so that logs read alike
     /// everywhere.
-    public static func text(of code: Int32) -> String {
+    public static func message(for code: Int32) -> String {
         guard let text = unsafe machine_error_text(code) else { return "error \(code)" }
         return unsafe String(cString: text)
     }

@@ -50,27 +50,27 @@ public struct Thread: ~Copyable {
     /// Waits for the closure to return. A thread that is dropped without `join` keeps running.
     public consuming func join() {
         let code = pthread_join(handle, nil)
-        invariant(code == 0, "pthread_join: \(SystemError.text(of: code))")
+        invariant(code == 0, "pthread_join: \(SystemError.message(for: code))")
         discard self
     }
 
     deinit { pthread_detach(handle) }
 
     /// The scheduling policy of a thread that shares a processor.
-    public enum Turns: Sendable {
+    public enum SchedulingPolicy: Sendable {
         case fair
         /// For short, urgent work: the thread runs as soon as it wakes.
-        case promptly
+        case urgent
         /// For long work: the thread runs when the processor is otherwise idle.
-        case inBackground
+        case background
     }
 
     /// Sets the calling thread's scheduling policy. If the kernel refuses, only timing is affected.
-    public static func take(_ turns: Turns) {
-        switch turns {
+    public static func setSchedulingPolicy(_ policy: SchedulingPolicy) {
+        switch policy {
         case .fair: break
-        case .promptly: _ = machine_take_turns(Int32(MACHINE_PROMPTLY))
-        case .inBackground: _ = machine_take_turns(Int32(MACHINE_IN_BACKGROUND))
+        case .urgent: _ = machine_take_turns(Int32(MACHINE_PROMPTLY))
+        case .background: _ = machine_take_turns(Int32(MACHINE_IN_BACKGROUND))
         }
     }
 

@@ -42,10 +42,10 @@ public struct TimerWheel: ~Copyable {
         var prev: UInt32
         /// The upper bits hold the tick, and the lowest 16 hold the head's number plus one. So
         /// zeroed memory from the kernel means "not scheduled".
-        var place: UInt64
+        var position: UInt64
 
-        var head: UInt32 { UInt32(truncatingIfNeeded: place & 0xffff) &- 1 }
-        var tick: UInt64 { place >> 16 }
+        var head: UInt32 { UInt32(truncatingIfNeeded: position & 0xffff) &- 1 }
+        var tick: UInt64 { position >> 16 }
     }
 
     private var entries: PagedArray<Entry>
@@ -66,30 +66,30 @@ public struct TimerWheel: ~Copyable {
         self.capacity = capacity
         elapsed = min(nowMs >> TimerWheel.tickBits, TimerWheel.tickMax - 1)
         for head in 0..<UInt32(TimerWheel.headCount) {
-            entries[Int(head)] = Entry(next: head, prev: head, place: 0)
+            entries[Int(head)] = Entry(next: head, prev: head, position: 0)
         }
     }
 
     /// Sets or moves the deadline of `id`. A deadline in the past fires at the next tick, not in
     /// the current round, so that a faulty caller can't make that round endless.
     public mutating func schedule(_ id: UInt32, at deadlineMs: UInt64) {
-        let index = self.index(id)
-        if entries[Int(index)].place != 0 { remove(index) }
+        let index = self.entryIndex(of: id)
+        if entries[Int(index)].position != 0 { remove(index) }
         let rounding = TimerWheel.tickMs - 1
         let tick = (deadlineMs >> TimerWheel.tickBits) + (deadlineMs & rounding == 0 ? 0 : 1)
         scheduledCount += 1
-        place(index, at: min(max(tick, elapsed + 1), TimerWheel.tickMax))
+        insert(index, at: min(max(tick, elapsed + 1), TimerWheel.tickMax))
     }
 
     /// Cancels the deadline of `id`, even if it has expired and was not yet taken. Does nothing if
     /// there is none.
     public mutating func cancel(_ id: UInt32) {
-        let index = self.index(id)
-        if entries[Int(index)].place != 0 { remove(index) }
+        let index = self.entryIndex(of: id)
+        if entries[Int(index)].position != 0 { remove(index) }
     }
 
     public func isScheduled(_ id: UInt32) -> Bool {
-        entries[Int(index(id))].place != 0
+        entries[Int(entryIndex(of: id))].position != 0
     }
 
     /// Advances the wheel to `nowMs`. `nextExpired` then returns the expired deadlines. A clock
@@ -97,9 +97,9 @@ public struct TimerWheel: ~Copyable {
     public mutating func advance(to nowMs: UInt64) {
         let target = min(nowMs >> TimerWheel.tickBits, TimerWheel.tickMax - 1)
         guard target > elapsed else { return }
-        while let slot = firstOccupied(), slot.tick <= target {
+        while let slot = firstOccupiedSlot(), slot.tick <= target {
             elapsed = slot.tick
-            empty(head: slot.head)
+            cascade(head: slot.head)
         }
         elapsed = target
     }
@@ -122,10 +122,10 @@ public struct TimerWheel: ~Copyable {
         if entries[Int(TimerWheel.expiredHead)].next != TimerWheel.expiredHead {
             return elapsed << TimerWheel.tickBits
         }
-        return firstOccupied().map { $0.tick << TimerWheel.tickBits }
+        return firstOccupiedSlot().map { $0.tick << TimerWheel.tickBits }
     }
 
-    private func index(_ id: UInt32) -> UInt32 {
+    private func entryIndex(of id: UInt32) -> UInt32 {
         invariant(id < UInt32(capacity), "timer \(id) of \(capacity)")
         return id + UInt32(TimerWheel.headCount)
     }
@@ -133,7 +133,7 @@ public struct TimerWheel: ~Copyable {
     /// The earliest occupied slot. Lower levels are earlier: a level's entries share their higher
     /// digits with the current tick, and those of the level above don't. Bits at or below the
     /// current tick's digit are never set.
-    private func firstOccupied() -> (tick: UInt64, head: UInt32)? {
+    private func firstOccupiedSlot() -> (tick: UInt64, head: UInt32)? {
         for level in 0..<TimerWheel.levels where occupied[level] != 0 {
             let slot = UInt64(occupied[level].trailingZeroBitCount)
             let low = TimerWheel.digitBits * UInt64(level)
@@ -145,20 +145,20 @@ public struct TimerWheel: ~Copyable {
     }
 
     /// Cascades a due slot into the lower levels. Expired entries go to the expired list.
-    private mutating func empty(head: UInt32) {
+    private mutating func cascade(head: UInt32) {
         occupied[Int(head) / TimerWheel.slotsPerLevel] &= ~(1 << (UInt64(head) & 63))
         var index = entries[Int(head)].next
         entries[Int(head)].next = head
         entries[Int(head)].prev = head
         while index != head {
             let next = entries[Int(index)].next
-            place(index, at: entries[Int(index)].tick)
+            insert(index, at: entries[Int(index)].tick)
             index = next
         }
     }
 
     /// Appends an unlinked entry to the list for its tick.
-    private mutating func place(_ index: UInt32, at tick: UInt64) {
+    private mutating func insert(_ index: UInt32, at tick: UInt64) {
         var head = TimerWheel.expiredHead
         if tick > elapsed {
             let highestBit = 63 - (tick ^ elapsed).leadingZeroBitCount
@@ -168,7 +168,7 @@ public struct TimerWheel: ~Copyable {
             occupied[level] |= 1 << slot
         }
         let last = entries[Int(head)].prev
-        entries[Int(index)] = Entry(next: head, prev: last, place: tick << 16 | UInt64(head + 1))
+        entries[Int(index)] = Entry(next: head, prev: last, position: tick << 16 | UInt64(head + 1))
         entries[Int(last)].next = index
         entries[Int(head)].prev = index
     }
@@ -177,7 +177,7 @@ public struct TimerWheel: ~Copyable {
         let entry = entries[Int(index)]
         entries[Int(entry.prev)].next = entry.next
         entries[Int(entry.next)].prev = entry.prev
-        entries[Int(index)].place = 0
+        entries[Int(index)].position = 0
         scheduledCount -= 1
         let head = Int(entry.head)
         if entry.prev == entry.next && entry.prev == entry.head

@@ -19,10 +19,10 @@ import Safety
     /// The receive buffers offered at the start. The kernel cycles through all offered buffers, so
     /// all become resident. The driver offers more when they run out, and withdraws the extra ones
     /// when they have not been needed for a while.
-    private static let buffersAtFirst = 32
+    private static let initialBufferCount = 32
 
     let ring: UnsafeMutablePointer<io_uring>
-    /// The wanted features, without those that the kernel has declined.
+    /// The requested features, without those that the kernel has declined.
     let features: IOFeatures
     let limits: DriverLimits
     let waker: Waker
@@ -37,34 +37,34 @@ import Safety
     private var buffersReturned: Int32 = 0
     private var buffersOffered = 0
     /// The target number of offered buffers. Excess buffers are withdrawn when they are recycled.
-    private var buffersWanted = 0
-    private var buffersOut = 0
-    /// The peak of `buffersOut` since memory was last released.
-    private var buffersOutMost = 0
+    private var buffersTarget = 0
+    private var buffersInUse = 0
+    /// The peak of `buffersInUse` since memory was last released.
+    private var buffersInUsePeak = 0
     /// The memory of the offered buffers has been released, as far as possible.
-    private var areBare = true
+    private var isBufferMemoryReleased = true
     /// The buffers that are not offered to the kernel.
     private var spareBuffers: FreeList
     /// The last batch was full, so more completions may be waiting.
     private(set) var isBehind = false
-    /// See `Driver.sendInSlices`.
+    /// See `Driver.setSendsInSlices`.
     var sendsInSlices = false
     private var parked: IndexQueue
     private var longSends: LongSends
-    private var own: CompletionList
+    private var localCompletions: CompletionList
     private var batch: CompletionList
-    private let taken: UnsafeMutablePointer<io_uring_cqe>
+    private let cqes: UnsafeMutablePointer<io_uring_cqe>
     private var listenerFDs = InlineArray<8, Int32>(repeating: -1)
     private let wakeCount: UnsafeMutablePointer<UInt64>
 
     static func make(
-        limits: DriverLimits, features wanted: IOFeatures, waker: Waker
+        limits: DriverLimits, features requested: IOFeatures, waker: Waker
     ) throws(SystemError) -> UringDriver {
         let ring = UnsafeMutablePointer<io_uring>.allocate(capacity: 1)
         unsafe ring.initialize(to: io_uring())
         let features: IOFeatures
         do throws(SystemError) {
-            features = unsafe try setUp(ring, features: wanted)
+            features = unsafe try setUp(ring, features: requested)
         } catch {
             unsafe ring.deallocate()
             throw error
@@ -78,7 +78,7 @@ import Safety
             let parked = try IndexQueue(capacity: limits.socketsMax)
             let longSends = try LongSends(socketsMax: limits.socketsMax)
             let count = limits.receiveBufferCount
-            let spareBuffers = try FreeList(count, capacity: count, kept: 0)
+            let spareBuffers = try FreeList(count, capacity: count, residentCountMin: 0)
             unsafe try registerBuffers(ring, at: ringPages.base, count: limits.receiveBufferCount)
             return unsafe UringDriver(
                 ring: ring, limits: limits, features: features, waker: waker,
@@ -167,17 +167,17 @@ import Safety
         self.parked = parked
         self.longSends = longSends
         self.spareBuffers = spareBuffers
-        own = CompletionList(capacity: limits.batchMax)
+        localCompletions = CompletionList(capacity: limits.batchMax)
         batch = CompletionList(capacity: limits.batchMax * 2)
-        unsafe taken = .allocate(capacity: limits.batchMax)
+        unsafe cqes = .allocate(capacity: limits.batchMax)
         unsafe wakeCount = .allocate(capacity: 1)
         unsafe wakeCount.initialize(to: 0)
         self.waker = waker
 
         unsafe io_uring_buf_ring_init(bufferRing)
-        offerMore(Self.buffersAtFirst)
-        showReturnedBuffers()
-        armWake()
+        offerSpareBuffers(Self.initialBufferCount)
+        publishReturnedBuffers()
+        armWakerRead()
     }
 
     deinit {
@@ -186,13 +186,13 @@ import Safety
         for index in 0..<limits.socketsMax where endpoints[index].flags.contains(.open) {
             Glibc.close(endpoints[index].fd)
         }
-        unsafe taken.deallocate()
+        unsafe cqes.deallocate()
         unsafe wakeCount.deallocate()
     }
 
     // MARK: Requests
 
-    mutating func accept(listener: UInt32, fd: Int32) {
+    mutating func startAccepting(listener: UInt32, fd: Int32) {
         invariant(listener < UInt32(listenerFDs.count), "listener \(listener) is out of range")
         listenerFDs[Int(listener)] = fd
         let sqe = unsafe nextSubmission()
@@ -212,7 +212,7 @@ import Safety
         unsafe sqe.pointee.user_data = Operation(.none, index: listener, generation: 0).rawValue
     }
 
-    mutating func open(_ index: UInt32, fd: Int32) {
+    mutating func adoptSocket(_ index: UInt32, fd: Int32) {
         invariant(!endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
         endpoints[Int(index)].fd = fd
         endpoints[Int(index)].generation &+= 1
@@ -220,7 +220,7 @@ import Safety
             .union(.open)
     }
 
-    mutating func receive(_ index: UInt32) {
+    mutating func startReceiving(_ index: UInt32) {
         guard
             endpoints[Int(index)].flags.intersection([.open, .closing, .wantsReceive])
                 == .open
@@ -228,16 +228,16 @@ import Safety
         endpoints[Int(index)].flags.insert(.wantsReceive)
         // A receive that is still being cancelled is armed again after its last completion.
         if !endpoints[Int(index)].flags.contains(.receiving),
-            !endpoints[Int(index)].flags.contains(.listed)
+            !endpoints[Int(index)].flags.contains(.queuedToReceive)
         {
             // A multishot receive can miss a reset that arrives with data just as it is armed. That
             // is when a new client sends, so the first receive is a single one.
-            arm(index, isSingle: true)
+            armReceive(index, isSingle: true)
         }
     }
 
     /// A receive on a listening socket fails, but this one only once the socket is readable.
-    mutating func awaitClient(_ index: UInt32) {
+    mutating func watchForPendingClient(_ index: UInt32) {
         guard
             endpoints[Int(index)].flags.intersection([.open, .closing, .receiving]) == .open
         else { return }
@@ -250,7 +250,7 @@ import Safety
         endpoints[Int(index)].flags.insert(.receiving)
     }
 
-    mutating func pause(_ index: UInt32) {
+    mutating func pauseReceiving(_ index: UInt32) {
         guard endpoints[Int(index)].flags.contains(.wantsReceive) else { return }
         endpoints[Int(index)].flags.remove(.wantsReceive)
         if endpoints[Int(index)].flags.contains(.receiving) { cancel(.receive, of: index) }
@@ -263,7 +263,7 @@ import Safety
             "a second send, or one on a closed socket, for slot \(index)")
         unsafe endpoint.pointee.sendBase = bytes
         unsafe endpoint.pointee.sendCount = count
-        if unsafe longSends.admit(index, endpoint) { startSend(index) }
+        if unsafe longSends.admitOrPostpone(index, endpoint) { startSend(index) }
         return false
     }
 
@@ -284,81 +284,88 @@ import Safety
         // A send never waits in the kernel, so it needs no cancellation.
         if endpoints[Int(index)].flags.contains(.receiving) { cancel(.receive, of: index) }
         if endpoints[Int(index)].flags.contains(.watching) { cancel(.watch, of: index) }
-        closeIfReaped(index)
+        closeIfNothingInFlight(index)
     }
 
-    func bytes(ofBuffer buffer: UInt16) -> UnsafeMutablePointer<UInt8> {
+    func address(ofBuffer buffer: UInt16) -> UnsafeMutablePointer<UInt8> {
         unsafe (bufferPages.base + Int(buffer) * limits.receiveBufferBytes)
             .assumingMemoryBound(to: UInt8.self)
     }
 
-    mutating func recycle(_ buffer: UInt16) {
+    mutating func recycleBuffer(_ buffer: UInt16) {
         checkIndex(Int(buffer), count: limits.receiveBufferCount)
-        buffersOut -= 1
-        if buffersOffered > buffersWanted {
+        buffersInUse -= 1
+        if buffersOffered > buffersTarget {
             buffersOffered -= 1
-            spareBuffers.give(UInt32(buffer))
+            spareBuffers.push(UInt32(buffer))
         } else {
-            offer(buffer)
+            offerBuffer(buffer)
         }
     }
 
-    var mayGiveBack: Bool {
-        spareBuffers.isWarm
-            || (buffersOffered > Self.buffersAtFirst && (buffersOutMost > 0 || !areBare))
+    var hasUnusedMemory: Bool {
+        spareBuffers.hasUnusedMemory
+            || (buffersOffered > Self.initialBufferCount
+                && (buffersInUsePeak > 0 || !isBufferMemoryReleased))
     }
 
-    mutating func giveBack(most: Int) -> Bool {
-        let needed = buffersOutMost
-        buffersOutMost = 0
+    mutating func releaseUnusedMemory(limit: Int) -> Bool {
+        let needed = buffersInUsePeak
+        buffersInUsePeak = 0
         // Twice the peak: while the owner handles one batch, the kernel fills the next.
-        buffersWanted = min(buffersOffered, max(Self.buffersAtFirst, needed * 2))
-        areBare = needed == 0
+        buffersTarget = min(buffersOffered, max(Self.initialBufferCount, needed * 2))
+        isBufferMemoryReleased = needed == 0
         // With deferred task work, the kernel fills offered buffers only during our system calls.
         // If we have read all completions, these buffers are empty and their memory can be
         // released.
-        let isTold = unsafe nt_ring_ready(ring) == 0 && !io_uring_cq_has_overflow(ring)
-        if buffersOffered > buffersWanted, buffersOut == 0, isTold,
+        let isQueueDrained = unsafe nt_ring_ready(ring) == 0 && !io_uring_cq_has_overflow(ring)
+        if buffersOffered > buffersTarget, buffersInUse == 0, isQueueDrained,
             features.contains([.singleIssuer, .deferTaskrun])
         {
-            bufferPages.giveBack(0, bufferPages.byteCount)
-            areBare = true
+            bufferPages.releaseMemory(offset: 0, byteCount: bufferPages.byteCount)
+            isBufferMemoryReleased = true
         }
-        return spareBuffers.cool(bufferPages, partBytes: limits.receiveBufferBytes, most: most)
+        return spareBuffers.releaseUnusedMemory(
+            of: bufferPages, partBytes: limits.receiveBufferBytes, limit: limit)
     }
 
     // MARK: Waiting
 
-    mutating func wait(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
+    mutating func waitForCompletions(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
         batch.removeAll()
-        if parked.count > 0 { offerMore(buffersOffered) }
-        showReturnedBuffers()
-        armParked()
-        while let index = unsafe longSends.next(of: endpoints.base) { startSend(index) }
+        if parked.count > 0 { offerSpareBuffers(buffersOffered) }
+        publishReturnedBuffers()
+        rearmParkedReceives()
+        while let index = unsafe longSends.nextPostponed(in: endpoints.base) { startSend(index) }
         longSends.beginTurn()
         // Parked sockets may have bytes while the armed ones have none. So the driver must not
         // block while it can arm more sockets.
-        let hasMoreToArm = parked.count > 0 && buffersOut < buffersOffered
-        let timeout = own.count > 0 || hasMoreToArm || !longSends.isEmpty ? 0 : timeoutNs
+        let hasMoreToArm = parked.count > 0 && buffersInUse < buffersOffered
+        let timeout =
+            localCompletions.count > 0 || hasMoreToArm || !longSends.isEmpty ? 0 : timeoutNs
         if timeout == 0 {
             _ = unsafe io_uring_submit_and_get_events(ring)
         } else {
             submitAndWait(timeoutNs: timeout)
         }
-        for index in 0..<own.count { unsafe batch.append(own.base[index]) }
-        own.removeAll()
+        for index in 0..<localCompletions.count {
+            unsafe batch.append(localCompletions.base[index])
+        }
+        localCompletions.removeAll()
 
-        let count = unsafe Int(nt_ring_take(ring, taken, UInt32(limits.batchMax)))
+        let count = unsafe Int(nt_ring_take(ring, cqes, UInt32(limits.batchMax)))
         isBehind = count == limits.batchMax
         for index in 0..<count {
-            let cqe = unsafe taken + index
-            unsafe understand(
+            let cqe = unsafe cqes + index
+            unsafe handleCompletion(
                 Operation(rawValue: cqe.pointee.user_data), result: cqe.pointee.res,
                 flags: cqe.pointee.flags)
         }
         // Add the completions that the driver created itself, such as closes during this batch.
-        for index in 0..<own.count { unsafe batch.append(own.base[index]) }
-        own.removeAll()
+        for index in 0..<localCompletions.count {
+            unsafe batch.append(localCompletions.base[index])
+        }
+        localCompletions.removeAll()
         return unsafe batch.all
     }
 
@@ -381,31 +388,31 @@ import Safety
         if unsafe io_uring_cq_has_overflow(ring) { _ = unsafe io_uring_get_events(ring) }
     }
 
-    private mutating func understand(_ operation: Operation, result: Int32, flags: UInt32) {
+    private mutating func handleCompletion(_ operation: Operation, result: Int32, flags: UInt32) {
         let more = flags & UInt32(nt_cqe_more) != 0
         switch operation.kind {
-        case .receive: received(operation, result: result, flags: flags, more: more)
-        case .send: sent(operation, result: result)
-        case .watch: becameWritable(operation, more: more)
-        case .accept: accepted(listener: operation.index, result: result, more: more)
+        case .receive: handleReceive(operation, result: result, flags: flags, more: more)
+        case .send: handleSend(operation, result: result)
+        case .watch: handleWritable(operation, more: more)
+        case .accept: handleAccept(listener: operation.index, result: result, more: more)
         case .wake:
             batch.append(Completion(.woken, index: 0))
-            armWake()
+            armWakerRead()
         case .none: break
         }
     }
 
-    private mutating func received(
+    private mutating func handleReceive(
         _ operation: Operation, result: Int32, flags: UInt32, more: Bool
     ) {
         let hasBuffer = flags & UInt32(nt_cqe_buffer) != 0
         let buffer = UInt16(truncatingIfNeeded: flags >> UInt32(nt_cqe_buffer_shift))
         if hasBuffer {
-            buffersOut += 1
-            if buffersOut > buffersOutMost { buffersOutMost = buffersOut }
+            buffersInUse += 1
+            if buffersInUse > buffersInUsePeak { buffersInUsePeak = buffersInUse }
         }
-        guard isCurrent(operation) else {
-            if hasBuffer { recycle(buffer) }
+        guard isCurrentGeneration(operation) else {
+            if hasBuffer { recycleBuffer(buffer) }
             return
         }
         let index = operation.index
@@ -413,34 +420,36 @@ import Safety
         if !more { unsafe endpoint.pointee.flags.remove(.receiving) }
 
         if unsafe endpoint.pointee.flags.contains(.closing) {
-            if hasBuffer { recycle(buffer) }
-            closeIfReaped(index)
+            if hasBuffer { recycleBuffer(buffer) }
+            closeIfNothingInFlight(index)
             return
         }
         if result > 0 {
             batch.append(Completion(.received, index: index, result: result, buffer: buffer))
-            if !more, unsafe endpoint.pointee.flags.contains(.wantsReceive) { arm(index) }
+            if !more, unsafe endpoint.pointee.flags.contains(.wantsReceive) { armReceive(index) }
             return
         }
-        if hasBuffer { recycle(buffer) }
+        if hasBuffer { recycleBuffer(buffer) }
         switch result {
         case -ENOBUFS:
-            if unsafe endpoint.pointee.flags.contains(.wantsReceive) { park(index) }
+            if unsafe endpoint.pointee.flags.contains(.wantsReceive) {
+                parkUntilBufferIsFree(index)
+            }
         case -ECANCELED, -EINTR, -EAGAIN:
-            if !more, unsafe endpoint.pointee.flags.contains(.wantsReceive) { arm(index) }
+            if !more, unsafe endpoint.pointee.flags.contains(.wantsReceive) { armReceive(index) }
         default:
             unsafe endpoint.pointee.flags.remove(.wantsReceive)
             batch.append(Completion(.ended, index: index, result: result))
         }
     }
 
-    private mutating func sent(_ operation: Operation, result: Int32) {
-        guard isCurrent(operation) else { return }
+    private mutating func handleSend(_ operation: Operation, result: Int32) {
+        guard isCurrentGeneration(operation) else { return }
         let index = operation.index
         let endpoint = unsafe endpoints.base + Int(index)
         if unsafe endpoint.pointee.flags.contains(.closing) {
             unsafe endpoint.pointee.flags.remove(.sending)
-            closeIfReaped(index)
+            closeIfNothingInFlight(index)
             return
         }
         if result == -EAGAIN {
@@ -465,15 +474,15 @@ import Safety
     /// Handles a full socket buffer. A send that waits in the kernel would work for most peers. But
     /// after a peer's half-close, poll reports RDHUP for ever. The send would then move to a kernel
     /// worker thread, block it, and escape cancellation. So sends never wait, and a multishot poll
-    /// reports when there is room. Once armed, the poll lasts as long as the socket: most sockets
+    /// reports when there is space. Once armed, the poll lasts as long as the socket: most sockets
     /// never need it, and a socket that fills its buffer once will do so again.
     private mutating func sendWhenWritable(_ index: UInt32) {
         if endpoints[Int(index)].flags.contains(.writable) { return submitSend(index) }
         endpoints[Int(index)].flags.insert(.blocked)
-        if !endpoints[Int(index)].flags.contains(.watching) { watch(index) }
+        if !endpoints[Int(index)].flags.contains(.watching) { armWritablePoll(index) }
     }
 
-    private mutating func watch(_ index: UInt32) {
+    private mutating func armWritablePoll(_ index: UInt32) {
         endpoints[Int(index)].flags.insert(.watching)
         let sqe = unsafe nextSubmission()
         unsafe io_uring_prep_poll_multishot(sqe, endpoints[Int(index)].fd, UInt32(POLLOUT))
@@ -482,12 +491,12 @@ import Safety
             .rawValue
     }
 
-    private mutating func becameWritable(_ operation: Operation, more: Bool) {
-        guard isCurrent(operation) else { return }
+    private mutating func handleWritable(_ operation: Operation, more: Bool) {
+        guard isCurrentGeneration(operation) else { return }
         let index = operation.index
         if !more { endpoints[Int(index)].flags.remove(.watching) }
         if endpoints[Int(index)].flags.contains(.closing) {
-            closeIfReaped(index)
+            closeIfNothingInFlight(index)
         } else if endpoints[Int(index)].flags.contains(.blocked) {
             endpoints[Int(index)].flags.remove(.blocked)
             submitSend(index)
@@ -496,7 +505,7 @@ import Safety
         }
     }
 
-    private mutating func accepted(listener: UInt32, result: Int32, more: Bool) {
+    private mutating func handleAccept(listener: UInt32, result: Int32, more: Bool) {
         let fd = listenerFDs[Int(listener)]
         if result >= 0 {
             batch.append(Completion(.accepted, index: listener, result: result))
@@ -507,7 +516,7 @@ import Safety
             batch.append(Completion(.acceptStopped, index: listener, result: result))
         default:
             if fd >= 0 {
-                accept(listener: listener, fd: fd)
+                startAccepting(listener: listener, fd: fd)
             } else {
                 batch.append(Completion(.acceptStopped, index: listener, result: -ECANCELED))
             }
@@ -516,7 +525,7 @@ import Safety
 
     // MARK: Parts
 
-    private func isCurrent(_ operation: Operation) -> Bool {
+    private func isCurrentGeneration(_ operation: Operation) -> Bool {
         let endpoint = unsafe endpoints.base + Int(operation.index)
         return unsafe endpoint.pointee.flags.contains(.open)
             && endpoint.pointee.generation & Operation.generationMask == operation.generation
@@ -529,7 +538,7 @@ import Safety
         }
     }
 
-    private mutating func arm(_ index: UInt32, isSingle: Bool = false) {
+    private mutating func armReceive(_ index: UInt32, isSingle: Bool = false) {
         let sqe = unsafe nextSubmission()
         if features.contains(.multishotReceive), !isSingle {
             unsafe io_uring_prep_recv_multishot(sqe, endpoints[Int(index)].fd, nil, 0, 0)
@@ -575,57 +584,57 @@ import Safety
         unsafe sqe.pointee.user_data = Operation(.none, index: index, generation: 0).rawValue
     }
 
-    private mutating func armWake() {
+    private mutating func armWakerRead() {
         let sqe = unsafe nextSubmission()
         unsafe io_uring_prep_read(sqe, waker.fd, wakeCount, 8, 0)
         unsafe sqe.pointee.user_data = Operation(.wake, index: 0, generation: 0).rawValue
     }
 
-    private mutating func park(_ index: UInt32) {
-        endpoints[Int(index)].flags.insert(.listed)
+    private mutating func parkUntilBufferIsFree(_ index: UInt32) {
+        endpoints[Int(index)].flags.insert(.queuedToReceive)
         parked.append(index)
     }
 
     /// Arms sockets that ran out of buffers, one for each buffer that is free now.
-    private mutating func armParked() {
-        var free = buffersOffered - buffersOut
+    private mutating func rearmParkedReceives() {
+        var free = buffersOffered - buffersInUse
         while free > 0, let index = parked.popFirst() {
-            endpoints[Int(index)].flags.remove(.listed)
+            endpoints[Int(index)].flags.remove(.queuedToReceive)
             guard endpoints[Int(index)].flags.contains(.wantsReceive),
                 !endpoints[Int(index)].flags.contains(.receiving)
             else { continue }
-            arm(index)
+            armReceive(index)
             free -= 1
         }
     }
 
-    private mutating func closeIfReaped(_ index: UInt32) {
+    private mutating func closeIfNothingInFlight(_ index: UInt32) {
         let pending: Endpoint.Flags = [.receiving, .sending, .watching]
         guard endpoints[Int(index)].flags.isDisjoint(with: pending) else { return }
         Glibc.close(endpoints[Int(index)].fd)
         // A parked socket's index stays in the queue and is skipped when its turn comes.
         endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
-        own.append(Completion(.closed, index: index))
+        localCompletions.append(Completion(.closed, index: index))
     }
 
     /// Offers the kernel up to `count` more buffers.
-    private mutating func offerMore(_ count: Int) {
+    private mutating func offerSpareBuffers(_ count: Int) {
         for _ in 0..<count {
-            guard let buffer = spareBuffers.take() else { break }
-            offer(UInt16(buffer))
+            guard let buffer = spareBuffers.pop() else { break }
+            offerBuffer(UInt16(buffer))
             buffersOffered += 1
         }
-        buffersWanted = buffersOffered
+        buffersTarget = buffersOffered
     }
 
-    private mutating func offer(_ buffer: UInt16) {
+    private mutating func offerBuffer(_ buffer: UInt16) {
         unsafe io_uring_buf_ring_add(
-            bufferRing, bytes(ofBuffer: buffer), UInt32(limits.receiveBufferBytes), buffer,
+            bufferRing, address(ofBuffer: buffer), UInt32(limits.receiveBufferBytes), buffer,
             bufferMask, buffersReturned)
         buffersReturned += 1
     }
 
-    private mutating func showReturnedBuffers() {
+    private mutating func publishReturnedBuffers() {
         guard buffersReturned > 0 else { return }
         unsafe io_uring_buf_ring_advance(bufferRing, buffersReturned)
         buffersReturned = 0

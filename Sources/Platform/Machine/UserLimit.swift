@@ -12,7 +12,7 @@ public enum UserLimit: Int, Sendable {
 
     public var refusals: UInt64 { Self.counts.withLock { $0[rawValue].count } }
 
-    /// `user` is nil for a stranger, who is only counted.
+    /// `user` is nil for an anonymous client, who is only counted.
     public func countRefusal(_ log: Logger, user: () -> String?) {
         let nowMs = Clock.monotonicMs()
         let name = Self.counts.withLock { counts -> String? in

@@ -4,18 +4,18 @@
 public protocol WorkerJob: ~Copyable {}
 
 extension WorkerJob where Self: ~Copyable {
-    public typealias Place = UnsafeMutablePointer<Self>
+    public typealias Pointer = UnsafeMutablePointer<Self>
 
-    public static func free(_ place: UnsafeMutablePointer<Self>) {
-        unsafe place.deinitialize(count: 1)
-        unsafe place.deallocate()
+    public static func free(_ pointer: UnsafeMutablePointer<Self>) {
+        unsafe pointer.deinitialize(count: 1)
+        unsafe pointer.deallocate()
     }
 
-    public static func asJob(_ place: UnsafeMutablePointer<Self>) -> UnsafeMutablePointer<Job> {
-        unsafe UnsafeMutableRawPointer(place).assumingMemoryBound(to: Job.self)
+    public static func asJob(_ pointer: UnsafeMutablePointer<Self>) -> UnsafeMutablePointer<Job> {
+        unsafe UnsafeMutableRawPointer(pointer).assumingMemoryBound(to: Job.self)
     }
 
-    public static func of(_ job: UnsafeMutablePointer<Job>) -> UnsafeMutablePointer<Self> {
+    public static func pointer(from job: UnsafeMutablePointer<Job>) -> UnsafeMutablePointer<Self> {
         unsafe UnsafeMutableRawPointer(job).assumingMemoryBound(to: Self.self)
     }
 }

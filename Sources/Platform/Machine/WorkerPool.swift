@@ -53,7 +53,7 @@ import Safety
     /// Beyond that, it is better to ask the client to retry.
     public static let queuedJobsMaxDefault = 64
 
-    public enum Ending: Sendable {
+    public enum ShutdownMode: Sendable {
         /// All queued jobs are run first.
         case finishQueued
         /// Queued jobs come back as cancelled; the ones running are waited for.
@@ -70,24 +70,24 @@ import Safety
     private var first: UnsafeMutablePointer<Job>?
     private var last: UnsafeMutablePointer<Job>?
     private var queued = 0
-    private var isEnding = false
+    private var isShuttingDown = false
 
     /// Starts the threads, named after the pool.
     public static func start(
         name: String = "worker", threads: Int = threadsDefault,
-        queuedJobsMax: Int = queuedJobsMaxDefault, turns: Thread.Turns = .fair
+        queuedJobsMax: Int = queuedJobsMaxDefault, policy: Thread.SchedulingPolicy = .fair
     ) throws(SystemError) -> WorkerPool {
         invariant(threads > 0 && queuedJobsMax > 0, "a pool without threads or queue")
         let pool = WorkerPool(threads: threads, queuedJobsMax: queuedJobsMax)
         for index in 0..<threads {
             do throws(SystemError) {
                 let thread = try Thread.start(name: "\(name) \(index)") {
-                    Thread.take(turns)
-                    pool.work()
+                    Thread.setSchedulingPolicy(policy)
+                    pool.runWorkerLoop()
                 }
                 unsafe (pool.threads + index).initialize(to: thread)
             } catch {
-                pool.end(.cancelQueued, started: index)
+                pool.stopThreads(.cancelQueued, startedCount: index)
                 throw error
             }
         }
@@ -126,7 +126,7 @@ import Safety
     private func enqueue(_ job: UnsafeMutablePointer<Job>) -> Bool {
         unsafe pthread_mutex_lock(mutex)
         defer { unsafe pthread_mutex_unlock(mutex) }
-        guard !isEnding && queued < queuedJobsMax else { return false }
+        guard !isShuttingDown && queued < queuedJobsMax else { return false }
         unsafe job.pointee.outcome = .pending
         unsafe job.pointee.next = nil
         if let last = unsafe last {
@@ -148,14 +148,14 @@ import Safety
 
     /// Ends the threads. When it returns, every job that was accepted has been put into its inbox,
     /// and no worker touches anything any more. Not to be called on a worker.
-    public func shutdown(_ ending: Ending) { end(ending, started: threadCount) }
+    public func shutdown(_ mode: ShutdownMode) { stopThreads(mode, startedCount: threadCount) }
 
-    private func end(_ ending: Ending, started: Int) {
+    private func stopThreads(_ mode: ShutdownMode, startedCount started: Int) {
         unsafe pthread_mutex_lock(mutex)
-        let isFirst = !isEnding
-        isEnding = true
+        let isFirst = !isShuttingDown
+        isShuttingDown = true
         var cancelled: UnsafeMutablePointer<Job>?
-        if isFirst && ending == .cancelQueued {
+        if isFirst && mode == .cancelQueued {
             unsafe cancelled = first
             unsafe first = nil
             unsafe last = nil
@@ -166,23 +166,23 @@ import Safety
         guard isFirst else { return }
         while let job = unsafe cancelled {
             unsafe cancelled = job.pointee.next
-            unsafe WorkerPool.comeBack(job, .cancelled)
+            unsafe WorkerPool.returnToInbox(job, outcome: .cancelled)
         }
         for index in 0..<started { unsafe (threads + index).move().join() }
     }
 
-    private func work() {
-        while let job = unsafe take() {
+    private func runWorkerLoop() {
+        while let job = unsafe waitForJob() {
             unsafe job.pointee.run(UnsafeMutableRawPointer(job))
-            unsafe WorkerPool.comeBack(job, .finished)
+            unsafe WorkerPool.returnToInbox(job, outcome: .finished)
         }
     }
 
     /// Waits for the next job. Returns nil when no more will come.
-    private func take() -> UnsafeMutablePointer<Job>? {
+    private func waitForJob() -> UnsafeMutablePointer<Job>? {
         unsafe pthread_mutex_lock(mutex)
         defer { unsafe pthread_mutex_unlock(mutex) }
-        while unsafe first == nil && !isEnding { unsafe pthread_cond_wait(wakeUp, mutex) }
+        while unsafe first == nil && !isShuttingDown { unsafe pthread_cond_wait(wakeUp, mutex) }
         guard let job = unsafe first else { return nil }
         unsafe first = job.pointee.next
         if unsafe first == nil { unsafe last = nil }
@@ -191,7 +191,7 @@ import Safety
     }
 
     /// Reads `inbox` first, because the job belongs to its owner again as soon as it is posted.
-    private static func comeBack(_ job: UnsafeMutablePointer<Job>, _ outcome: Job.Outcome) {
+    private static func returnToInbox(_ job: UnsafeMutablePointer<Job>, outcome: Job.Outcome) {
         let inbox = unsafe job.pointee.inbox
         unsafe job.pointee.outcome = outcome
         unsafe inbox.post(job)

@@ -8,8 +8,8 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// What may delay or refuse a request before it is served: its token's signature, its payer's turn,
-/// the node's check of its memory, and a write of another node that it has to see.
+/// What may delay or refuse a request before it is served: its token's signature, its tenant's
+/// turn, the node's check of its memory, and a write of another node that it has to see.
 public enum Admission {
     /// Whether a request has to wait until a worker has checked its token's signature.
     @inline(__always)
@@ -34,16 +34,16 @@ public enum Admission {
     @inline(never) @discardableResult
     static func findPayer(
         of request: borrowing Request, for connection: Connection, on shard: inout Shard
-    ) -> Payer {
+    ) -> Tenant {
         guard !shard.isLoading else { return shard.payer(of: connection) }
         let sender = Authorization.caller(of: request, on: &shard)
-        // Another shard keeps the order of a connection's requests only if they have one payer.
+        // Another shard keeps the order of a connection's requests only if they have one tenant.
         guard connection.pendingCount == 0 else {
-            if sender.isSignedIn { shard.replyMemory.payer = Payer(sender) }
+            if sender.isSignedIn { shard.replyMemory.payer = Tenant(sender) }
             return shard.replyMemory.payer
         }
         if sender.isSignedIn || Router.isFromBackend(request, on: &shard) {
-            shard.setPayer(sender.isSignedIn ? Payer(sender) : .backend, of: connection)
+            shard.setPayer(sender.isSignedIn ? Tenant(sender) : .backend, of: connection)
             if !shard.isProxied(connection) { connection.flags.remove(.needsPayer) }
         } else if shard.isProxied(connection) || !shard.payer(of: connection).isAddress {
             shard.setPayer(
@@ -78,7 +78,7 @@ public enum Admission {
                 connection, shape, .serviceUnavailable, ErrorText(unexplainedMemory), on: &shard)
         } else {
             var writer = unsafe connection.beginReply(shape, .serviceUnavailable, on: &shard)
-            HTTPReplyHead.field("Retry-After", "1", into: &writer)
+            HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
             connection.finishError(
                 shape, .serviceUnavailable, ErrorText(unexplainedMemory), writer, on: &shard)
         }
@@ -108,7 +108,7 @@ public enum Admission {
                 return true
             }
         }
-        let field = shard[.http].head.range(.xNeedletailToken)
+        let field = shard[.http].head.valueRange(of: .xNeedletailToken)
         let stamp = field.flatMap {
             UInt64(String(decoding: raw.slice($0)))
         }
@@ -158,7 +158,7 @@ public enum Admission {
     /// Whether the request is a strong read of many keys in a table that this node does not know. A
     /// write on another node may have just created the table.
     private static func listsUnknownTable(_ raw: RawSpan, on shard: inout Shard) -> Bool {
-        let field = shard[.http].head.range(.xConsistency)
+        let field = shard[.http].head.valueRange(of: .xConsistency)
         guard field != nil || shard.store.limits.isStrongByDefault, !shard.isLoading else {
             return false
         }

@@ -28,7 +28,7 @@ typealias ArrivingRequestID = SlotID<ArrivingRequest>
     /// The request will be refused in any case, so its body is read and discarded.
     var discards = false
     /// Whose share of the body budget pays. It is looked up when the first bytes are counted.
-    var payer = Payer.backend
+    var payer = Tenant.backend
 
     /// Copies the head, with which `bytes` begin, to the heap.
     init(_ head: HTTPRequestHead, _ bytes: RawSpan) {

@@ -111,7 +111,7 @@ enum AskedReads {
     /// not cached.
     @inline(always)
     private static func forwardedCaller(
-        _ connection: Connection, _ section: HTTPHeadMemo.Section, on shard: inout Shard
+        _ connection: Connection, _ section: HTTPHeadCache.Section, on shard: inout Shard
     ) -> (caller: Caller, shape: ReplyShape)? {
         // Reading a record without an owner needs a permission, even in an open table.
         guard
@@ -122,7 +122,7 @@ enum AskedReads {
             caller = caller.adding(.ownerless)
         }
         // The record may turn out to be long enough for compression.
-        let accepted = unsafe shard[.http].heads.field(.acceptEncoding, of: section)
+        let accepted = unsafe shard[.http].heads.value(of: .acceptEncoding, in: section)
         let shape: ReplyShape = unsafe accepted.map { unsafe ReplyShape(accepting: $0.bytes) } ?? []
         return (caller, shape)
     }
@@ -138,8 +138,8 @@ enum AskedReads {
         // Only the first reply may add a block, so that `serve` limits the connection's output.
         guard !isFirst || shard.prepareLastBlock(connection) else { return nil }
         var output = unsafe shard.restOfLastBlock(connection)
-        guard output.hasRoom(size.total) else { return nil }
-        let place = unsafe UnsafeMutableRawPointer(output.reserve(size.count))
+        guard output.hasCapacity(size.total) else { return nil }
+        let place = unsafe UnsafeMutableRawPointer(output.appendUninitialized(size.count))
         shard.commitToLastBlock(connection, output)
         return unsafe place
     }
@@ -173,7 +173,7 @@ enum AskedReads {
                 unsafe message.addPart(ticket: reads[place].ticket, count: count)
                     .copyMemory(from: bytes + reads[place].key, byteCount: count)
             }
-            box.trim(to: message.count)
+            box.trimLastMessage(to: message.count)
         }
     }
 
@@ -249,7 +249,7 @@ enum AskedReads {
                     key, near: asked[next].record, at: shard.turn.wallMs),
                 let size = unsafe PlainReads.plainSize(record, on: &shard)
             else { break }
-            if !message.hasRoom(MessageParts.headBytes &+ size.total) {
+            if !message.hasCapacity(MessageParts.headBytes &+ size.total) {
                 // The longest plain reply is a block.
                 guard message.count == 0,
                     let begun = unsafe shard.mailbox(to: target).begin(
@@ -262,7 +262,7 @@ enum AskedReads {
             unsafe PlainReads.writePlainReply(record, size, to: place, on: &shard)
             next &+= 1
         }
-        if message.count > 0 { shard.mailbox(to: target).trim(to: message.count) }
+        if message.count > 0 { shard.mailbox(to: target).trimLastMessage(to: message.count) }
         return next
     }
 

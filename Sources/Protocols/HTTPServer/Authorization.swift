@@ -21,7 +21,7 @@ extension ErrorText {
                 "This needs a token: get one with POST /auth/NAME and send it as Authorization: Bearer TOKEN"
         case .refused(let why): self = .tokenRefused(why)
         case .expired(let seconds):
-            self.init("The token expired at " + Logger.time(epochMs: 1000 * seconds))
+            self.init("The token expired at " + Logger.formatTime(epochMs: 1000 * seconds))
         case .noAdmin:
             self =
                 "This node has no ADMIN_PASSWORD any more: an admin's token comes from needletail token --admin"

@@ -51,7 +51,7 @@ enum Carriers {
     static func takeStreamEvents(
         _ carrier: Connection, _ session: HTTP2Session, on shard: inout Shard
     ) {
-        while let event = unsafe session.next() {
+        while let event = unsafe session.nextEvent() {
             switch unsafe event {
             case .received(let stream, let bytes):
                 guard let connection = unsafe connection(of: stream, in: carrier, on: &shard) else {
@@ -114,7 +114,7 @@ enum Carriers {
             idleCalls < 2,
             unsafe session.hasOutput
         {
-            let count = unsafe session.write(into: shard.transport.frameRoom.memory)
+            let count = unsafe session.writeFrames(into: shard.transport.frameRoom.memory)
             unsafe takeStreamEvents(connection, session, on: &shard)
             guard count > 0 else {
                 idleCalls += 1

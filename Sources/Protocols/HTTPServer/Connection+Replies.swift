@@ -19,7 +19,7 @@ extension Connection {
     public func replyFull(_ shape: ReplyShape, on shard: inout Shard) {
         flags.insert(.closeAfterReply)
         var reply = unsafe beginReply(shape.union(.closes), .serviceUnavailable, on: &shard)
-        HTTPReplyHead.field("Retry-After", "1", into: &reply)
+        HTTPReplyHead.writeField("Retry-After", "1", into: &reply)
         finishError(shape, .serviceUnavailable, Requests.noRoomForConnection, reply, on: &shard)
     }
 
@@ -28,7 +28,7 @@ extension Connection {
     public func refuseBody(_ shape: ReplyShape, bytes: Int, on shard: inout Shard) -> Bool {
         if shape.contains(.headOnly) || shard.hasRoom(forCopyOf: bytes) { return false }
         var reply = unsafe beginReply(shape, .serviceUnavailable, on: &shard)
-        HTTPReplyHead.field("Retry-After", "1", into: &reply)
+        HTTPReplyHead.writeField("Retry-After", "1", into: &reply)
         finishError(
             shape, .serviceUnavailable, "Clients have filled --client-memory", reply, on: &shard)
         return true
@@ -42,7 +42,7 @@ extension Connection {
         var writer = unsafe shard.writer(self)
         shard.metrics.counters.answers2xx &+= 1
         shard[.http].okHead.write(contentLength: body.count, into: &writer)
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) { writer.write(body) }
         shard.commit(self, writer)
     }
@@ -53,9 +53,9 @@ extension Connection {
         on shard: inout Shard
     ) {
         var writer = unsafe beginReply(shape, status, on: &shard)
-        HTTPReplyHead.field("Content-Type", contentType, into: &writer)
-        HTTPReplyHead.framing(.length(UInt64(body.count)), into: &writer)
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeField("Content-Type", contentType, into: &writer)
+        HTTPReplyHead.writeFramingField(.length(UInt64(body.count)), into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) { writer.write(body) }
         shard.commit(self, writer)
     }
@@ -75,12 +75,12 @@ extension Connection {
     {
         shard.metrics.counters.countAnswer(status)
         var writer = unsafe shard.writer(self)
-        HTTPReplyHead.start(
+        HTTPReplyHead.writeStatusAndCommonFields(
             status, keepAlive: !shape.contains(.closes),
             minorVersion: shape.contains(.version10) ? 0 : 1, date: shard.turn.date, into: &writer)
         if shape.contains(.crossOrigin) { Requests.allowOrigin(shape, into: &writer, on: &shard) }
         if status == .unauthorized {
-            HTTPReplyHead.field("WWW-Authenticate", "Bearer", into: &writer)
+            HTTPReplyHead.writeField("WWW-Authenticate", "Bearer", into: &writer)
         }
         return writer
     }
@@ -92,9 +92,9 @@ extension Connection {
     ) {
         if status.isRefusal { shard.reportRefusal(self, status, message) }
         var writer = begun
-        HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
-        HTTPReplyHead.framing(.length(UInt64(message.bodyCount)), into: &writer)
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
+        HTTPReplyHead.writeFramingField(.length(UInt64(message.bodyCount)), into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) { message.write(into: &writer) }
         shard.commit(self, writer)
     }
@@ -135,7 +135,7 @@ extension Connection {
     /// and not 404.
     public func replyLoading(_ shape: ReplyShape, on shard: inout Shard) {
         var writer = unsafe beginReply(shape, .serviceUnavailable, on: &shard)
-        HTTPReplyHead.field("Retry-After", "1", into: &writer)
+        HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
         finishError(shape, .serviceUnavailable, "The node is still loading", writer, on: &shard)
     }
 
@@ -152,7 +152,7 @@ extension Connection {
         var writer = unsafe KeyRoute.beginAnswer(
             self, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count, on: &shard)
         guard !shape.contains(.headOnly), count > 0 else { return shard.commit(self, writer) }
-        if writer.hasRoom(count) {
+        if writer.hasCapacity(count) {
             unsafe outcome.writeBody(shard.store.owners, into: &writer)
             return shard.commit(self, writer)
         }

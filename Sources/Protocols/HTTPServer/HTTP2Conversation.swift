@@ -62,13 +62,13 @@ enum HTTP2Conversation: Conversation {
 
     static func drain(_ connection: Connection, on shard: inout Shard) {
         guard case .http2(let session) = connection.session else { return }
-        unsafe session.goAway(isFinal: true)
+        unsafe session.sendGoAway(isFinal: true)
         shard.transport.awaitFrames(of: connection.number)
     }
 
     static func close(_ connection: Connection, on shard: inout Shard) {
         guard case .http2(let session) = connection.session else { return }
-        unsafe session.end()
+        unsafe session.handleDisconnect()
         unsafe Carriers.takeStreamEvents(connection, session, on: &shard)
         unsafe session.free()
         shard.transport.carrierMemory[connection.number] = nil

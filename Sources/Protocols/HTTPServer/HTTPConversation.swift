@@ -204,7 +204,7 @@ enum HTTPConversation: RequestServer {
         }
     }
 
-    static func payer(of message: MessageView) -> Payer {
+    static func payer(of message: MessageView) -> Tenant {
         message.kind == .read
             ? message.head(as: Message.Reads.self).payer : message.head(as: Message.List.self).payer
     }

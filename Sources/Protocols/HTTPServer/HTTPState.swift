@@ -11,7 +11,7 @@ import Wire
     private let headMemory: UnsafeMutablePointer<HTTPRequestHead>
     /// Caches for the fast path of GET: parsed request heads, the users whose tokens they carry, and
     /// the table and the owner of the last record that was read.
-    var heads = HTTPHeadMemo()
+    var heads = HTTPHeadCache()
     var callers = SectionCallers()
     var plainTable = PlainTable()
     var plainOwner = PlainOwner()
@@ -58,13 +58,13 @@ import Wire
     mutating func recallHead(_ bytes: RawSpan, connection: UInt32, limits: HTTPLimits) -> Bool {
         // With ThreadSanitizer, the compiler takes a change behind the pointer for one of `self`.
         let head = unsafe headMemory
-        return unsafe heads.recall(
+        return unsafe heads.parseFromCache(
             bytes, connection: connection, limits: limits, into: &head.pointee)
     }
 
     @inline(always)
     mutating func rememberHead(_ bytes: RawSpan, connection: UInt32) {
-        unsafe heads.remember(bytes, connection: connection, headMemory.pointee)
+        unsafe heads.store(bytes, connection: connection, head: headMemory.pointee)
     }
 
     /// The request whose head was just parsed from `bytes`. It must not outlive the bytes.

@@ -36,7 +36,7 @@ enum InsecureRequests {
                 shape, .forbidden, "This node answers over TLS only: use https://", on: &shard)
         }
         var reply = unsafe connection.beginReply(shape, .permanentRedirect, on: &shard)
-        HTTPReplyHead.begin("Location", into: &reply)
+        HTTPReplyHead.writeFieldName("Location", into: &reply)
         reply.write("https://")
         reply.write(host)
         reply.write(request.rawTarget)

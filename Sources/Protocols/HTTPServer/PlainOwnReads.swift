@@ -95,8 +95,8 @@ enum PlainOwnReads {
         while asked < askedMax, unsafe isOwnRead(bytes + at, count: count &- at) {
             let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
             guard
-                let (keyEnd, headEnd, section) = unsafe shard[.http].heads.recallPlainRead(
-                    raw.bytes, keyPlace: ownKeyPlace, connection: connection.number,
+                let (keyEnd, headEnd, section) = unsafe shard[.http].heads.parsePlainGetFromCache(
+                    raw.bytes, keyOffset: ownKeyPlace, connection: connection.number,
                     limits: shard.settings.limits),
                 keyEnd > ownKeyPlace, keyEnd &- ownKeyPlace <= Key.bytesMax,
                 asked == 0 || section == reads[0].section
@@ -122,9 +122,10 @@ enum PlainOwnReads {
     ) {
         var writer = unsafe OwnRecordRoutes.beginValue(
             connection, [], .ok, type: record.contentType, count: record.valueCount, on: &shard)
-        let tagBytes = unsafe EntityTag.fieldBytes &+ ByteWriter.decimalDigits(of: record.version)
+        let tagBytes =
+            unsafe EntityTag.fieldBytes &+ ByteWriter.decimalDigitCount(of: record.version)
         _ = unsafe EntityTag.writeField(
-            version: record.version, stamp: record.stamp, to: writer.reserve(tagBytes))
+            version: record.version, stamp: record.stamp, to: writer.appendUninitialized(tagBytes))
         unsafe writer.write(record.value)
         shard.commit(connection, writer)
     }

@@ -21,7 +21,7 @@ import Wire
     mutating func remember(_ number: UInt32, _ owners: OwnerNumbers) -> Bool {
         guard !RecordOwner(rawValue: number).isHidden else { return false }
         let name = owners.name(of: number)
-        guard name.count > 0, LooseText.isWord(name) else { return false }
+        guard name.count > 0, LossyJSONString.isPlainASCII(name) else { return false }
         self.number = number
         unsafe self.name = name.unsafeBuffer
         return true
@@ -98,9 +98,10 @@ enum PlainReads {
                 // Take the writer only now, and only for a reply that fits. Otherwise an empty
                 // block would be sent.
                 if served == 0 { writer = unsafe shard.writer(connection) }
-                guard writer.hasRoom(size.total) else { break answering }
+                guard writer.hasCapacity(size.total) else { break answering }
                 unsafe writePlainReply(
-                    record, size, to: UnsafeMutableRawPointer(writer.reserve(size.count)),
+                    record, size,
+                    to: UnsafeMutableRawPointer(writer.appendUninitialized(size.count)),
                     on: &shard)
                 used = reads[place].end
                 served &+= 1
@@ -156,8 +157,8 @@ enum PlainReads {
         while keyAt > 0, asked < PlainRead.aheadMax, served &+ Int32(asked) < requestsMax {
             let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
             guard
-                let (keyEnd, headEnd, section) = unsafe shard[.http].heads.recallPlainRead(
-                    raw.bytes, keyPlace: keyAt, connection: connection.number,
+                let (keyEnd, headEnd, section) = unsafe shard[.http].heads.parsePlainGetFromCache(
+                    raw.bytes, keyOffset: keyAt, connection: connection.number,
                     limits: shard.settings.limits
                 ),
                 keyEnd > keyAt, keyEnd &- keyAt <= Key.bytesMax,
@@ -190,7 +191,7 @@ enum PlainReads {
     /// Not inlined: most tables are open, and the loop over their reads is faster without it.
     @inline(never)
     private static func isShown(
-        _ key: UnsafeRawBufferPointer, of owner: RecordOwner, to section: HTTPHeadMemo.Section,
+        _ key: UnsafeRawBufferPointer, of owner: RecordOwner, to section: HTTPHeadCache.Section,
         _ shown: inout ShownOwner, on shard: inout Shard
     ) -> Bool {
         guard
@@ -226,7 +227,7 @@ enum PlainReads {
                 return nil
             }
         }
-        let digits = unsafe ByteWriter.decimalDigits(of: record.version)
+        let digits = unsafe ByteWriter.decimalDigitCount(of: record.version)
         guard
             let size = unsafe RecordText.plainByteCount(
                 record, ownerCount: unsafe shard[.http].plainOwner.name.count, versionDigits: digits
@@ -269,7 +270,7 @@ enum PlainReads {
 /// Caches an access check within one pipeline: the sender of this header section may read all
 /// records of this owner.
 private struct ShownOwner {
-    var section = HTTPHeadMemo.Section.none
+    var section = HTTPHeadCache.Section.none
     var owner: UInt32?
 }
 
@@ -283,7 +284,7 @@ struct PlainRead: BitwiseCopyable {
     var end = 0
     var hash: UInt64 = 0
     /// The part of the request's head from the HTTP version on.
-    var section = HTTPHeadMemo.Section.none
+    var section = HTTPHeadCache.Section.none
     var record = FetchedRecord.none
     /// The shard that owns the key. Set only on a node with several shards.
     var shard = 0

@@ -17,13 +17,14 @@ public enum QuotaFields {
         let limit = quota.limit
         if limit.keys != .max {
             let left = UInt64(clamping: limit.keys - used.keys)
-            HTTPReplyHead.field("Quota-Keys-Limit", decimal: UInt64(limit.keys), into: &writer)
-            HTTPReplyHead.field("Quota-Keys-Remaining", decimal: left, into: &writer)
+            HTTPReplyHead.writeField("Quota-Keys-Limit", decimal: UInt64(limit.keys), into: &writer)
+            HTTPReplyHead.writeField("Quota-Keys-Remaining", decimal: left, into: &writer)
         }
         if limit.bytes != .max {
             let left = UInt64(clamping: limit.bytes - used.bytes)
-            HTTPReplyHead.field("Quota-Bytes-Limit", decimal: UInt64(limit.bytes), into: &writer)
-            HTTPReplyHead.field("Quota-Bytes-Remaining", decimal: left, into: &writer)
+            HTTPReplyHead.writeField(
+                "Quota-Bytes-Limit", decimal: UInt64(limit.bytes), into: &writer)
+            HTTPReplyHead.writeField("Quota-Bytes-Remaining", decimal: left, into: &writer)
         }
     }
 }

@@ -46,10 +46,11 @@ public enum RateLimits {
                 connection, shape, .tooManyRequests, .overRate, on: &shard)
         } else {
             var writer = unsafe connection.beginReply(shape, .tooManyRequests, on: &shard)
-            HTTPReplyHead.field("Retry-After", decimal: verdict.retryAfterS, into: &writer)
-            HTTPReplyHead.field("RateLimit-Limit", decimal: verdict.limit, into: &writer)
-            HTTPReplyHead.field("RateLimit-Remaining", decimal: verdict.remaining, into: &writer)
-            HTTPReplyHead.field("RateLimit-Reset", decimal: verdict.resetS, into: &writer)
+            HTTPReplyHead.writeField("Retry-After", decimal: verdict.retryAfterS, into: &writer)
+            HTTPReplyHead.writeField("RateLimit-Limit", decimal: verdict.limit, into: &writer)
+            HTTPReplyHead.writeField(
+                "RateLimit-Remaining", decimal: verdict.remaining, into: &writer)
+            HTTPReplyHead.writeField("RateLimit-Reset", decimal: verdict.resetS, into: &writer)
             connection.finishError(shape, .tooManyRequests, ErrorText.overRate, writer, on: &shard)
         }
         RefusedRequests.endServing(connection, request, on: &shard)

@@ -33,7 +33,7 @@ enum RequestBodies {
                 return unsafe Requests.answer(connection, shard[.http].request(bytes), on: &shard)
             }
         }
-        var payer = Payer.backend
+        var payer = Tenant.backend
         let isLongHead = countedBytes(ofHead: headCount) > 0
         // The body may have to wait for its sender's turn.
         if isLongHead || connection.flags.contains(.needsPayer) {
@@ -73,7 +73,7 @@ enum RequestBodies {
         request.remaining = remaining
         request.discards = !takesBody
         request.payer = payer
-        connection.arriving = shard[.http].arriving.insertWithinLimit(request)
+        connection.arriving = shard[.http].arriving.insertAssumingCapacity(request)
         connection.phase = .body
     }
 
@@ -170,7 +170,7 @@ enum RequestBodies {
         connection.arriving = nil
         connection.phase = .head
         connection.deadlineMeaning = .idle
-        shard[.http].heads.forgetSection()
+        shard[.http].heads.clearCurrentSection()
         request.withRequest { Requests.answer(connection, $0, on: &shard) }
         releaseMemory(of: request, on: &shard)
     }

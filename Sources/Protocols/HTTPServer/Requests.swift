@@ -235,7 +235,7 @@ public enum Requests {
         _ shape: ReplyShape, into writer: inout ByteWriter, on shard: inout Shard
     ) {
         shard.settings.origins.allow(shape.origin, into: &writer)
-        HTTPReplyHead.field(
+        HTTPReplyHead.writeField(
             "Access-Control-Expose-Headers",
             "ETag, Idempotent-Replayed, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
             into: &writer)

@@ -26,7 +26,7 @@ enum Router {
         if request.target == .asterisk {
             return replyOptions(connection, request, shape, nil, on: &shard)
         }
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         if connection.flags.contains(.needsPayer) {
             Admission.findPayer(of: request, for: connection, on: &shard)
         }
@@ -234,9 +234,9 @@ enum Router {
         if shard[.routes].hasPage?(request.path) == true {
             return serve(.page, connection, request, shape, on: &shard)
         }
-        if !Percent.isPlain(request.path, as: .path) {
+        if !PercentEncoding.isPlain(request.path, as: .path) {
             var writer = shard.requestScratch
-            guard Percent.decode(request.path, as: .path, into: &writer) != nil else {
+            guard PercentEncoding.decode(request.path, as: .path, into: &writer) != nil else {
                 return connection.refuseRequest(
                     .badRequest, .badEscape, toHead: shape.contains(.headOnly), raw: request.span,
                     on: &shard)
@@ -327,8 +327,8 @@ enum Router {
         var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
         writeAllow(route, into: &writer)
         if shape.contains(.crossOrigin), request.value(of: .accessControlRequestMethod) != nil {
-            HTTPReplyHead.field("Access-Control-Allow-Methods", anyMethod, into: &writer)
-            HTTPReplyHead.field(
+            HTTPReplyHead.writeField("Access-Control-Allow-Methods", anyMethod, into: &writer)
+            HTTPReplyHead.writeField(
                 "Access-Control-Allow-Headers",
                 "Authorization, Content-Type, Datastar-Request, Idempotency-Key, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
                 into: &writer)
@@ -336,9 +336,9 @@ enum Router {
                 writer.write(", ")
                 writer.write(DurableReply.requestFields)
             }
-            HTTPReplyHead.field("Access-Control-Max-Age", "86400", into: &writer)
+            HTTPReplyHead.writeField("Access-Control-Max-Age", "86400", into: &writer)
         }
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
     }
 
@@ -358,8 +358,8 @@ enum Router {
     }
 
     private static func writeAllow(_ route: Route?, into writer: inout ByteWriter) {
-        guard let route else { return HTTPReplyHead.field("Allow", anyMethod, into: &writer) }
-        HTTPReplyHead.begin("Allow", into: &writer)
+        guard let route else { return HTTPReplyHead.writeField("Allow", anyMethod, into: &writer) }
+        HTTPReplyHead.writeFieldName("Allow", into: &writer)
         var isFirst = true
         route.row.forEachMethod {
             if !isFirst { writer.write(", ") }

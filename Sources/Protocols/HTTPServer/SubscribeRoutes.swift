@@ -171,14 +171,14 @@ enum SubscribeRoutes {
         let isFramed = !shape.contains(.version10)
         var writer = unsafe connection.beginReply(
             isFramed ? shape : shape.union(.closes), .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
-        HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
-        HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
+        HTTPReplyHead.writeField("Content-Type", EventStream.contentType, into: &writer)
+        HTTPReplyHead.writeField("Cache-Control", "no-store, no-transform", into: &writer)
+        HTTPReplyHead.writeField("X-Accel-Buffering", "no", into: &writer)
         if shape.contains(.crossOrigin) {
             shard.settings.origins.allowTiming(shape.origin, into: &writer)
         }
-        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
-        HTTPReplyHead.finish(into: &writer)
+        if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
+        HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) {
             let milliseconds =
                 retryMs - retrySpreadMs + shard[.subscribers].roll(2 * retrySpreadMs)
@@ -204,17 +204,17 @@ enum SubscribeRoutes {
         let isFramed = !shape.contains(.version10)
         connection.flags.insert(.closeAfterReply)
         var writer = unsafe connection.beginReply(shape.union(.closes), .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
-        HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
-        HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
+        HTTPReplyHead.writeField("Content-Type", EventStream.contentType, into: &writer)
+        HTTPReplyHead.writeField("Cache-Control", "no-store, no-transform", into: &writer)
+        HTTPReplyHead.writeField("X-Accel-Buffering", "no", into: &writer)
         if shape.contains(.crossOrigin) {
             shard.settings.origins.allowTiming(shape.origin, into: &writer)
         }
-        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
-        HTTPReplyHead.finish(into: &writer)
+        if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
+        HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) {
             writeRetry(Streams.retryOfAll(on: &shard), isFramed: isFramed, into: &writer)
-            if isFramed { HTTPChunkWriter.last(into: &writer) }
+            if isFramed { HTTPChunkWriter.writeLastChunk(into: &writer) }
         }
         shard.commit(connection, writer)
     }
@@ -224,11 +224,11 @@ enum SubscribeRoutes {
     ) {
         let overhead = 8
         if isFramed {
-            HTTPChunkWriter.head(
-                overhead + ByteWriter.decimalDigits(of: milliseconds), into: &writer)
+            HTTPChunkWriter.writeChunkHead(
+                overhead + ByteWriter.decimalDigitCount(of: milliseconds), into: &writer)
         }
-        EventStream.retry(milliseconds, into: &writer)
-        if isFramed { HTTPChunkWriter.tail(into: &writer) }
+        EventStream.writeRetry(ms: milliseconds, into: &writer)
+        if isFramed { HTTPChunkWriter.writeChunkEnd(into: &writer) }
     }
 
     /// The client may not read a record that it wants to subscribe to, or may not hold one.

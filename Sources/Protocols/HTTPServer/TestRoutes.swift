@@ -38,8 +38,8 @@ enum TestRoutes {
             return damage(connection, request, shape, on: &shard)
         }
         if request.path.equals("/_test/compute") {
-            let endNs = Clock.processorNs() + number(request, "ms") * 1_000_000
-            while Clock.processorNs() < endNs {}
+            let endNs = Clock.threadCPUTimeNs() + number(request, "ms") * 1_000_000
+            while Clock.threadCPUTimeNs() < endNs {}
             return replyFiller(connection, shape, count: 0, on: &shard)
         }
         if request.path.equals("/_test/leak") {
@@ -73,16 +73,17 @@ enum TestRoutes {
             return connection.replyError(
                 shape, .conflict, "A cluster keeps the real time", on: &shard)
         }
-        guard Clock.aheadNs / 1_000_000 + ms <= Configuration.testClockMsMax else {
+        guard Clock.testOffsetNs / 1_000_000 + ms <= Configuration.testClockMsMax else {
             return connection.replyError(
                 shape, .badRequest, "The clock cannot move that far", on: &shard)
         }
-        Clock.advance(ms: ms)
+        Clock.advanceForTest(ms: ms)
         shard.nodeState.wakeAll()
         shard.nodeState.hooks.interruptSender()
-        Signals.alarm()
+        Signals.wakeMainThread()
         replyNumbers(
-            connection, shape, ["ahead_ms": Clock.aheadNs / 1_000_000, "now_ms": Clock.wallMs()],
+            connection, shape,
+            ["ahead_ms": Clock.testOffsetNs / 1_000_000, "now_ms": Clock.wallMs()],
             on: &shard)
     }
 
@@ -94,7 +95,7 @@ enum TestRoutes {
         replyNumbers(
             connection, shape,
             [
-                "heap_bytes": UInt64(Memory.heapInUse()),
+                "heap_bytes": UInt64(Memory.heapBytesInUse()),
                 "rendered_bytes": UInt64(RecordText.renderedBytes),
                 "shard_sleep_ms": shardSleepMs,
                 "main_sleep_ms": min(problems.takeLongestSleepMs(), neverMs),
@@ -130,9 +131,9 @@ enum TestRoutes {
     ) {
         let count = min(asked, 8 << 20)
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
-        HTTPReplyHead.framing(.length(count), into: &writer)
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeField("Content-Type", "text/plain", into: &writer)
+        HTTPReplyHead.writeFramingField(.length(count), into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
         if shape.contains(.headOnly) { return }
         // Without free blocks, each short piece would be allocated, and never refused.
@@ -154,9 +155,9 @@ enum TestRoutes {
         if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
         var writer = unsafe connection.beginReply(
             isFramed ? shape : shape.union(.closes), .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
-        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeField("Content-Type", "text/plain", into: &writer)
+        if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
         if shape.contains(.headOnly) { return }
         connection.phase = .streaming
@@ -169,9 +170,9 @@ enum TestRoutes {
         on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
-        HTTPReplyHead.framing(.length(UInt64(request.bodySpan.count)), into: &writer)
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeField("Content-Type", "application/octet-stream", into: &writer)
+        HTTPReplyHead.writeFramingField(.length(UInt64(request.bodySpan.count)), into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
         guard shard.append(connection, request.bodySpan) else { return shard.close(connection) }
     }
@@ -189,15 +190,15 @@ enum TestRoutes {
                 connection.phase = .head
                 guard isFramed else { return }
                 var writer = unsafe shard.writer(connection)
-                HTTPChunkWriter.last(into: &writer)
+                HTTPChunkWriter.writeLastChunk(into: &writer)
                 return shard.commit(connection, writer)
             }
             var writer = unsafe shard.writer(connection)
             let room = writer.remaining - HTTPChunkWriter.overheadMax
             let size = min(Int(min(left, UInt64(room))), filler.utf8CodeUnitCount)
-            if isFramed { HTTPChunkWriter.head(size, into: &writer) }
+            if isFramed { HTTPChunkWriter.writeChunkHead(size, into: &writer) }
             writer.write(filler.bytes.extracting(first: size))
-            if isFramed { HTTPChunkWriter.tail(into: &writer) }
+            if isFramed { HTTPChunkWriter.writeChunkEnd(into: &writer) }
             shard.commit(connection, writer)
             left -= UInt64(size)
         }

@@ -38,7 +38,7 @@ public enum UnfitNode {
         connection.flags.insert(.closeAfterReply)
         let shape = shape.union(.closes)
         var writer = unsafe connection.beginReply(shape, .serviceUnavailable, on: &shard)
-        HTTPReplyHead.field("Retry-After", "1", into: &writer)
+        HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
         connection.finishError(
             shape, .serviceUnavailable, ErrorText(why.message), writer, on: &shard)
     }

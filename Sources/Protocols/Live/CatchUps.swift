@@ -52,7 +52,7 @@ public enum CatchUps {
         }
     }
 
-    /// Like `askNext`, but further pages are bulk work that waits for its payer's turn.
+    /// Like `askNext`, but further pages are bulk work that waits for its tenant's turn.
     @inline(never)
     static func continueCatchUp(of stream: SubscriberID, on shard: inout Shard) {
         guard shard[.subscribers][stream].pending > 0 else { return askNext(stream, on: &shard) }

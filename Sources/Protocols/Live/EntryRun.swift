@@ -24,13 +24,15 @@ final class EntryRun {
             let length = writer.count - start + count
             writer.rewind(to: start)
             switch format {
-            case .webSocket: WebSocketFrame.head(.text, length, into: &writer)
-            case .chunked: HTTPChunkWriter.head(length + EventStream.dataOverhead, into: &writer)
+            case .webSocket: WebSocketFrame.writeHead(.text, payloadCount: length, into: &writer)
+            case .chunked:
+                HTTPChunkWriter.writeChunkHead(length + EventStream.dataOverhead, into: &writer)
             case .bare: break
             }
             writeID(text.logHead.after, into: &writer)
             if format == .webSocket {
-                let brace = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(0), count: 1)
+                let brace = unsafe UnsafeMutableRawBufferPointer(
+                    start: writer.appendUninitialized(0), count: 1)
                 unsafe text.write(into: &writer)
                 // The id has opened the object already.
                 if logName != nil { unsafe brace[0] = UInt8(ascii: ",") }
@@ -39,7 +41,7 @@ final class EntryRun {
             writer.write("data: ")
             unsafe text.write(into: &writer)
             writer.write("\n\n")
-            if format == .chunked { HTTPChunkWriter.tail(into: &writer) }
+            if format == .chunked { HTTPChunkWriter.writeChunkEnd(into: &writer) }
         }
 
         private func writeID(_ offset: LogOffset, into writer: inout ByteWriter) {

@@ -91,7 +91,7 @@ enum EntryRuns {
                     table: shard.store.tableName(topic.table),
                     key: topic.key.bytes.unsafeBuffer, entry: entry, isJSON: name.isJSON)
                 let count = unsafe text.byteCount
-                guard writer.hasRoom(count + EntryRun.Framing.bytesMax) else { break }
+                guard writer.hasCapacity(count + EntryRun.Framing.bytesMax) else { break }
                 marks.append(
                     EntryRun.Mark(offset: entry.offset, entryBytes: entryBytes, start: writer.count)
                 )

@@ -40,12 +40,14 @@ final class EventFrame {
         var capacity = EventStream.idOverhead + EventID.bytesMax(positions: 1) + dataCount
         if change.skipped > 0 { capacity += EventStream.laggedBytesMax }
         chunk = Chunk(in: pool, capacity: capacity) { writer in
-            if change.skipped > 0 { EventStream.lagged(UInt64(change.skipped), into: &writer) }
+            if change.skipped > 0 {
+                EventStream.writeLagged(skipped: UInt64(change.skipped), into: &writer)
+            }
             writer.write("id: ")
             EventID.write(origin: origin, into: &writer)
-            EventID.write(shard, change.seq, isFirst: true, into: &writer)
+            EventID.writePosition(shard: shard, seq: change.seq, isFirst: true, into: &writer)
             writer.write(byte: 0x0A)
-            EventStream.data(text, into: &writer)
+            EventStream.writeData(text, into: &writer)
         }
         dataStart = chunk.content.upperBound - dataCount
         self.pool = pool
@@ -85,9 +87,9 @@ struct Chunk {
             in: pool, capacity: capacity + Self.tailBytes, headCapacity: Self.headBytesMax
         ) { body in
             write(&body)
-            HTTPChunkWriter.tail(into: &body)
+            HTTPChunkWriter.writeChunkEnd(into: &body)
         } head: { count, head in
-            HTTPChunkWriter.head(count - Self.tailBytes, into: &head)
+            HTTPChunkWriter.writeChunkHead(count - Self.tailBytes, into: &head)
             start = head.count
         }
         content = start..<(frame.count - Self.tailBytes)

@@ -38,7 +38,7 @@ extension Message {
         var hash: UInt64
         /// For a replay: the last change that the client has received.
         var seq: UInt64
-        var payer: Payer
+        var payer: Tenant
         var log: OfLog?
         /// For a prefix of a spread table. The page lists the current groups.
         var place: ListPlace? = nil

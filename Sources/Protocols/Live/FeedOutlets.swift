@@ -195,7 +195,7 @@ enum FeedOutlets {
             connection: 0, stream: 0, subscription: .null, serial: ticket, missing: missing,
             caller: caller, isKey: isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: table,
             byteCount: UInt32(bytes.count), afterCount: UInt32(after.count), hash: topic.hash,
-            seq: 0, payer: Payer(caller), log: logRequest, place: place, reach: reach,
+            seq: 0, payer: Tenant(caller), log: logRequest, place: place, reach: reach,
             routedMs: shard.turn.nowMs)
         Publishing.answer(ask, bytes, after: after, from: target, on: &shard)
     }

@@ -74,7 +74,9 @@ enum LiveStreams: StreamServer {
         // A few subscribers get their events before the writer gets its reply, because the send is the
         // slowest part of a delivery. Many would delay all replies.
         let count = shard.transport.dirty.count - replies
-        if count > 0, count <= subscribersFirstMax { shard.transport.dirty.bringForward(count) }
+        if count > 0, count <= subscribersFirstMax {
+            shard.transport.dirty.moveToFront(last: count)
+        }
     }
 
     static func endTurn(on shard: inout Shard) -> Bool {
@@ -132,7 +134,7 @@ enum LiveStreams: StreamServer {
         }
     }
 
-    static func payer(of message: MessageView) -> Payer? {
+    static func payer(of message: MessageView) -> Tenant? {
         let ask = message.head(as: Message.Ask.self)
         // Other answers tell a stream where "now" is, which must not be much later than its head.
         let isPage = ask.missing == .stale || ask.missing != .fromNow && ask.log == nil
@@ -224,7 +226,7 @@ enum LiveStreams: StreamServer {
 
     // MARK: Memory
 
-    static func isCharged(_ stream: SubscriberID, to payer: Payer, on shard: inout Shard) -> Bool {
+    static func isCharged(_ stream: SubscriberID, to payer: Tenant, on shard: inout Shard) -> Bool {
         StreamMemory.isStreamCharged(stream, to: payer, on: &shard)
     }
 

@@ -354,7 +354,7 @@ public enum LogFollowing {
             writer.write(LogEventText.word(logHead.kind))
             writer.write(byte: 0x0A)
             if withID { StreamOutput.writeIDLine(stream, into: &writer, on: &shard) }
-            EventStream.data(json, into: &writer)
+            EventStream.writeData(json, into: &writer)
         }
     }
 }

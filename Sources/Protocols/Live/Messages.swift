@@ -14,7 +14,7 @@ import Wire
 /// Messages that are not stored. The key's shard checks the sender's rights, and puts the message
 /// among the key's events. Every shard delivers it to its own Redis subscribers.
 enum Messages {
-    /// The most bytes of one payer's waiting messages that are published in one turn.
+    /// The most bytes of one tenant's waiting messages that are published in one turn.
     private static var resumedBytesMax: Int { 64 * 1024 }
 
     /// nil: the node can send one more message of `valueBytes` to the listeners of the work's key.
@@ -161,7 +161,7 @@ enum Messages {
         shard[.live].shared.fullTopics.addWaitingShard(shard.number)
         let turns = Swift.exchange(&shard[.live].waitingMessages.turns, with: [])
         let ofBackends = turns.filter { $0.name.payer == .backend }
-        var sentBytes: [Payer: Int] = [:]
+        var sentBytes: [Tenant: Int] = [:]
         var served: [WaitingMessages.Queue] = []
         for queue in ofBackends + turns.filter({ $0.name.payer != .backend }) {
             let before = sentBytes[queue.name.payer, default: 0]

@@ -32,7 +32,7 @@ enum PacedTopics {
     }
 
     /// The writer pays. A listener's own downloads must not hold up the topic.
-    private static func payer(ofEventsBy owner: Principal, on shard: inout Shard) -> Payer {
+    private static func payer(ofEventsBy owner: Principal, on shard: inout Shard) -> Tenant {
         if owner == .system || owner.isHidden || shard.store.limits.quota?.isBackend(owner) == true
         {
             return .backend
@@ -44,14 +44,14 @@ enum PacedTopics {
     }
 
     /// Who has written how much of a topic's oldest events.
-    static func bytesByWriter(in queue: TopicQueue, on shard: inout Shard) -> [Payer: Int] {
+    static func bytesByWriter(in queue: TopicQueue, on shard: inout Shard) -> [Tenant: Int] {
         var byAuthor: [Principal: Int] = [:]
         for event in queue.waitingEvents.prefix(SlowSubscribers.sampledEventsMax) {
             let frame: EventFrame = event.frame
             let author = frame.change.isMessage ? FanOut.publisher(of: frame) : frame.change.owner
             byAuthor[author, default: 0] += event.bytes
         }
-        var byWriter: [Payer: Int] = [:]
+        var byWriter: [Tenant: Int] = [:]
         for (author, bytes) in byAuthor {
             let isClient = author == MessageShares.pusherClients
             let writer = isClient ? .user(author.rawValue) : payer(ofEventsBy: author, on: &shard)

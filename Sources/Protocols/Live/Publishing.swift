@@ -118,7 +118,8 @@ enum Publishing {
         let isInline = entry.textCount <= ReplyMemory.inlineBytesMax
         let bodyCount = Int(entry.keyCount) + (isInline ? Int(entry.textCount) : 0)
         guard shard.mail.backlogs[target].isEmpty,
-            shard.mailbox(to: target).hasRoom(Message.Event.messageBytes(bodyCount: bodyCount))
+            shard.mailbox(to: target).hasCapacity(
+                for: Message.Event.messageBytes(bodyCount: bodyCount))
         else { return false }
         if isInline {
             shard.postMessage(Message.Event(change: entry), to: target, bodyCount: bodyCount) {

@@ -6,7 +6,7 @@ import Safety
 import ShardRuntime
 
 /// Subscribers that read more slowly than events come: they skip events and get the newest state later.
-/// The same happens to the streams of a payer that has too many for a late topic.
+/// The same happens to the streams of a tenant that has too many for a late topic.
 enum SlowSubscribers {
     /// How many of a late topic's events are looked at, to learn who writes and who reads them.
     static var sampledEventsMax: Int { 256 }
@@ -128,7 +128,7 @@ enum SlowSubscribers {
         StreamOutput.sendControl(stream, "reset", on: &shard)
     }
 
-    // MARK: Payers with too many streams
+    // MARK: Tenants with too many streams
 
     /// Whether the round's next subscriber has to go without its events: see `StreamShares`.
     @inline(__always)
@@ -150,8 +150,8 @@ enum SlowSubscribers {
                 bytesByWriter: PacedTopics.bytesByWriter(in: queue, on: &shard), atMs: nowMs)
         }
         let verdict = shares.visit(streamOf: payer, queuedMs: queue.oldestMs, nowMs: nowMs) {
-            let sockets = shard.withLimit(.connections) { $0.listeners.held(by: payer) }
-            return sockets + shard.withLimit(.http2Streams) { $0.listeners.held(by: payer) }
+            let sockets = shard.withLimit(.connections) { $0.listeners.amountHeld(by: payer) }
+            return sockets + shard.withLimit(.http2Streams) { $0.listeners.amountHeld(by: payer) }
         }
         let mustSearch = payer != .backend && shares.beginSearch(atMs: nowMs)
         queue.streamShares = shares
@@ -162,18 +162,18 @@ enum SlowSubscribers {
         return verdict
     }
 
-    /// A client may have signed in since its stream was opened, so the connection's payer counts.
+    /// A client may have signed in since its stream was opened, so the connection's tenant counts.
     private static func payer(ofSubscription subscription: SubscriptionID, on shard: inout Shard)
-        -> Payer
+        -> Tenant
     {
         let stream = shard[.subscribers].topics[subscription].stream
         return shard.payer(of: shard.transport.connection(shard[.subscribers][stream].connection))
     }
 
-    /// Looks on all shards for another payer who subscribes to the keys of a queue's events. Such a
-    /// payer suffers too, because a full queue on one shard makes the publisher wait.
+    /// Looks on all shards for another tenant who subscribes to the keys of a queue's events. Such
+    /// a tenant suffers too, because a full queue on one shard makes the publisher wait.
     private static func searchAudience(
-        of queue: TopicQueue, besides payer: Payer, on shard: inout Shard
+        of queue: TopicQueue, besides payer: Tenant, on shard: inout Shard
     ) {
         var byHash: [UInt64: Topic] = [:]
         for event in queue.waitingEvents.prefix(queue.isOfKey ? 1 : sampledEventsMax) {
@@ -198,7 +198,9 @@ enum SlowSubscribers {
     }
 
     /// Backends don't count. Otherwise an open console would make a crowd with one token lose events.
-    private static func hasSubscriber(to keys: [Topic], besides payer: Payer, on shard: inout Shard)
+    private static func hasSubscriber(
+        to keys: [Topic], besides payer: Tenant, on shard: inout Shard
+    )
         -> Bool
     {
         var topics = Set<TopicID>()

@@ -41,11 +41,12 @@ extension StreamForms {
         } else {
             data = Self.data(of: event, isRaw: form.isRaw, frame, on: &shard)
         }
-        // The name must stay with its data, so it follows `lagged` and the end of the last message.
+        // The name must stay with its data, so it follows `writeLagged` and the end of the last
+        // message.
         StreamOutput.sendEvent(
             stream, capacity: name.count + EventStream.laggedBytesMax, on: &shard
         ) { _, writer in
-            if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
+            if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }
             writer.write(name.bytes)
         }
         StreamOutput.sendData(stream, data, withID: withID, on: &shard)
@@ -99,7 +100,7 @@ extension StreamForms {
         else { return nil }
         return SharedBytes(lines.count + 2, countedIn: shard.clientMemory) { writer in
             writer.write(lines.bytes)
-            HTTPChunkWriter.tail(into: &writer)
+            HTTPChunkWriter.writeChunkEnd(into: &writer)
         }
     }
 }

@@ -28,8 +28,8 @@ public enum StreamMemory {
             keptBy: shard.payer(of: shard.transport.connection(subscriber.connection)))
     }
 
-    /// Whether a payer pays for the topics of a stream.
-    static func isStreamCharged(_ stream: SubscriberID, to payer: Payer, on shard: inout Shard)
+    /// Whether a tenant pays for the topics of a stream.
+    static func isStreamCharged(_ stream: SubscriberID, to payer: Tenant, on shard: inout Shard)
         -> Bool
     {
         shard[.subscribers][stream].payer == payer
@@ -52,7 +52,7 @@ public enum StreamMemory {
         return true
     }
 
-    /// Charges a stream's topics to its new payer, if that one has room for them.
+    /// Charges a stream's topics to its new tenant, if that one has room for them.
     public static func moveTopicMemory(of stream: SubscriberID, on shard: inout Shard) {
         guard let old = shard[.live].topicMemory[stream] else { return }
         let held = memory(for: stream, on: &shard)

@@ -184,7 +184,7 @@ public enum StreamOutput {
                 on: &shard
             ) {
                 shard, writer in
-                if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
+                if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }
                 if withID { writeIDLine(stream, into: &writer, on: &shard) }
                 writer.write(output.bytes.extracting(data))
             }
@@ -194,7 +194,7 @@ public enum StreamOutput {
             stream, capacity: idRoom(stream, on: &shard) + EventStream.laggedBytesMax,
             chunkBeyond: data.count, on: &shard
         ) { shard, writer in
-            if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
+            if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }
             if withID { writeIDLine(stream, into: &writer, on: &shard) }
         }
         let end = shard[.subscribers][stream].format == .chunked ? output.count : data.upperBound
@@ -214,11 +214,11 @@ public enum StreamOutput {
             headCapacity: Chunk.headBytesMax
         ) { body in
             write(&shard, &body)
-            if tailBytes > 0, body.count > 0 { HTTPChunkWriter.tail(into: &body) }
+            if tailBytes > 0, body.count > 0 { HTTPChunkWriter.writeChunkEnd(into: &body) }
         } head: { count, head in
             // An empty chunk would end the reply.
             let length = count - tailBytes + chunkBeyond
-            if isChunk, length > 0 { HTTPChunkWriter.head(length, into: &head) }
+            if isChunk, length > 0 { HTTPChunkWriter.writeChunkHead(length, into: &head) }
         }
         if frame.count > 0 { add(frame, to: stream, on: &shard) }
     }
@@ -240,9 +240,9 @@ public enum StreamOutput {
             return sendMessage(stream, text, withID: withID, on: &shard)
         }
         sendEvent(stream, capacity: capacity, on: &shard) { shard, writer in
-            if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
+            if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }
             if withID { writeIDLine(stream, into: &writer, on: &shard) }
-            EventStream.data(text, into: &writer)
+            EventStream.writeData(text, into: &writer)
         }
     }
 
@@ -290,7 +290,9 @@ public enum StreamOutput {
                 writer.write("\"}")
             }
         }
-        sendEvent(stream, capacity: 64, on: &shard) { EventStream.control(name, "{}", into: &$1) }
+        sendEvent(stream, capacity: 64, on: &shard) {
+            EventStream.writeControlEvent(name, data: "{}", into: &$1)
+        }
     }
 
     static func sendLagged(_ stream: SubscriberID, _ skipped: UInt64, on shard: inout Shard) {
@@ -305,7 +307,7 @@ public enum StreamOutput {
             }
         }
         sendEvent(stream, capacity: EventStream.laggedBytesMax, on: &shard) {
-            EventStream.lagged(skipped, into: &$1)
+            EventStream.writeLagged(skipped: skipped, into: &$1)
         }
     }
 
@@ -319,7 +321,7 @@ public enum StreamOutput {
         }
         sendEvent(stream, capacity: text.count + EventStream.dataOverhead, on: &shard) {
             shard, writer in
-            EventStream.data(text, into: &writer)
+            EventStream.writeData(text, into: &writer)
             writer.rewind(to: writer.count - 1)
         }
         shard[.subscribers][stream].flags.insert(.isUnended)
@@ -371,15 +373,15 @@ public enum StreamOutput {
         guard shard[.subscribers][stream].hasPositionInID(besideLogs: logs) else { return }
         EventID.write(origin: shard[.subscribers].origin, into: &writer)
         guard shard[.subscribers][stream].spansShards else {
-            EventID.write(
-                Int(shard[.subscribers][stream].shard), shard[.subscribers][stream].seq,
+            EventID.writePosition(
+                shard: Int(shard[.subscribers][stream].shard), seq: shard[.subscribers][stream].seq,
                 isFirst: true,
                 into: &writer)
             return
         }
         for index in 0..<shard.shardCount {
             let seq = shard[.subscribers].position(of: stream, on: index)
-            EventID.write(index, seq, isFirst: index == 0, into: &writer)
+            EventID.writePosition(shard: index, seq: seq, isFirst: index == 0, into: &writer)
         }
     }
 
@@ -466,7 +468,7 @@ public enum StreamOutput {
         ) { body in
             write(&shard, &body)
         } head: { count, head in
-            WebSocketFrame.head(.text, count + beyond, into: &head)
+            WebSocketFrame.writeHead(.text, payloadCount: count + beyond, into: &head)
         }
     }
 

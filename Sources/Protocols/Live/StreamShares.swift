@@ -2,10 +2,10 @@ import Pools
 
 /// Decides which streams get a round's events while their topic is late.
 ///
-/// A round costs the same for each stream, so a payer with thousands makes it long for everybody.
-/// In a late round, such a payer gets the events on only a few streams. From its other streams they
-/// are *withheld*, as from a slow reader. That happens only while another payer waits for the same
-/// events: on any shard, and through any topic.
+/// A round costs the same for each stream, so a tenant with thousands makes it long for everybody.
+/// In a late round, such a tenant gets the events on only a few streams. From its other streams
+/// they are *withheld*, as from a slow reader. That happens only while another tenant waits for the
+/// same events: on any shard, and through any topic.
 struct StreamShares {
     enum Verdict {
         case deliver
@@ -16,13 +16,13 @@ struct StreamShares {
 
     private struct Tally {
         var visitCount = 0
-        /// The payer's streams on the whole node, once a verdict has needed them.
+        /// The tenant's streams on the whole node, once a verdict has needed them.
         var streamCount: Int? = nil
     }
 
-    /// A payer's fair share of streams on the node. It allows several tabs on several devices.
+    /// A tenant's fair share of streams on the node. It allows several tabs on several devices.
     static let streamsMax = 32
-    /// On each shard, a late round serves this many streams of every payer.
+    /// On each shard, a late round serves this many streams of every tenant.
     static let servedStreams = 4
 
     /// This is more than one event needs for 5,000 listeners on 100 Mbit/s.
@@ -32,12 +32,12 @@ struct StreamShares {
     private static let overdueMs: UInt64 = 1000
     /// Looking at the audience or at the backlog costs too much for every visit.
     private static let reviewPauseMs: UInt64 = 250
-    /// Another payer counts for several searches, because each sees only some of a prefix's keys.
+    /// Another tenant counts for several searches, because each sees only some of a prefix's keys.
     private static let othersValidMs: UInt64 = 2000
     /// A user who has written this part of the backlog is flooding the topic.
     private static let floodPart = 4
 
-    private var tallies: [Payer: Tally] = [:]
+    private var tallies: [Tenant: Tally] = [:]
     private var needsSearch = false
     private var nextSearchMs: UInt64 = 0
     private var hasOthersUntilMs: UInt64 = 0
@@ -54,7 +54,7 @@ struct StreamShares {
 
     /// Judges the next stream of a late round, whose oldest event has waited since `queuedMs`.
     mutating func visit(
-        streamOf payer: Payer, queuedMs: UInt64, nowMs: UInt64, countStreams: () -> Int
+        streamOf payer: Tenant, queuedMs: UInt64, nowMs: UInt64, countStreams: () -> Int
     ) -> Verdict {
         var tally = tallies[payer, default: Tally()]
         defer { tallies[payer] = tally }
@@ -69,7 +69,7 @@ struct StreamShares {
             return mayLose && hasOthers(atMs: nowMs) ? .withhold : .deliver
         }
         guard isOverdue else { return .deliver }
-        // A payer that is alone may be waiting for its own streams.
+        // A tenant that is alone may be waiting for its own streams.
         let isBlameless = streamCount <= Self.servedStreams || hasOthers(atMs: nowMs)
         return isBlameless ? .deliverOverdue : .deliver
     }
@@ -78,7 +78,7 @@ struct StreamShares {
 
     // MARK: The audience
 
-    /// True: the caller looks for a second payer of the events, and calls `noteOtherPayer` if it
+    /// True: the caller looks for a second tenant of the events, and calls `noteOtherPayer` if it
     /// finds one.
     mutating func beginSearch(atMs nowMs: UInt64) -> Bool {
         guard needsSearch, nowMs >= nextSearchMs else { return false }
@@ -96,7 +96,7 @@ struct StreamShares {
     func needsBacklog(atMs nowMs: UInt64) -> Bool { nowMs >= nextBacklogReviewMs }
 
     /// Time behind one user's flood makes no event overdue, or any user could cause a problem.
-    mutating func noteBacklog(bytesByWriter: [Payer: Int], atMs nowMs: UInt64) {
+    mutating func noteBacklog(bytesByWriter: [Tenant: Int], atMs nowMs: UInt64) {
         nextBacklogReviewMs = nowMs + Self.reviewPauseMs
         if isFlooded { floodEndedMs = nowMs }
         let totalBytes = bytesByWriter.values.reduce(0, +)

@@ -78,7 +78,7 @@ public enum Streams {
         _ listener: Listener, mayGrow: Bool = false, on shard: inout Shard
     ) -> Bool {
         let caller = listener.credential.caller(atMs: shard.turn.wallMs)
-        guard shard.mayListen(connection, as: Payer(caller, network: listener.network)) else {
+        guard shard.mayListen(connection, as: Tenant(caller, network: listener.network)) else {
             return false
         }
         var flags: Subscriber.Flags = []
@@ -189,7 +189,7 @@ public enum Streams {
         let payer = shard[.subscribers][stream].payer
         // Behind a proxy, all clients have one address. So a short first topic needs no share.
         let isFirst = shard[.subscribers][stream].subscriptionCount == 0
-        guard isFirst || shard[.subscribers].furtherTopics.take(1, for: payer) else {
+        guard isFirst || shard[.subscribers].furtherTopics.tryAcquire(1, for: payer) else {
             return false
         }
         let hasMemory = StreamMemory.reserve(topic, for: stream, isFirst: isFirst, on: &shard)
@@ -197,7 +197,7 @@ public enum Streams {
             let subscription = shard[.subscribers].topics.subscribe(topic, stream.rawValue)
         else {
             if hasMemory { StreamMemory.release(topic, of: stream, isLast: isFirst, on: &shard) }
-            if !isFirst { shard[.subscribers].furtherTopics.give(1, from: payer) }
+            if !isFirst { shard[.subscribers].furtherTopics.release(1, from: payer) }
             return false
         }
         if shard.store.tables[wanted.table].isAwaited {
@@ -290,7 +290,7 @@ public enum Streams {
     }
 
     /// The number of a table that need not exist yet: a subscription can wait for it.
-    public static func awaitedTable(_ name: RawSpan, for payer: Payer, on shard: inout Shard)
+    public static func awaitedTable(_ name: RawSpan, for payer: Tenant, on shard: inout Shard)
         -> TableNumber?
     {
         if let known = shard.store.tables.number(of: name, in: .shared),
@@ -439,14 +439,14 @@ public enum Streams {
         if goesAway {
             let milliseconds = retryOfAll(on: &shard)
             StreamOutput.sendEvent(stream, capacity: 32, on: &shard) {
-                EventStream.retry(milliseconds, into: &$1)
+                EventStream.writeRetry(ms: milliseconds, into: &$1)
             }
             StreamOutput.sendControl(stream, "bye", on: &shard)
         }
         if shard[.subscribers][stream].format == .chunked {
             shard[.subscribers][stream].format = .bare
             StreamOutput.sendEvent(stream, capacity: 8, on: &shard) {
-                HTTPChunkWriter.last(into: &$1)
+                HTTPChunkWriter.writeLastChunk(into: &$1)
             }
         }
         shard[.subscribers][stream].flags.insert(.ended)
@@ -518,7 +518,7 @@ public enum Streams {
         shard[.subscribers][stream].subscriptionCount -= 1
         let isLast = shard[.subscribers][stream].subscriptionCount == 0
         if !isLast {
-            shard[.subscribers].furtherTopics.give(1, from: shard[.subscribers][stream].payer)
+            shard[.subscribers].furtherTopics.release(1, from: shard[.subscribers][stream].payer)
         }
         let topic = shard[.subscribers].topics.topic(of: subscription)
         StreamMemory.release(topic, of: stream, isLast: isLast, on: &shard)
@@ -589,7 +589,7 @@ public enum Streams {
         {
             let milliseconds = retryByeMs + shard[.subscribers].roll(retryByeSpreadMs)
             StreamOutput.sendEvent(stream, capacity: 32, on: &shard) {
-                EventStream.retry(milliseconds, into: &$1)
+                EventStream.writeRetry(ms: milliseconds, into: &$1)
             }
         }
         endStream(connection, on: &shard)

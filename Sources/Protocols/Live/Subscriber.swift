@@ -90,7 +90,7 @@ public struct Subscriber {
     private var endsAtMs = Int64.max
     private var login: UInt64 = 0
     /// Whose share of the subscriptions is charged.
-    let payer: Payer
+    let payer: Tenant
     /// The last change that the stream has received, if all its topics are on one shard. Otherwise
     /// where its numbers begin in `Subscribers.positions`.
     var seq: UInt64 = 0
@@ -109,7 +109,7 @@ public struct Subscriber {
 
     init(
         connection: UInt32, serial: UInt32, format: Format, flags: Flags, shard: UInt16,
-        credential: Credential, payer: Payer
+        credential: Credential, payer: Tenant
     ) {
         self.connection = connection
         self.serial = serial

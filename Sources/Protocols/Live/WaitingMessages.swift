@@ -6,15 +6,15 @@ import Storage
 /// The messages that a shard has not accepted yet. Their publishers wait for the answer.
 struct WaitingMessages {
     struct Name: Hashable {
-        let payer: Payer
+        let payer: Tenant
         let hash: UInt64
     }
 
-    /// One payer's messages to one key, in their order.
+    /// One tenant's messages to one key, in their order.
     final class Queue {
         let name: Name
         var waiters: ArraySlice<Shard.RoomWaiter> = []
-        /// It has waited for its payer's own earlier messages.
+        /// It has waited for its tenant's own earlier messages.
         var isFlood = false
 
         init(_ name: Name) { self.name = name }
@@ -34,25 +34,26 @@ struct WaitingMessages {
 
     init(bytesMax: Int) { pool = Pool(.waitingMessages, capacity: bytesMax) }
 
-    static func payer(_ caller: Caller) -> Payer {
+    static func payer(_ caller: Caller) -> Tenant {
         if caller == .pusherClient { return .user(caller.principal.rawValue) }
         // A publisher has signed in, or is on this machine.
-        return Payer(caller, network: 0)
+        return Tenant(caller, network: 0)
     }
 
     /// False: the message is refused.
-    mutating func take(_ bytes: Int, for payer: Payer) -> Bool {
-        if payer == .backend, case let own = pool.held(by: payer), own > 0 {
-            guard own + bytes <= pool.capacity / Self.backendsPart, pool.hasRoom(bytes, for: payer)
+    mutating func take(_ bytes: Int, for payer: Tenant) -> Bool {
+        if payer == .backend, case let own = pool.amountHeld(by: payer), own > 0 {
+            guard own + bytes <= pool.capacity / Self.backendsPart,
+                pool.hasCapacity(bytes, for: payer)
             else { return false }
         }
-        return pool.take(bytes, for: payer, isIndivisible: true)
+        return pool.tryAcquire(bytes, for: payer, isIndivisible: true)
     }
 
-    mutating func give(_ bytes: Int, from payer: Payer) { pool.give(bytes, from: payer) }
+    mutating func give(_ bytes: Int, from payer: Tenant) { pool.release(bytes, from: payer) }
 
-    /// Counts a message that has waited in vain. A payer's own flood is no problem of the node.
-    func countRefusal(for payer: Payer, isFlood: Bool) {
+    /// Counts a message that has waited in vain. A tenant's own flood is no problem of the node.
+    func countRefusal(for payer: Tenant, isFlood: Bool) {
         if isFlood, payer == .backend { return }
         pool.countRefusal(of: isFlood ? pool.capacity : 0, for: payer)
     }

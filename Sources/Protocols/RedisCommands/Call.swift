@@ -11,8 +11,8 @@ public import Wire
 /// What a plain GET or SET needs is inlinable, and passes no `Call` to a function that is not. So
 /// the shard keeps those two calls in registers.
 @safe public struct Call: ~Escapable {
-    public let facts: CommandFacts
-    @usableFromInline var words: RESPWords
+    public let facts: CommandMetadata
+    @usableFromInline var words: RESPArguments
     @usableFromInline var context: RESPContext
     /// Where this command's reply begins in `out`.
     @usableFromInline let replyStart: Int
@@ -23,7 +23,7 @@ public import Wire
     @inlinable @inline(__always)
     @_lifetime(copy words)
     public init(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         _ store: Immortal<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>,
         into out: UnsafeMutablePointer<RESPWriter>
     ) {
@@ -39,7 +39,7 @@ public import Wire
     /// A call that is only asked about, as by `effortUs`. What it writes as a reply is dropped.
     @_lifetime(copy words)
     public init(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         _ store: Immortal<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>
     ) {
         let dropped = unsafe scratch.pointee.dropped
@@ -65,7 +65,7 @@ public import Wire
 
     /// The same call with other words.
     @_lifetime(copy self, copy words)
-    func with(_ words: RESPWords) -> Call {
+    func with(_ words: RESPArguments) -> Call {
         var other = self
         other.words = words
         return other
@@ -119,11 +119,11 @@ public import Wire
             if unsafe store.reading(context.table, context.caller).admits(key) {
                 return .missing
             }
-            out.error(RedisError.noPermission)
+            out.writeError(RedisError.noPermission)
             return .refused
         }
         if unsafe !store.shows(record, to: context.caller) {
-            out.error(RedisError.noPermission)
+            out.writeError(RedisError.noPermission)
             return .refused
         }
         store.counts.hits &+= 1
@@ -139,7 +139,7 @@ public import Wire
         if unsafe store.reading(context.table, context.caller).admits(prefix: RawSpan()) {
             return true
         }
-        out.error(RedisError.noPermission)
+        out.writeError(RedisError.noPermission)
         return false
     }
 
@@ -218,7 +218,7 @@ public import Wire
     /// Replaces the reply so far with the reason for a refused write.
     @inlinable @inline(__always)
     func refuse(_ status: Reply.Status) {
-        out.replace(
+        out.replaceReply(
             from: replyStart, withError: RedisError.refusal(status, isInCluster: store.isInCluster))
     }
 

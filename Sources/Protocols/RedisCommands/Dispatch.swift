@@ -64,7 +64,8 @@ extension Call {
         case .expiretime: timeLeft(unitMs: 1000, isRelative: false)
         case .pexpiretime: timeLeft(unitMs: 1, isRelative: false)
         case .persist: persist()
-        case .dbsize: if mayReadTable() { out.integer(store.keyspace.count(of: context.table)) }
+        case .dbsize:
+            if mayReadTable() { out.writeInteger(store.keyspace.count(of: context.table)) }
         case .flushdb, .flushall: flush()
         // Lists.
         case .lpush: push(atFront: true, onlyExisting: false)
@@ -73,7 +74,7 @@ extension Call {
         case .rpushx: push(atFront: false, onlyExisting: true)
         case .lpop: pop(fromFront: true)
         case .rpop: pop(fromFront: false)
-        case .llen: if let list = lookList() { out.integer(list.count) }
+        case .llen: if let list = lookList() { out.writeInteger(list.count) }
         case .lrange: listRange()
         case .lmove, .rpoplpush, .blmove, .brpoplpush: moveElement()
         case .lmpop: popElements(waitsMs: nil)
@@ -128,8 +129,8 @@ extension Call {
         case .xautoclaim: claimIdleEntries()
         // The server.
         case .ping where words.count > 2: out.wrongArity(.ping)
-        case .ping where words.count == 1: out.simple("PONG")
-        case .ping, .echo: out.bulk(words[1])
+        case .ping where words.count == 1: out.writeSimpleString("PONG")
+        case .ping, .echo: out.writeBulk(words[1])
         case .command: commandCommand()
         case .debug: debug()
         default: runAllSlices()
@@ -176,7 +177,7 @@ extension Call {
     private func continueWalk(_ walk: inout MembersWalk) -> Bool {
         // Gathering keeps the target locked, so check the client's permission first.
         if !walk.hasBegun, facts.storesResult, !mayOverwrite(words[1]) {
-            out.error(RedisError.noPermission)
+            out.writeError(RedisError.noPermission)
             return true
         }
         switch facts.command {

@@ -30,7 +30,9 @@ extension Call {
     public static var commandEffortUsMax: Int { 70_000 }
 
     /// Why a command of over 1024 words has too many. Each limit allows about `commandEffortUsMax` of work.
-    public static func wordsRefusal(_ facts: CommandFacts, _ words: RESPWords) -> StaticString? {
+    public static func wordsRefusal(_ facts: CommandMetadata, _ words: RESPArguments)
+        -> StaticString?
+    {
         switch facts.command {
         case .lpush, .rpush, .lpushx, .rpushx, .mget, .mset, .msetnx, .exists, .touch, .del,
             .unlink:
@@ -102,7 +104,7 @@ extension Call {
     public func size() -> ValueSize {
         var size = ValueSize()
         let target = facts.targetPlace(words)
-        for place in facts.keys(words) where place != target {
+        for place in facts.keyIndices(in: words) where place != target {
             guard let value = unsafe peek(words[place], context.table) else { continue }
             size.bytes += unsafe value.bytes.count
             if value.kind == .list { size.count += unsafe ListForm(value.bytes).count }
@@ -118,7 +120,7 @@ extension Call {
         // Members processed per microsecond.
         let speed = facts.hasOneKey && !facts.flags.contains(.write) ? 32 : 4
         var effort = 0
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             guard let members = peekMembers(words[place], context.table) else { continue }
             // A reply or a result copies about 4 KiB per microsecond.
             let copyUs = members.bytes / 4096
@@ -140,13 +142,13 @@ extension Call {
         let used = unsafe ListForm(record.value).used
         let hasRange = facts.command == .lrange || facts.command == .ltrim
         if facts.command == .lindex || facts.command == .lset || hasRange,
-            let index = RESPNumber.integer(words[2])
+            let index = RESPNumber.parseInteger(words[2])
         {
             var fromStart = index < 0 ? Int64(count) + index : index
             guard fromStart < Int64(count) else { return 1 }
             if hasRange {
                 fromStart = max(0, fromStart)
-                guard let last = RESPNumber.integer(words[3]) else { return 1 }
+                guard let last = RESPNumber.parseInteger(words[3]) else { return 1 }
                 let end = min(Int64(count) - 1, last < 0 ? Int64(count) + last : last) + 1
                 guard end > fromStart else { return 1 }
                 // Both ends of the range are searched from the nearer end of the list.
@@ -163,9 +165,9 @@ extension Call {
     }
 }
 
-extension CommandFacts {
+extension CommandMetadata {
     /// The microseconds that the command takes if it goes through all of values of this size.
-    public func effort(_ words: RESPWords, on size: ValueSize) -> Int {
+    public func effort(_ words: RESPArguments, on size: ValueSize) -> Int {
         let copyUs = size.bytes / 256
         switch command {
         case .sort, .sortRO:
@@ -199,9 +201,9 @@ extension CommandFacts {
 
     /// Pops and random draws cost as much as they take. A negative count draws with repetition,
     /// and one member that arrives later in a transaction is enough for that.
-    private func effortOfTaking(_ words: RESPWords, from size: ValueSize) -> Int {
-        guard hasOneKey ? words.count > 2 : words[words.count - 2].isOption("count"),
-            let asked = RESPNumber.integer(words[hasOneKey ? 2 : words.count - 1])
+    private func effortOfTaking(_ words: RESPArguments, from size: ValueSize) -> Int {
+        guard hasOneKey ? words.count > 2 : words[words.count - 2].equalsOption("count"),
+            let asked = RESPNumber.parseInteger(words[hasOneKey ? 2 : words.count - 1])
         else { return 0 }
         let repeats = asked < 0 && !flags.contains(.write)
         let count = Int(min(asked.magnitude, UInt64(repeats ? 1 << 26 : size.count)))
@@ -213,11 +215,12 @@ extension CommandFacts {
     }
 
     /// The position of the key that the command fills from its other keys.
-    public func targetPlace(_ words: RESPWords) -> Int? {
+    public func targetPlace(_ words: RESPArguments) -> Int? {
         switch command {
         case .copy, .rename, .renamenx, .bitop: 2
         case .geosearchstore, .pfmerge: 1
-        case .sort, .georadius, .georadiusbymember: keys(words).first.flatMap { $0 > 1 ? $0 : nil }
+        case .sort, .georadius, .georadiusbymember:
+            keyIndices(in: words).first.flatMap { $0 > 1 ? $0 : nil }
         default: storesResult ? 1 : nil
         }
     }

@@ -20,7 +20,7 @@ extension Call {
             else { return }
             if reply.status == .deleted { deleted += 1 }
         }
-        out.integer(deleted)
+        out.writeInteger(deleted)
     }
 
     func countKeys() {
@@ -32,49 +32,49 @@ extension Call {
             case .record: found += 1
             }
         }
-        out.integer(found)
+        out.writeInteger(found)
     }
 
     func type() {
         switch look(words[1]) {
         case .refused: break
-        case .missing: out.simple("none")
+        case .missing: out.writeSimpleString("none")
         case .record(let record):
             switch unsafe record.kind {
-            case .json, .bytes: out.simple("string")
-            case .list: out.simple("list")
-            case .hash: out.simple("hash")
-            case .set: out.simple("set")
-            case .sortedSet: out.simple("zset")
-            case .log: out.simple("stream")
+            case .json, .bytes: out.writeSimpleString("string")
+            case .list: out.writeSimpleString("list")
+            case .hash: out.writeSimpleString("hash")
+            case .set: out.writeSimpleString("set")
+            case .sortedSet: out.writeSimpleString("zset")
+            case .log: out.writeSimpleString("stream")
             }
         }
     }
 
     func object() {
         let name = words[1]
-        if name.isOption("help"), words.count == 2 { return out.help(.object) }
+        if name.equalsOption("help"), words.count == 2 { return out.help(.object) }
         let isKnown =
-            name.isOption("encoding") || name.isOption("refcount")
-            || name.isOption("idletime")
-            || name.isOption("freq")
+            name.equalsOption("encoding") || name.equalsOption("refcount")
+            || name.equalsOption("idletime")
+            || name.equalsOption("freq")
         guard isKnown else { return out.unknownSubcommand(.object, name) }
         guard words.count == 3 else {
             return out.wrongSubcommandArity(.object, name)
         }
         let found = look(words[2])
         if case .refused = found { return }
-        guard case .record(let record) = found else { return out.null() }
-        if name.isOption("refcount") {
-            out.integer(1)
-        } else if name.isOption("idletime") {
-            unsafe out.integer(max(0, (store.wallMs - record.timestamp) / 1000))
-        } else if name.isOption("freq") {
-            out.error(
+        guard case .record(let record) = found else { return out.writeNull() }
+        if name.equalsOption("refcount") {
+            out.writeInteger(1)
+        } else if name.equalsOption("idletime") {
+            unsafe out.writeInteger(max(0, (store.wallMs - record.timestamp) / 1000))
+        } else if name.equalsOption("freq") {
+            out.writeError(
                 "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust."
             )
         } else {
-            unsafe out.bulk(encoding(of: record))
+            unsafe out.writeBulk(encoding(of: record))
         }
     }
 
@@ -85,7 +85,7 @@ extension Call {
         if unsafe record.kind.hasMembers { return unsafe encoding(of: Members(record.value)) }
         let text = unsafe text(record)
         let embeddedMax = 44
-        if RESPNumber.integer(text) != nil { return "int" }
+        if RESPNumber.parseInteger(text) != nil { return "int" }
         return text.count <= embeddedMax ? "embstr" : "raw"
     }
 
@@ -102,7 +102,7 @@ extension Call {
             guard Int64(members.count) <= numbersMax else { return "hashtable" }
             var areNumbers = true
             unsafe members.each(all) {
-                areNumbers = areNumbers && RESPNumber.integer($0.name) != nil
+                areNumbers = areNumbers && RESPNumber.parseInteger($0.name) != nil
             }
             return areNumbers ? "intset" : "hashtable"
         }
@@ -121,12 +121,12 @@ extension Call {
 
     /// The kind of value for a type name that TYPE returns.
     private static func kind(named word: RawSpan) -> ValueKind? {
-        if word.isOption("string") { return .bytes }
-        if word.isOption("list") { return .list }
-        if word.isOption("hash") { return .hash }
-        if word.isOption("set") { return .set }
-        if word.isOption("stream") { return .log }
-        return word.isOption("zset") ? .sortedSet : nil
+        if word.equalsOption("string") { return .bytes }
+        if word.equalsOption("list") { return .list }
+        if word.equalsOption("hash") { return .hash }
+        if word.equalsOption("set") { return .set }
+        if word.equalsOption("stream") { return .log }
+        return word.equalsOption("zset") ? .sortedSet : nil
     }
 
     // MARK: Renaming and copying
@@ -141,10 +141,10 @@ extension Call {
                 return true
             }
             guard walk.isChanging else {
-                out.error("ERR no such key")
+                out.writeError("ERR no such key")
                 return true
             }
-            if onlyNew { out.integer(1) } else { out.ok() }
+            if onlyNew { out.writeInteger(1) } else { out.writeOK() }
             return true
         }
         if !walk.isChanging {
@@ -172,22 +172,22 @@ extension Call {
         } else {
             guard delete(source, event: .renameFrom) else { return true }
         }
-        if onlyNew { out.integer(1) } else { out.ok() }
+        if onlyNew { out.writeInteger(1) } else { out.writeOK() }
         return true
     }
 
     /// Checks whether a rename should go ahead. False: the reply has been written.
     private func mayRename(_ source: RawSpan, _ target: RawSpan, _ onlyNew: Bool) -> Bool {
         if source.equals(target) {
-            if onlyNew { out.integer(0) } else { out.ok() }
+            if onlyNew { out.writeInteger(0) } else { out.writeOK() }
             return false
         }
         if onlyNew, isThere(target) {
-            out.integer(0)
+            out.writeInteger(0)
             return false
         }
         guard mayOverwrite(source), mayOverwrite(target) else {
-            out.error(RedisError.noPermission)
+            out.writeError(RedisError.noPermission)
             return false
         }
         return true
@@ -216,7 +216,7 @@ extension Call {
             return false
         }
         guard unsafe Log(record).hasParts else { return true }
-        out.error(
+        out.writeError(
             "ERR a stream cannot be renamed, moved or copied once it has had 16 KiB of entries, a group, a producer or keep_for"
         )
         return false
@@ -277,24 +277,24 @@ extension Call {
         guard let options = walk.copyOptions else { return true }
         let target = inTable(options.table)
         if options.table == context.table, words[1].equals(words[2]) {
-            out.error(Self.sameObjects)
+            out.writeError(Self.sameObjects)
             return true
         }
         let found = look(words[1])
         guard case .record(let record) = found else {
             if target.endWithoutSource(walk, found, words[2]) {
-                out.integer(walk.isChanging ? 1 : 0)
+                out.writeInteger(walk.isChanging ? 1 : 0)
             }
             return true
         }
         if !walk.isChanging, !options.replaces, target.isThere(words[2]) {
-            out.integer(0)
+            out.writeInteger(0)
             return true
         }
         switch unsafe target.copy(&walk, record, to: words[2], .copyTo) {
         case .more: return false
         case .refused: break
-        case .done: out.integer(1)
+        case .done: out.writeInteger(1)
         }
         return true
     }
@@ -306,9 +306,9 @@ extension Call {
         let found = look(key)
         if case .refused = found { return }
         guard case .record(let record) = found, !target.isThere(key) else {
-            return out.integer(0)
+            return out.writeInteger(0)
         }
-        guard mayOverwrite(key) else { return out.error(RedisError.noPermission) }
+        guard mayOverwrite(key) else { return out.writeError(RedisError.noPermission) }
         guard unsafe store.hasJournalRoom(changes: 2, valueBytes: record.valueCount) else {
             return refuse(.unwritable)
         }
@@ -316,7 +316,7 @@ extension Call {
         guard case .done = unsafe target.copy(&walk, record, to: key, .moveTo),
             delete(key, event: .moveFrom)
         else { return }
-        out.integer(1)
+        out.writeInteger(1)
     }
 
     /// Where COPY, MOVE or RENAME writes, and whether it may replace a record there. nil: the error
@@ -326,7 +326,7 @@ extension Call {
         if facts.command == .move {
             guard let table = database(words[2]) else { return nil }
             guard table != context.table else {
-                out.error(Self.sameObjects)
+                out.writeError(Self.sameObjects)
                 return nil
             }
             options.table = table
@@ -334,14 +334,14 @@ extension Call {
         var place = 3
         while place < words.count {
             let option = words[place]
-            if option.isOption("replace") {
+            if option.equalsOption("replace") {
                 options.replaces = true
-            } else if option.isOption("db"), place + 1 < words.count {
+            } else if option.equalsOption("db"), place + 1 < words.count {
                 guard let table = database(words[place + 1]) else { return nil }
                 options.table = table
                 place += 1
             } else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
             place += 1
@@ -357,7 +357,7 @@ extension Call {
     private func database(_ word: RawSpan) -> TableNumber? {
         guard let number = integer(word) else { return nil }
         if let table = store.databaseTable(number, beside: context.table) { return table }
-        out.error("ERR DB index is out of range")
+        out.writeError("ERR DB index is out of range")
         return nil
     }
 
@@ -370,23 +370,24 @@ extension Call {
         var onlyEarlier = false
         for place in 3..<max(3, words.count) {
             let option = words[place]
-            if option.isOption("nx") {
+            if option.equalsOption("nx") {
                 onlyWithout = true
-            } else if option.isOption("xx") {
+            } else if option.equalsOption("xx") {
                 onlyWith = true
-            } else if option.isOption("gt") {
+            } else if option.equalsOption("gt") {
                 onlyLater = true
-            } else if option.isOption("lt") {
+            } else if option.equalsOption("lt") {
                 onlyEarlier = true
             } else {
                 return out.error("ERR Unsupported option ", word: option)
             }
         }
         if onlyWithout, onlyWith || onlyLater || onlyEarlier {
-            return out.error("ERR NX and XX, GT or LT options at the same time are not compatible")
+            return out.writeError(
+                "ERR NX and XX, GT or LT options at the same time are not compatible")
         }
         if onlyLater, onlyEarlier {
-            return out.error("ERR GT and LT options at the same time are not compatible")
+            return out.writeError("ERR GT and LT options at the same time are not compatible")
         }
         guard let number = integer(words[2]) else { return }
         guard number <= Int64.max / unitMs, number >= Int64.min / unitMs else {
@@ -397,15 +398,15 @@ extension Call {
         if overflows { return badExpiry() }
         let found = look(words[1])
         if case .refused = found { return }
-        guard case .record(let record) = found else { return out.integer(0) }
+        guard case .record(let record) = found else { return out.writeInteger(0) }
         let current = unsafe record.expiresAt
         if onlyWithout && current != 0 || onlyWith && current == 0
             || onlyLater && (current == 0 || time <= current)
             || onlyEarlier && current != 0 && time >= current
         {
-            return out.integer(0)
+            return out.writeInteger(0)
         }
-        if expire(words[1], at: time) { out.integer(1) }
+        if expire(words[1], at: time) { out.writeInteger(1) }
     }
 
     /// Sets a key's expiry. A time in the past deletes the key. False: the write was refused.
@@ -420,21 +421,21 @@ extension Call {
     func timeLeft(unitMs: Int64, isRelative: Bool) {
         let found = look(words[1])
         if case .refused = found { return }
-        guard case .record(let record) = found else { return out.integer(-2) }
-        guard unsafe record.expiresAt != 0 else { return out.integer(-1) }
+        guard case .record(let record) = found else { return out.writeInteger(-2) }
+        guard unsafe record.expiresAt != 0 else { return out.writeInteger(-1) }
         let time = unsafe isRelative ? max(0, record.expiresAt - store.wallMs) : record.expiresAt
         // Rounds as Redis does. `UInt64` prevents an overflow at the latest possible expiry.
-        out.integer(unitMs == 1 ? time : Int64((UInt64(time) + 500) / UInt64(unitMs)))
+        out.writeInteger(unitMs == 1 ? time : Int64((UInt64(time) + 500) / UInt64(unitMs)))
     }
 
     func persist() {
         let found = look(words[1])
         if case .refused = found { return }
         guard case .record(let record) = found, unsafe record.expiresAt != 0 else {
-            return out.integer(0)
+            return out.writeInteger(0)
         }
         let isDone = unsafe write(command(.expire, words[1], expiry: .never), event: .persist)
-        if isDone { out.integer(1) }
+        if isDone { out.writeInteger(1) }
     }
 
     // MARK: All keys
@@ -451,7 +452,7 @@ extension Call {
         // The number of keys is known only at the end, so the head of the array is inserted last.
         if walk.last.isEmpty { walk.replyStart = out.count }
         let everything = pattern.count == 1 && pattern[0] == UInt8(ascii: "*")
-        let prefix = pattern.extracting(..<min(Glob.plainCount(pattern), Key.bytesMax))
+        let prefix = pattern.extracting(..<min(Glob.literalPrefixLength(pattern), Key.bytesMax))
         let isAtEnd = unsafe walk.last.withUnsafeBytes { last in
             var page = unsafe store.keyspace.list(
                 context.table, prefix: prefix, after: last.bytes, steps: steps)
@@ -462,7 +463,7 @@ extension Call {
                     continue
                 }
                 walk.found += 1
-                unsafe out.bulk(record.key)
+                unsafe out.writeBulk(record.key)
             }
             if !page.isAtEnd, let record = unsafe page.last { walk.next = unsafe Array(record.key) }
             return page.isAtEnd
@@ -491,7 +492,7 @@ extension Call {
             guard unsafe record.expiresAt == 0 || record.expiresAt > store.wallMs,
                 unsafe access.covers(record), unsafe primaryGroups?.has(record) != false
             else { continue }
-            return unsafe out.bulk(record.key)
+            return unsafe out.writeBulk(record.key)
         }
         // This client can read almost none of the keys: return the first that it can read.
         var page = store.keyspace.list(
@@ -501,9 +502,9 @@ extension Call {
             guard unsafe access.covers(record), unsafe primaryGroups?.has(record) != false else {
                 continue
             }
-            return unsafe out.bulk(record.key)
+            return unsafe out.writeBulk(record.key)
         }
-        out.null()
+        out.writeNull()
     }
 
     /// After this time, SCAN reads no further page.
@@ -511,7 +512,7 @@ extension Call {
 
     func scan() {
         guard var cursor = ScanCursor(words[1]) else {
-            return out.error("ERR invalid cursor")
+            return out.writeError("ERR invalid cursor")
         }
         var patternPlace: Int? = nil
         var wanted: Int64 = 10
@@ -520,19 +521,19 @@ extension Call {
         var place = 2
         while place < words.count {
             let option = words[place]
-            guard place + 1 < words.count else { return out.error(RedisError.syntax) }
+            guard place + 1 < words.count else { return out.writeError(RedisError.syntax) }
             let value = words[place + 1]
-            if option.isOption("count") {
+            if option.equalsOption("count") {
                 guard let number = integer(value) else { return }
-                guard number >= 1 else { return out.error(RedisError.syntax) }
+                guard number >= 1 else { return out.writeError(RedisError.syntax) }
                 wanted = number
-            } else if option.isOption("match") {
+            } else if option.equalsOption("match") {
                 patternPlace = place + 1
-            } else if option.isOption("type") {
+            } else if option.equalsOption("type") {
                 kind = Self.kind(named: value)
                 hasUnknownKind = kind == nil
             } else {
-                return out.error(RedisError.syntax)
+                return out.writeError(RedisError.syntax)
             }
             place += 2
         }
@@ -577,22 +578,22 @@ extension Call {
                     }
                     guard unsafe access.covers(record) else { return }
                     found += 1
-                    unsafe out.bulk(record.key)
+                    unsafe out.writeBulk(record.key)
                 }
             }
             if !isMore {
                 cursor = store.shard + 1 < shards ? ScanCursor(shard: store.shard + 1) : .end
             }
         }
-        out.insertScanHead(cursor: cursor.text, found, at: start)
+        out.insertScanHead(cursor: cursor.text, count: found, at: start)
     }
 
     // MARK: Emptying
 
     func flush() {
-        if words.count > 2 { return out.error(RedisError.syntax) }
-        if words.count == 2, !words[1].isOption("async"), !words[1].isOption("sync") {
-            return out.error(RedisError.syntax)
+        if words.count > 2 { return out.writeError(RedisError.syntax) }
+        if words.count == 2, !words[1].equalsOption("async"), !words[1].equalsOption("sync") {
+            return out.writeError(RedisError.syntax)
         }
         if facts.command == .flushdb {
             store.clear(context.table)
@@ -602,7 +603,7 @@ extension Call {
                 if let table = store.tables.number(ofDatabase: database) { store.clear(table) }
             }
         }
-        out.ok()
+        out.writeOK()
     }
 }
 

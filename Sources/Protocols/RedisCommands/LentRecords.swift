@@ -8,7 +8,7 @@ public import Wire
 @safe public struct LentRecords {
     private var blocks: [[UInt8]: UnsafeRawBufferPointer] = unsafe [:]
 
-    public init(_ message: RESPWords) {
+    public init(_ message: RESPArguments) {
         let first = 2 + Self.command(in: message).count
         for place in stride(from: first, to: message.count, by: 2) {
             unsafe blocks[Array(message[place])] = unsafe message[place + 1].unsafeBuffer
@@ -16,9 +16,9 @@ public import Wire
     }
 
     @_lifetime(copy message)
-    public static func command(in message: RESPWords) -> RESPWords {
-        let count = Int(RESPNumber.integer(message[1]) ?? 0)
-        return message.part(3..<(2 + count))
+    public static func command(in message: RESPArguments) -> RESPArguments {
+        let count = Int(RESPNumber.parseInteger(message[1]) ?? 0)
+        return message.slice(3..<(2 + count))
     }
 
     /// The key's `RecordBlock`; empty if the key does not exist. nil: the key was not lent.

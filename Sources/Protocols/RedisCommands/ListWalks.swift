@@ -80,17 +80,17 @@ extension Call {
     func listIndex(_ walk: inout ListWalk, _ steps: Int) -> Bool {
         guard let list = lookList() else { return true }
         guard list.count > 0 else {
-            out.null()
+            out.writeNull()
             return true
         }
         guard let number = integer(words[2]) else { return true }
         let index = number < 0 ? Int64(list.count) + number : number
         guard index >= 0, index < Int64(list.count) else {
-            out.null()
+            out.writeNull()
             return true
         }
         guard unsafe reach(Int(index), &walk, list, steps) else { return false }
-        unsafe out.bulk(list.element(at: walk.cursor.place).bytes)
+        unsafe out.writeBulk(list.element(at: walk.cursor.place).bytes)
         return true
     }
 
@@ -101,7 +101,7 @@ extension Call {
             guard unsafe reach(range.lowerBound, &walk, list, steps) else { return false }
             walk.first = walk.cursor.place
             walk.replyStart = out.count
-            out.array(range.count)
+            out.beginArray(range.count)
         }
         let from = walk.cursor.place
         var left = steps
@@ -118,13 +118,13 @@ extension Call {
     func listSet(_ walk: inout ListWalk, _ steps: Int) -> Bool {
         guard let list = lookList() else { return true }
         guard list.count > 0 else {
-            out.error("ERR no such key")
+            out.writeError("ERR no such key")
             return true
         }
         guard let number = integer(words[2]) else { return true }
         let index = number < 0 ? Int64(list.count) + number : number
         guard index >= 0, index < Int64(list.count) else {
-            out.error("ERR index out of range")
+            out.writeError("ERR index out of range")
             return true
         }
         guard unsafe reach(Int(index), &walk, list, steps) else { return false }
@@ -132,7 +132,7 @@ extension Call {
         let next = unsafe list.element(at: place).next
         let change = unsafe ListSplice(
             place: place, removed: next - place, inserted: encoded(words[3]), countChange: 0)
-        if unsafe splice(words[1], change, .lset) { out.ok() }
+        if unsafe splice(words[1], change, .lset) { out.writeOK() }
         return true
     }
 
@@ -145,13 +145,13 @@ extension Call {
         let start = max(0, begin < 0 ? count + begin : begin)
         let stop = min(count - 1, end < 0 ? count + end : end)
         if count == 0 || (start == 0 && stop == count - 1) {
-            out.ok()
+            out.writeOK()
             return true
         }
         guard start <= stop, start < count else {
             let change = ListSplice(place: 0, removed: list.used, countChange: -list.count)
             if unsafe splice(words[1], change, .ltrim, isLast: true) {
-                out.ok()
+                out.writeOK()
             }
             return true
         }
@@ -165,7 +165,7 @@ extension Call {
         }
         let kept = from..<walk.cursor.place
         if unsafe trim(words[1], list, to: kept, elements: Int(start)...Int(stop)) {
-            out.ok()
+            out.writeOK()
         }
         return true
     }
@@ -222,14 +222,14 @@ extension Call {
     // MARK: By element
 
     func listInsert(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        let isBefore = words[2].isOption("before")
-        guard isBefore || words[2].isOption("after") else {
-            out.error(RedisError.syntax)
+        let isBefore = words[2].equalsOption("before")
+        guard isBefore || words[2].equalsOption("after") else {
+            out.writeError(RedisError.syntax)
             return true
         }
         guard let list = lookList() else { return true }
         guard list.count > 0 else {
-            out.integer(0)
+            out.writeInteger(0)
             return true
         }
         var left = steps
@@ -238,14 +238,14 @@ extension Call {
                 words[3].unsafeBuffer, &walk.cursor, isForward: true, steps: &left)
         else {
             guard walk.cursor.place == list.used else { return false }
-            out.integer(-1)
+            out.writeInteger(-1)
             return true
         }
         let count = list.count + 1
         let change = unsafe ListSplice(
             place: isBefore ? pivot.lowerBound : pivot.upperBound, removed: 0,
             inserted: encoded(words[4]), countChange: 1)
-        if unsafe splice(words[1], change, .linsert) { out.integer(count) }
+        if unsafe splice(words[1], change, .linsert) { out.writeInteger(count) }
         return true
     }
 
@@ -267,7 +267,7 @@ extension Call {
             guard isAtEnd || walk.removedCount >= most else { return false }
         }
         guard let first = walk.removed.first, let last = walk.removed.last else {
-            out.integer(0)
+            out.writeInteger(0)
             return true
         }
         guard unsafe join(&walk, list, isForward, steps) else { return false }
@@ -278,7 +278,7 @@ extension Call {
                 place: place, removed: end - place, inserted: kept, countChange: -walk.removedCount)
             return unsafe splice(words[1], change, .lrem, isLast: walk.removedCount == list.count)
         }
-        if isDone { out.integer(walk.removedCount) }
+        if isDone { out.writeInteger(walk.removedCount) }
         return true
     }
 
@@ -307,7 +307,7 @@ extension Call {
             let list = lookList()
         else { return true }
         guard list.count > 0 else {
-            if options.count != nil { out.array(0) } else { out.null() }
+            if options.count != nil { out.beginArray(0) } else { out.writeNull() }
             return true
         }
         let isForward = options.rank > 0
@@ -332,7 +332,7 @@ extension Call {
                 walk.toSkip -= 1
                 continue
             }
-            out.integer(isForward ? walk.cursor.index - 1 : walk.cursor.index)
+            out.writeInteger(isForward ? walk.cursor.index - 1 : walk.cursor.index)
             guard let count = options.count else { return true }
             walk.found += 1
             isEnough = count > 0 && walk.found == count
@@ -342,7 +342,7 @@ extension Call {
         if options.count != nil {
             out.insertArrayHead(Int(walk.found), at: walk.replyStart)
         } else {
-            out.null()
+            out.writeNull()
         }
         return true
     }
@@ -352,33 +352,33 @@ extension Call {
         var options = ListWalk.PositionOptions()
         for place in stride(from: 3, to: words.count, by: 2) {
             guard place + 1 < words.count else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
             let value = words[place + 1]
-            if words[place].isOption("rank") {
+            if words[place].equalsOption("rank") {
                 guard let number = integer(value) else { return nil }
                 if number == 0 {
-                    out.error(
+                    out.writeError(
                         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from the end of the list"
                     )
                     return nil
                 }
                 options.rank = number
-            } else if words[place].isOption("count") {
-                guard let number = RESPNumber.integer(value), number >= 0 else {
-                    out.error("ERR COUNT can't be negative")
+            } else if words[place].equalsOption("count") {
+                guard let number = RESPNumber.parseInteger(value), number >= 0 else {
+                    out.writeError("ERR COUNT can't be negative")
                     return nil
                 }
                 options.count = number
-            } else if words[place].isOption("maxlen") {
-                guard let number = RESPNumber.integer(value), number >= 0 else {
-                    out.error("ERR MAXLEN can't be negative")
+            } else if words[place].equalsOption("maxlen") {
+                guard let number = RESPNumber.parseInteger(value), number >= 0 else {
+                    out.writeError("ERR MAXLEN can't be negative")
                     return nil
                 }
                 options.lookedMax = number
             } else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
         }

@@ -15,7 +15,7 @@ extension Call {
         case .missing: return unsafe ListForm(UnsafeRawBufferPointer(start: nil, count: 0))
         case .record(let record):
             guard unsafe record.kind == .list else {
-                out.error(RedisError.wrongType)
+                out.writeError(RedisError.wrongType)
                 return nil
             }
             return unsafe ListForm(record.value)
@@ -34,14 +34,14 @@ extension Call {
         if facts.command == .lmove || facts.command == .blmove {
             guard
                 (3...4).allSatisfy({
-                    words[$0].isOption("left") || words[$0].isOption("right")
+                    words[$0].equalsOption("left") || words[$0].equalsOption("right")
                 })
             else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
-            fromFront = words[3].isOption("left")
-            toFront = words[4].isOption("left")
+            fromFront = words[3].equalsOption("left")
+            toFront = words[4].equalsOption("left")
         }
         guard facts.flags.contains(.blocking) else { return (fromFront, toFront, nil) }
         return timeoutMs(words[words.count - 1]).map { (fromFront, toFront, $0) }
@@ -70,7 +70,7 @@ extension Call {
 
     func push(atFront: Bool, onlyExisting: Bool) {
         guard let list = lookList() else { return }
-        if onlyExisting, list.count == 0 { return out.integer(0) }
+        if onlyExisting, list.count == 0 { return out.writeInteger(0) }
         let count = list.count + words.count - 2
         var bytes = 0
         for place in 2..<words.count { bytes += ListForm.elementBytes(words[place].count) }
@@ -85,7 +85,7 @@ extension Call {
             place: atFront ? 0 : list.used, removed: 0, inserted: UnsafeRawBufferPointer(room),
             countChange: words.count - 2)
         if unsafe splice(words[1], change, atFront ? .lpush : .rpush) {
-            out.integer(count)
+            out.writeInteger(count)
         }
     }
 
@@ -93,19 +93,19 @@ extension Call {
         guard words.count <= 3 else { return out.wrongArity(facts.command) }
         var wanted: Int64? = nil
         if words.count == 3 {
-            guard let number = RESPNumber.integer(words[2]), number >= 0 else {
-                return out.error("ERR value is out of range, must be positive")
+            guard let number = RESPNumber.parseInteger(words[2]), number >= 0 else {
+                return out.writeError("ERR value is out of range, must be positive")
             }
             wanted = number
         }
         guard let list = lookList() else { return }
         guard list.count > 0 else {
-            if wanted != nil { out.nullArray() } else { out.null() }
+            if wanted != nil { out.writeNullArray() } else { out.writeNull() }
             return
         }
-        if wanted == 0 { return out.array(0) }
+        if wanted == 0 { return out.beginArray(0) }
         let taken = Int(min(wanted ?? 1, Int64(list.count)))
-        if wanted != nil { out.array(taken) }
+        if wanted != nil { out.beginArray(taken) }
         unsafe popIntoReply(taken, from: list, words[1], fromFront: fromFront)
     }
 
@@ -118,14 +118,14 @@ extension Call {
         guard let target = lookList(words[2]) else { return }
         guard isSame || mayOverwrite(words[2]),
             mayOverwrite(words[1])
-        else { return out.error(RedisError.noPermission) }
+        else { return out.writeError(RedisError.noPermission) }
         let place = unsafe fromFront ? 0 : source.place(before: source.used)
         let (bytes, next) = unsafe source.element(at: place)
         guard store.hasJournalRoom(changes: 2, valueBytes: bytes.count * 2) else {
             return refuse(.unwritable)
         }
         let element = unsafe encoded(bytes.bytes)
-        unsafe out.bulk(bytes)
+        unsafe out.writeBulk(bytes)
         let removal = ListSplice(place: place, removed: next - place, countChange: -1)
         if isSame {
             guard source.count > 1, fromFront != toFront else { return }
@@ -162,15 +162,15 @@ extension Call {
         if list.used > ReplyMemory.inlineBytesMax {
             let end = unsafe list.place(of: range.upperBound)
             if end - place > ReplyMemory.inlineBytesMax {
-                out.array(range.count)
+                out.beginArray(range.count)
                 _ = unsafe longRange(list, place..<end, from: replyStart)
                 return
             }
         }
-        out.array(range.count)
+        out.beginArray(range.count)
         for _ in range {
             let (bytes, next) = unsafe list.element(at: place)
-            unsafe out.bulk(bytes)
+            unsafe out.writeBulk(bytes)
             place = next
         }
     }
@@ -186,7 +186,7 @@ extension Call {
         let start = max(0, first < 0 ? count + first : first)
         let stop = min(count - 1, last < 0 ? count + last : last)
         guard start <= stop, start < count else {
-            out.array(0)
+            out.beginArray(0)
             return nil
         }
         return (list, Int(start)..<(Int(stop) + 1))

@@ -19,14 +19,14 @@ extension Call {
             unsafe list.copy(
                 places,
                 to: UnsafeMutableRawBufferPointer(
-                    start: $0.reserve(places.count), count: places.count))
+                    start: $0.appendUninitialized(places.count), count: places.count))
         }
         guard let elements else {
             store.replyMemory.callForRoom()
-            out.replace(from: start, withError: RedisError.outOfRoom)
+            out.replaceReply(from: start, withError: RedisError.outOfRoom)
             return false
         }
-        out.insert(elements, 0..<elements.count)
+        out.insertReference(to: elements, range: 0..<elements.count)
         return true
     }
 
@@ -35,7 +35,7 @@ extension Call {
     func ensureRoomToCopy(_ bytes: Int) -> Bool {
         guard bytes > store.limits.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
         if store.replyMemory.admits(bytes) { return true }
-        out.replace(from: replyStart, withError: RedisError.outOfRoom)
+        out.replaceReply(from: replyStart, withError: RedisError.outOfRoom)
         return false
     }
 
@@ -60,10 +60,10 @@ extension CommandScratch {
     {
         guard out.inserts.count < Self.insertsMax else {
             guard unsafe store.replyMemory.admits(record.valueCount) else {
-                out.error(RedisError.outOfRoom)
+                out.writeError(RedisError.outOfRoom)
                 return false
             }
-            unsafe out.bulk(text(record))
+            unsafe out.writeBulk(text(record))
             return true
         }
         let name = unsafe SharedTexts.Name(
@@ -79,11 +79,11 @@ extension CommandScratch {
             }
         }
         guard let value else {
-            out.error(RedisError.outOfRoom)
+            out.writeError(RedisError.outOfRoom)
             return false
         }
         out.beginBulk(value.count - 2)
-        out.insert(value, 0..<value.count)
+        out.insertReference(to: value, range: 0..<value.count)
         return true
     }
 }

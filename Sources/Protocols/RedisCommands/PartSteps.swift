@@ -10,33 +10,33 @@ extension Call {
         switch context.step {
         case .stamp:
             guard let stamp = store.stamp(words[1], context.table, for: context.caller) else {
-                return out.error(RedisError.noPermission)
+                return out.writeError(RedisError.noPermission)
             }
-            out.bulk("\(stamp)")
+            out.writeBulk("\(stamp)")
         case .check where facts.readsStreams: checkStreamRead()
         case .check, .allow:
             for place in stride(from: 1, to: words.count, by: Int(facts.keyStep)) {
                 if facts.command == .msetnx, isThere(words[place]) {
-                    return out.integer(0)
+                    return out.writeInteger(0)
                 }
                 if let status = refusal(ofReplacing: place) { return refuse(status) }
             }
-            if context.step == .allow { return out.ok() }
+            if context.step == .allow { return out.writeOK() }
             var bytes = Store.journalBytes(changes: (words.count - 1) / Int(facts.keyStep))
             for place in 1..<words.count { bytes += words[place].count }
             guard store.keepJournalRoom(bytes, for: context.transaction) else {
                 return refuse(.unwritable)
             }
-            out.ok()
+            out.writeOK()
         case .lend: lend()
         case .dump:
             let found = look(words[1])
             if case .refused = found { return }
-            guard case .record(let record) = found else { return out.null() }
+            guard case .record(let record) = found else { return out.writeNull() }
             guard unsafe mayLeaveKey(record) else { return }
             if facts.command != .copy {
                 guard mayOverwrite(words[1]) else {
-                    return out.error(RedisError.noPermission)
+                    return out.writeError(RedisError.noPermission)
                 }
                 guard
                     store.keepJournalRoom(Store.journalBytes(changes: 1), for: context.transaction)
@@ -47,7 +47,7 @@ extension Call {
             unsafe writeBlock(record)
         case .restore:
             if words[3][0] == UInt8(ascii: "0"), isThere(words[1]) {
-                return out.integer(0)
+                return out.writeInteger(0)
             }
             let block = words[2]
             let (value, expiresAt) = unsafe RecordBlock.read(block.unsafeBuffer)
@@ -58,7 +58,7 @@ extension Call {
                 case .move: .moveTo
                 default: .renameTo
                 }
-            if unsafe writeCopy(value, to: words[1], expiry, event) { out.integer(1) }
+            if unsafe writeCopy(value, to: words[1], expiry, event) { out.writeInteger(1) }
         default: invariant(false, "a step that needs the shard was given to a call")
         }
     }
@@ -66,14 +66,14 @@ extension Call {
     /// Replies with the record of each key as a block, or with null for a missing key.
     private func lend() {
         var bytes = 0
-        out.array(words.count - 1)
+        out.beginArray(words.count - 1)
         for place in 1..<words.count {
             let before = out.count
             switch look(words[place]) {
             case .refused:
                 // Drop the earlier output, so that the reply is only the error.
                 return out.remove(from: replyStart, to: before)
-            case .missing: out.null()
+            case .missing: out.writeNull()
             case .record(let record):
                 bytes += unsafe record.written.count
                 guard ensureRoomToCopy(bytes) else { return }
@@ -85,7 +85,9 @@ extension Call {
     private func writeBlock(_ record: Record) {
         let count = unsafe RecordBlock.headBytes + record.written.count
         out.beginBulk(count)
-        if let room = unsafe out.room(count) { unsafe RecordBlock.write(record, to: room) }
+        if let room = unsafe out.appendUninitialized(count) {
+            unsafe RecordBlock.write(record, to: room)
+        }
         out.endLine()
     }
 }

@@ -9,13 +9,13 @@ extension Call {
     func dump() {
         switch look(words[1]) {
         case .refused: break
-        case .missing: out.null()
+        case .missing: out.writeNull()
         case .record(let record):
             guard let value = unsafe store.redisValue(of: record) else {
-                return out.error(Self.missingPage)
+                return out.writeError(Self.missingPage)
             }
             let payload = RDBPayload.make(value, dialect: store.durability.dumpDialect)
-            out.bulk(payload)
+            out.writeBulk(payload)
         }
     }
 
@@ -26,35 +26,35 @@ extension Call {
         while place < words.count {
             let option = words[place]
             let hasNext = place + 1 < words.count
-            if option.isOption("replace") {
+            if option.equalsOption("replace") {
                 replaces = true
-            } else if option.isOption("absttl") {
+            } else if option.equalsOption("absttl") {
                 isAbsolute = true
-            } else if hasNext, option.isOption("idletime") || option.isOption("freq") {
+            } else if hasNext, option.equalsOption("idletime") || option.equalsOption("freq") {
                 // IDLETIME and FREQ are validated but ignored.
                 guard let number = integer(words[place + 1]) else { return }
-                guard number >= 0, option.isOption("idletime") || number <= 255 else {
-                    return option.isOption("freq")
-                        ? out.error("ERR Invalid FREQ value, must be >= 0 and <= 255")
-                        : out.error("ERR Invalid IDLETIME value, must be >= 0")
+                guard number >= 0, option.equalsOption("idletime") || number <= 255 else {
+                    return option.equalsOption("freq")
+                        ? out.writeError("ERR Invalid FREQ value, must be >= 0 and <= 255")
+                        : out.writeError("ERR Invalid IDLETIME value, must be >= 0")
                 }
                 place += 1
             } else {
-                return out.error(RedisError.syntax)
+                return out.writeError(RedisError.syntax)
             }
             place += 1
         }
         if !replaces, isThere(words[1]) {
-            return out.error("BUSYKEY Target key name already exists.")
+            return out.writeError("BUSYKEY Target key name already exists.")
         }
         guard let ttl = integer(words[2]) else { return }
-        guard ttl >= 0 else { return out.error("ERR Invalid TTL value, must be >= 0") }
+        guard ttl >= 0 else { return out.writeError("ERR Invalid TTL value, must be >= 0") }
         let (endMs, overflows) = ttl.addingReportingOverflow(isAbsolute ? 0 : store.wallMs)
         if overflows { return badExpiry() }
         // Limit the size of a collection, because its members are sorted in one turn. The payload's
         // first byte is its type; 0 is a string.
         if context.caller.isOrdinaryUser, words[3].count > 64 * 1024, words[3][0] != 0 {
-            return out.error(
+            return out.writeError(
                 "ERR only the admin may restore a collection over 64 KiB: AUTH as admin")
         }
         let limits = RDBLimits(
@@ -66,13 +66,13 @@ extension Call {
             read = try RDBPayload.read(words[3], limits)
         } catch {
             return error == .footer
-                ? out.error("ERR DUMP payload version or checksum are wrong")
-                : out.error("ERR Bad data format")
+                ? out.writeError("ERR DUMP payload version or checksum are wrong")
+                : out.writeError("ERR Bad data format")
         }
         let expiry: Expiry = ttl == 0 ? .never : .at(endMs)
         if case .stream(let stream) = read { return restore(stream, expiry) }
         guard let (kind, bytes) = DumpImport.value(of: read) else { return }
-        if put(words[1], kind, bytes.bytes, expiry: expiry, event: .restore) { out.ok() }
+        if put(words[1], kind, bytes.bytes, expiry: expiry, event: .restore) { out.writeOK() }
     }
 
     /// A stream takes several writes, and nothing brings back the value that it replaces.
@@ -88,11 +88,11 @@ extension Call {
         defer { store.endLogWrites(hasBegun) }
         let deletion = unsafe command(.delete, words[1])
         guard unsafe write(deletion, event: nil) else { return }
-        if case .at(let endMs) = expiry, endMs <= store.wallMs { return out.ok() }
+        if case .at(let endMs) = expiry, endMs <= store.wallMs { return out.writeOK() }
         let status = unsafe store.restore(stream, creation)
         if status == .done {
             note(.restore, words[1])
-            out.ok()
+            out.writeOK()
         } else {
             unsafe write(deletion, event: nil)
             refuse(log: status)

@@ -52,24 +52,24 @@ extension RESPWriter {
     /// Parses an integer. nil: the error has been written.
     @inline(__always)
     public mutating func requireInteger(_ word: RawSpan) -> Int64? {
-        if let number = RESPNumber.integer(word) { return number }
-        error(RedisError.notInteger)
+        if let number = RESPNumber.parseInteger(word) { return number }
+        writeError(RedisError.notInteger)
         return nil
     }
 
     /// An error with a text of the node's own in it.
     public mutating func error(_ head: StaticString, _ text: String, _ tail: StaticString = "") {
-        begin(error: head)
-        add(text)
-        add(tail)
+        beginError(head)
+        writeRaw(text)
+        writeRaw(tail)
         endLine()
     }
 
     /// An error with a client's word in it, which must not end the line.
     public mutating func error(_ head: StaticString, word: RawSpan, _ tail: StaticString = "") {
-        begin(error: head)
-        addPrintable(word)
-        add(tail)
+        beginError(head)
+        writePrintable(word)
+        writeRaw(tail)
         endLine()
     }
 
@@ -77,16 +77,16 @@ extension RESPWriter {
         error("ERR wrong number of arguments for '", command.rawValue, "' command")
     }
 
-    public mutating func unknownCommand(_ words: RESPWords) {
-        begin(error: "ERR unknown command '")
-        addPrintable(prefix(words[0], 128))
-        add("', with args beginning with: ")
+    public mutating func unknownCommand(_ words: RESPArguments) {
+        beginError("ERR unknown command '")
+        writePrintable(prefix(words[0], 128))
+        writeRaw("', with args beginning with: ")
         var count = 0
         for place in 1..<max(1, words.count) where count < 128 {
-            add("'")
+            writeRaw("'")
             let word = prefix(words[place], 128 - count)
-            addPrintable(word)
-            add("' ")
+            writePrintable(word)
+            writeRaw("' ")
             count += word.count + 3
         }
         endLine()
@@ -94,31 +94,32 @@ extension RESPWriter {
 
     /// The row of the subcommand that `words` name. If there is none, or it takes another number of
     /// words, this writes the error and returns nil.
-    public mutating func subcommand(of command: RESPCommand, _ words: RESPWords) -> CommandRow? {
+    public mutating func subcommand(of command: RESPCommand, _ words: RESPArguments) -> CommandRow?
+    {
         guard let row = command.subcommand(words[1]) else {
             unknownSubcommand(command, words[1])
             return nil
         }
-        if row.takes(words.count) { return row }
+        if row.acceptsArgumentCount(words.count) { return row }
         wrongSubcommandArity(command, words[1])
         return nil
     }
 
     public mutating func unknownSubcommand(_ command: RESPCommand, _ name: RawSpan) {
-        begin(error: "ERR unknown subcommand '")
-        addPrintable(name.extracting(..<min(name.count, 128)))
-        add("'. Try ")
-        add(command.rawValue.uppercased())
-        add(" HELP.")
+        beginError("ERR unknown subcommand '")
+        writePrintable(name.extracting(..<min(name.count, 128)))
+        writeRaw("'. Try ")
+        writeRaw(command.rawValue.uppercased())
+        writeRaw(" HELP.")
         endLine()
     }
 
     public mutating func wrongSubcommandArity(_ command: RESPCommand, _ name: RawSpan) {
-        begin(error: "ERR wrong number of arguments for '")
-        add(command.rawValue)
-        add("|")
-        add(String(decoding: name).lowercased())
-        add("' command")
+        beginError("ERR wrong number of arguments for '")
+        writeRaw(command.rawValue)
+        writeRaw("|")
+        writeRaw(String(decoding: name).lowercased())
+        writeRaw("' command")
         endLine()
     }
 

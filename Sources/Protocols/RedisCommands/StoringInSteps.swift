@@ -90,7 +90,7 @@ extension Call {
             walk.isChanging = true
             walk.steps = max(1, min(walk.steps, MemberBuffer.flatCountMax))
             var first = MemberBuffer()
-            first.begin(members.kind, seed: Randomness.word())
+            first.begin(members.kind, seed: Randomness.uint64())
             let isLast = unsafe walk.next(all, of: members) { member in
                 switch members.kind {
                 case .hash: first.put(member.name, value: member.value, endMs: member.endMs)

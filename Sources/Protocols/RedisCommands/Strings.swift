@@ -16,16 +16,16 @@ extension Call {
     func answerValue(_ key: RawSpan) -> Bool {
         switch look(key) {
         case .refused: return false
-        case .missing: out.null()
+        case .missing: out.writeNull()
         case .record(let record):
             if unsafe !record.kind.isString {
-                out.error(RedisError.wrongType)
+                out.writeError(RedisError.wrongType)
                 return false
             }
             if unsafe record.valueCount > ReplyMemory.inlineBytesMax {
                 return unsafe scratch.writeLong(record, of: &store, to: &out)
             }
-            unsafe out.bulk(text(record))
+            unsafe out.writeBulk(text(record))
         }
         return true
     }
@@ -40,7 +40,7 @@ extension Call {
         case .missing: return nil
         case .record(let record):
             guard unsafe record.kind.isString else {
-                out.error(RedisError.wrongType)
+                out.writeError(RedisError.wrongType)
                 isRefused = true
                 return nil
             }
@@ -49,21 +49,21 @@ extension Call {
     }
 
     func getMany() {
-        out.array(words.count - 1)
+        out.beginArray(words.count - 1)
         for place in 1..<words.count {
             let before = out.count
             switch look(words[place]) {
             case .refused:
                 out.rewind(to: before)
-                out.null()
-            case .missing: out.null()
+                out.writeNull()
+            case .missing: out.writeNull()
             case .record(let record):
                 if unsafe !record.kind.isString {
-                    out.null()
+                    out.writeNull()
                 } else if unsafe record.valueCount <= ReplyMemory.inlineBytesMax {
-                    unsafe out.bulk(text(record))
+                    unsafe out.writeBulk(text(record))
                 } else if unsafe !scratch.writeLong(record, of: &store, to: &out) {
-                    return out.replace(from: replyStart, withError: RedisError.outOfRoom)
+                    return out.replaceReply(from: replyStart, withError: RedisError.outOfRoom)
                 }
             }
         }
@@ -73,8 +73,8 @@ extension Call {
         var isRefused = false
         let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        guard let record = unsafe record else { return out.integer(0) }
-        unsafe out.integer(text(record).count)
+        guard let record = unsafe record else { return out.writeInteger(0) }
+        unsafe out.writeInteger(text(record).count)
     }
 
     func getRange() {
@@ -82,15 +82,15 @@ extension Call {
         var isRefused = false
         let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        guard let record = unsafe record else { return out.bulk("") }
+        guard let record = unsafe record else { return out.writeBulk("") }
         let text = unsafe text(record)
         let count = Int64(text.count)
-        if start < 0, end < 0, start > end { return out.bulk("") }
+        if start < 0, end < 0, start > end { return out.writeBulk("") }
         if start < 0 { start = max(0, count + start) }
         if end < 0 { end = max(0, count + end) }
         if end >= count { end = count - 1 }
-        guard start <= end, count > 0 else { return out.bulk("") }
-        out.bulk(text.extracting(Int(start)...Int(end)))
+        guard start <= end, count > 0 else { return out.writeBulk("") }
+        out.writeBulk(text.extracting(Int(start)...Int(end)))
     }
 
     // MARK: Setting
@@ -106,7 +106,7 @@ extension Call {
     @inlinable @inline(always)
     public func setPlain() {
         if put(words[1], .bytes, words[2], event: .set) {
-            out.ok()
+            out.writeOK()
         }
     }
 
@@ -118,13 +118,13 @@ extension Call {
         var place = 3
         while place < words.count {
             let option = words[place]
-            if option.isOption("nx"), command.condition != .present {
+            if option.equalsOption("nx"), command.condition != .present {
                 command.condition = .absent
-            } else if option.isOption("xx"), command.condition != .absent {
+            } else if option.equalsOption("xx"), command.condition != .absent {
                 command.condition = .present
-            } else if option.isOption("get") {
+            } else if option.equalsOption("get") {
                 answersOld = true
-            } else if option.isOption("keepttl"), lifetime == nil {
+            } else if option.equalsOption("keepttl"), lifetime == nil {
                 keeps = true
             } else if !keeps, place + 1 < words.count,
                 let next = Self.lifetime(option, at: place + 1, lifetime)
@@ -132,7 +132,7 @@ extension Call {
                 lifetime = next
                 place += 1
             } else {
-                return out.error(RedisError.syntax)
+                return out.writeError(RedisError.syntax)
             }
             place += 1
         }
@@ -146,7 +146,7 @@ extension Call {
         let isSet = reply.status != .conditionFailed
         if isSet, lifetime != nil { note(.expire, words[1]) }
         if answersOld { return }
-        if isSet { out.ok() } else { out.null() }
+        if isSet { out.writeOK() } else { out.writeNull() }
     }
 
     /// Reads EX, PX, EXAT or PXAT. nil: it is none of these, or it conflicts with an earlier one.
@@ -154,13 +154,13 @@ extension Call {
         _ option: RawSpan, at word: Int, _ former: Lifetime?
     ) -> Lifetime? {
         var made: Lifetime
-        if option.isOption("ex") {
+        if option.equalsOption("ex") {
             made = Lifetime(word: word, unitMs: 1000, isRelative: true)
-        } else if option.isOption("px") {
+        } else if option.equalsOption("px") {
             made = Lifetime(word: word, unitMs: 1, isRelative: true)
-        } else if option.isOption("exat") {
+        } else if option.equalsOption("exat") {
             made = Lifetime(word: word, unitMs: 1000, isRelative: false)
-        } else if option.isOption("pxat") {
+        } else if option.equalsOption("pxat") {
             made = Lifetime(word: word, unitMs: 1, isRelative: false)
         } else {
             return nil
@@ -198,7 +198,7 @@ extension Call {
         let command = unsafe command(
             .put, words[1], value: Value(.bytes, words[2].unsafeBuffer), condition: .absent)
         guard let reply = unsafe outcome(ofWriting: command, event: .set) else { return }
-        out.boolean(reply.status != .conditionFailed)
+        out.writeBoolean(reply.status != .conditionFailed)
     }
 
     func setExpiring(unitMs: Int64) {
@@ -206,7 +206,7 @@ extension Call {
         guard let time = time(lifetime, words[2]) else { return }
         guard put(words[1], .bytes, words[3], expiry: .at(time), event: .set) else { return }
         note(.expire, words[1])
-        out.ok()
+        out.writeOK()
     }
 
     func getSet() {
@@ -225,7 +225,7 @@ extension Call {
         var place = 2
         while place < words.count {
             let option = words[place]
-            if option.isOption("persist"), lifetime == nil {
+            if option.equalsOption("persist"), lifetime == nil {
                 persists = true
             } else if !persists, place + 1 < words.count,
                 let next = Self.lifetime(option, at: place + 1, lifetime)
@@ -233,20 +233,20 @@ extension Call {
                 lifetime = next
                 place += 1
             } else {
-                return out.error(RedisError.syntax)
+                return out.writeError(RedisError.syntax)
             }
             place += 1
         }
         var isRefused = false
         let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        guard let record = unsafe record else { return out.null() }
+        guard let record = unsafe record else { return out.writeNull() }
         var expiry = Expiry.keep
         if let lifetime {
             guard let time = time(lifetime, words[lifetime.word]) else { return }
             expiry = .at(time)
         }
-        unsafe out.bulk(text(record))
+        unsafe out.writeBulk(text(record))
         if case .at(let time) = expiry {
             expire(words[1], at: time)
         } else if persists, unsafe record.expiresAt != 0 {
@@ -261,7 +261,7 @@ extension Call {
         }
         for place in stride(from: 1, to: words.count, by: 2) {
             if onlyNew, isThere(words[place]) {
-                out.integer(0)
+                out.writeInteger(0)
                 return
             }
             if let status = refusal(ofReplacing: place) { return refuse(status) }
@@ -269,7 +269,7 @@ extension Call {
         for place in stride(from: 1, to: words.count, by: 2) {
             guard put(words[place], .bytes, words[place + 1], event: .set) else { return }
         }
-        if onlyNew { out.integer(1) } else { out.ok() }
+        if onlyNew { out.writeInteger(1) } else { out.writeOK() }
     }
 
     // MARK: Changing
@@ -288,7 +288,7 @@ extension Call {
         let old = unsafe text(orNothing: record)
         let count = old.count - removed.count + added.count
         guard count <= store.limits.valueBytesMax else {
-            out.error(Self.tooLong)
+            out.writeError(Self.tooLong)
             return nil
         }
         let isStored: Bool
@@ -316,23 +316,23 @@ extension Call {
         if isRefused { return }
         let end = unsafe record.map { unsafe text($0).count } ?? 0
         let count = unsafe replace(end..<end, of: record, with: words[2], words[1], .append)
-        if let count { out.integer(count) }
+        if let count { out.writeInteger(count) }
     }
 
     func setRange() {
         guard let offset = integer(words[2]) else { return }
-        guard offset >= 0 else { return out.error("ERR offset is out of range") }
+        guard offset >= 0 else { return out.writeError("ERR offset is out of range") }
         var isRefused = false
         let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
         let end = unsafe record.map { unsafe text($0).count } ?? 0
         let added = words[3]
-        if added.count == 0 { return out.integer(end) }
+        if added.count == 0 { return out.writeInteger(end) }
         guard offset <= Int64(store.limits.valueBytesMax - added.count) else {
-            return out.error(Self.tooLong)
+            return out.writeError(Self.tooLong)
         }
         let count = unsafe write(added, at: Int(offset), of: record, end: end, words[1], .setrange)
-        if let count { out.integer(count) }
+        if let count { out.writeInteger(count) }
     }
 
     /// Overwrites a part of a key's text, which ends at `end`. A gap after the old end is filled
@@ -353,7 +353,7 @@ extension Call {
 
     func incrementBy(isNegative: Bool) {
         guard let step = integer(words[2]) else { return }
-        if isNegative, step == Int64.min { return out.error("ERR decrement would overflow") }
+        if isNegative, step == Int64.min { return out.writeError("ERR decrement would overflow") }
         increment(by: isNegative ? -step : step)
     }
 
@@ -367,11 +367,11 @@ extension Call {
             value = number
         }
         let (sum, overflows) = value.addingReportingOverflow(step)
-        if overflows { return out.error("ERR increment or decrement would overflow") }
-        let isStored = RESPNumber.text(decimal: sum) {
+        if overflows { return out.writeError("ERR increment or decrement would overflow") }
+        let isStored = RESPNumber.withText(decimal: sum) {
             unsafe storeNumber($0, record, words[1], .incrby)
         }
-        if isStored { out.integer(sum) }
+        if isStored { out.writeInteger(sum) }
     }
 
     /// Stores a number. A JSON number stays JSON, any other value becomes bytes.
@@ -393,21 +393,21 @@ extension Call {
         if isRefused { return }
         var value: RESPNumber.Long = 0
         if let record = unsafe record {
-            guard let number = unsafe RESPNumber.long(text(record)) else {
-                return out.error("ERR value is not a valid float")
+            guard let number = unsafe RESPNumber.parseLongDouble(text(record)) else {
+                return out.writeError("ERR value is not a valid float")
             }
             value = number
         }
-        guard let step = RESPNumber.long(words[2]) else {
-            return out.error("ERR value is not a valid float")
+        guard let step = RESPNumber.parseLongDouble(words[2]) else {
+            return out.writeError("ERR value is not a valid float")
         }
         value += step
         guard value.isFinite else {
-            return out.error("ERR increment would produce NaN or Infinity")
+            return out.writeError("ERR increment would produce NaN or Infinity")
         }
-        RESPNumber.text(value) { digits in
+        RESPNumber.withText(of: value) { digits in
             if unsafe storeNumber(digits, record, words[1], .incrbyfloat) {
-                out.bulk(digits)
+                out.writeBulk(digits)
             }
         }
     }

@@ -5,12 +5,12 @@ public struct PackedCommand {
     private var block: [UInt64]
 
     public init(_ words: [[UInt8]]) {
-        block = RESPWords.packed(words)
+        block = RESPArguments.packed(words)
     }
 
-    public func withWords(_ body: (RESPWords) -> Void) {
+    public func withWords(_ body: (RESPArguments) -> Void) {
         unsafe block.withUnsafeBytes { room in
-            body(unsafe RESPWords(packed: room.baseAddress.unsafelyUnwrapped))
+            body(unsafe RESPArguments(packed: room.baseAddress.unsafelyUnwrapped))
         }
     }
 }

@@ -12,12 +12,12 @@ import Wire
     private var storedCount = 0
     private var skippedCount = 0
     private var parser = RESPRequestParser()
-    private var arguments = RESPArguments()
+    private var arguments = RESPArgumentRanges()
     /// Set if there was no memory for the command. Its bytes are then only counted.
     private(set) var skipper: RESPSkipper?
     /// The value of `count` when the client's sending speed was last checked.
     var countBefore = 0
-    var payer = Payer.backend
+    var payer = Tenant.backend
 
     init(capacity: Int, skipper: RESPSkipper? = nil) {
         self.capacity = capacity
@@ -33,8 +33,8 @@ import Wire
     var wordCount: Int { arguments.count }
 
     /// The words of a complete command. They are valid until it grows or is parsed again.
-    @unsafe var words: RESPWords {
-        @_lifetime(borrow self) borrowing get { unsafe arguments.words(of: buffer) }
+    @unsafe var words: RESPArguments {
+        @_lifetime(borrow self) borrowing get { unsafe arguments.arguments(base: buffer) }
     }
 
     func grow(to capacity: Int) {

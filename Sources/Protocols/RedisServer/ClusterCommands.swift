@@ -24,13 +24,14 @@ enum ClusterCommands {
     private static var waitMsMax: Int64 { 60_000 }
 
     /// Whether a command's writes depend on the data that it reads.
-    static func readsFirst(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+    static func readsFirst(_ facts: CommandMetadata, _ words: RESPArguments) -> Bool {
         switch facts.command {
         case .set:
             return (3..<words.count).contains {
                 let word = words[$0]
-                return word.isOption("nx") || word.isOption("xx") || word.isOption("get")
-                    || word.isOption("keepttl")
+                return word.equalsOption("nx") || word.equalsOption("xx")
+                    || word.equalsOption("get")
+                    || word.equalsOption("keepttl")
             }
         // PFCOUNT stores the count in the value.
         case .pfcount: return true
@@ -42,8 +43,8 @@ enum ClusterCommands {
 
     /// Called for each command of a node in a cluster, before it is queued or carried out.
     static func takeInCluster(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         if shard.store.mapView != nil || shard[.sessions][session].isGuest,
             let verdict = SpreadCommands.takeSpread(connection, session, facts, words, on: &shard)
@@ -97,7 +98,7 @@ enum ClusterCommands {
     }
 
     private static func leases(
-        of facts: CommandFacts, _ words: RESPWords, sentBy session: RESPSessionID,
+        of facts: CommandMetadata, _ words: RESPArguments, sentBy session: RESPSessionID,
         on shard: inout Shard
     ) -> NeededLeases {
         guard var queue = shard[.sessions][session].queue else {
@@ -120,7 +121,7 @@ enum ClusterCommands {
             default: "CLUSTERDOWN"
             }
         let reply = block == .moved ? Shard.notHereReply : "-\(code) \(block.message)\r\n"
-        shard[.redis].out.add(error: reply)
+        shard[.redis].out.writeEncodedError(reply)
         return .isAnswered
     }
 
@@ -159,12 +160,12 @@ enum ClusterCommands {
     private static var waitsMax: Int { 4096 }
 
     private static func waitForReceipts(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         // The command itself reports bad arguments.
-        guard let count = RESPNumber.integer(words[1]),
-            let timeoutMs = RESPNumber.integer(words[2]), timeoutMs >= 0,
+        guard let count = RESPNumber.parseInteger(words[1]),
+            let timeoutMs = RESPNumber.parseInteger(words[2]), timeoutMs >= 0,
             !shard[.redis].mutes, !shard[.redis].mustSend
         else { return .proceed }
         Sessions.flushReplies(connection, on: &shard)
@@ -213,11 +214,12 @@ enum ClusterCommands {
 
     @inline(never)
     static func leases(
-        of facts: CommandFacts, _ words: RESPWords, in table: TableNumber, on shard: inout Shard
+        of facts: CommandMetadata, _ words: RESPArguments, in table: TableNumber,
+        on shard: inout Shard
     ) -> NeededLeases {
         guard shard.store.isSpread(table) else { return NeededLeases() }
         var groups: GroupSet = []
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             groups.insert(group: shard.store.group(of: words[place], in: table))
         }
         return NeededLeases(groups: groups, needsCommon: groups.isEmpty)

@@ -19,7 +19,7 @@ extension Message {
         /// 0: no reply is expected.
         var ticket: UInt64
         var context: RESPContext
-        var facts: CommandFacts
+        var facts: CommandMetadata
         var packedBytes: UInt32
         /// The words of a long command, retained for the receiver.
         var memory: Unmanaged<OwnedBytes>?
@@ -68,23 +68,25 @@ enum CommandMail {
     /// connection's order of replies. False: there is no room now, so the command must be tried
     /// again next turn.
     static func sendCommand(
-        _ connection: Connection, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ connection: Connection, _ facts: CommandMetadata, _ words: RESPArguments,
+        _ context: RESPContext,
         to target: Int, on shard: inout Shard
     ) -> Bool {
         let packed = words.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
         let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
         let mustSend = shard[.redis].mustSend
-        guard mustSend || target == shard.number || shard.mailbox(to: target).hasRoom(size) else {
+        guard mustSend || target == shard.number || shard.mailbox(to: target).hasCapacity(for: size)
+        else {
             return false
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
             guard mustSend else { return false }
-            shard[.redis].out.error(TransactionJournal.busy)
+            shard[.redis].out.writeError(TransactionJournal.busy)
             return true
         }
         if !isInline, !shard.replyMemory.admits(packed) {
-            shard[.redis].out.error(RedisError.outOfRoom)
+            shard[.redis].out.writeError(RedisError.outOfRoom)
             return true
         }
         Sessions.flushReplies(connection, on: &shard)
@@ -102,14 +104,14 @@ enum CommandMail {
     /// Puts a command into a shard's mailbox, or into the backlog if the mailbox is full. A command
     /// for this shard itself runs at once, or waits while its keys are locked.
     static func post(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, to target: Int,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext, to target: Int,
         ticket: UInt64, on shard: inout Shard
     ) {
         let packed = words.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
         var memory: Unmanaged<OwnedBytes>? = nil
         if !isInline {
-            shard.clientMemory.hold(packed, for: Payer(context.caller))
+            shard.clientMemory.hold(packed, for: Tenant(context.caller))
             unsafe memory = .passRetained(OwnedBytes(packing: words))
         }
         let head = unsafe Message.Command(
@@ -117,7 +119,7 @@ enum CommandMail {
             memory: memory)
         let bodyCount = isInline ? packed : 0
         func writeBody(_ body: inout ByteWriter) {
-            if isInline { unsafe words.pack(to: body.reserve(packed)) }
+            if isInline { unsafe words.pack(to: body.appendUninitialized(packed)) }
         }
         if target == shard.number {
             head.withMessage(bodyCount: bodyCount, body: { writeBody(&$0) }) {
@@ -135,11 +137,11 @@ enum CommandMail {
         _ message: MessageView, from sender: Int, isFollower: Bool = false, on shard: inout Shard
     ) {
         var head = message.head(as: Message.Command.self)
-        shard.replyMemory.payer = Payer(head.context.caller)
+        shard.replyMemory.payer = Tenant(head.context.caller)
         let packed =
             unsafe head.memory.map { unsafe UnsafeRawPointer($0.takeUnretainedValue().start) }
             ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
-        let words = unsafe RESPWords(packed: packed)
+        let words = unsafe RESPArguments(packed: packed)
         if head.context.ownsLocks {
             if head.context.step == .weigh {
                 shard.turn.isClockDue = true
@@ -202,7 +204,7 @@ enum CommandMail {
     /// Runs a command that need not wait and is not long, and sends its reply.
     @inline(always)
     private static func run(
-        _ head: Message.Command, _ words: RESPWords, from sender: Int, on shard: inout Shard
+        _ head: Message.Command, _ words: RESPArguments, from sender: Int, on shard: inout Shard
     ) {
         let state = unsafe shard.address(of: .redis)
         let start = shard[.redis].out.count
@@ -250,7 +252,7 @@ enum CommandMail {
         guard let memory = unsafe head.memory else { return }
         shard.turn.isClockDue = true
         unsafe memory.release()
-        shard.clientMemory.give(Int(head.packedBytes), from: Payer(head.context.caller))
+        shard.clientMemory.give(Int(head.packedBytes), from: Tenant(head.context.caller))
     }
 
     /// Refuses a command that would have to wait for a lock, or to take one.
@@ -381,7 +383,7 @@ enum CommandMail {
 }
 
 extension OwnedBytes {
-    convenience init(packing words: RESPWords) {
+    convenience init(packing words: RESPArguments) {
         unsafe self.init(uninitializedCount: words.packedBytes)
         unsafe words.pack(to: start)
     }

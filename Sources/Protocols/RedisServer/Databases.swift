@@ -21,7 +21,7 @@ enum Databases {
         on shard: inout Shard
     ) -> Selection {
         guard RESPDatabases.isName(word) else {
-            guard let number = RESPNumber.integer(word) else {
+            guard let number = RESPNumber.parseInteger(word) else {
                 return .refused(RedisError.notInteger)
             }
             return shard.store.databaseTable(number, beside: context.table).map { .table($0) }

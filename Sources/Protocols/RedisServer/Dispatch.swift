@@ -13,7 +13,7 @@ import Wire
 enum Dispatch {
     /// False: the target shard is too busy now, and the command must be tried again.
     static func command(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         var wasMonitored = false
@@ -33,7 +33,7 @@ enum Dispatch {
             && !shard[.sessions][session].isSubscribed
         shard[.sessions][session].lastMs = shard.turn.nowMs
         if hasExpired {
-            shard[.redis].out.error("NOAUTH the API key has expired")
+            shard[.redis].out.writeError("NOAUTH the API key has expired")
             ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
             connection.flags.insert(.closeAfterReply)
             return true
@@ -43,7 +43,7 @@ enum Dispatch {
             return true
         }
         shard[.sessions][session].lastCommand = facts.command
-        guard facts.takes(words.count) else {
+        guard facts.acceptsArgumentCount(words.count) else {
             if facts.command == .exec {
                 refuseExec(session, on: &shard)
                 return true
@@ -53,11 +53,11 @@ enum Dispatch {
             return true
         }
         if !isOrdinary, !shard[.sessions][session].isServed, !facts.flags.contains(.noAuth) {
-            shard[.redis].out.error(denied)
+            shard[.redis].out.writeError(denied)
             return true
         }
         if shard.isLoading, !facts.flags.contains(.loading) {
-            shard[.redis].out.error("LOADING Redis is loading the dataset in memory")
+            shard[.redis].out.writeError("LOADING Redis is loading the dataset in memory")
             return true
         }
         if shard.turn.isRestricted, isRefusedNow(connection, session, facts, on: &shard) {
@@ -67,7 +67,7 @@ enum Dispatch {
             let refusal = Call.wordsRefusal(facts, words)
         {
             breakQueue(session, on: &shard)
-            shard[.redis].out.error(refusal)
+            shard[.redis].out.writeError(refusal)
             return true
         }
         if !facts.hasOneKey, !mayRun(session, facts, words, on: &shard) {
@@ -76,7 +76,7 @@ enum Dispatch {
         }
         if !facts.hasOneKey, !hasStorableKeys(facts, words) {
             breakQueue(session, on: &shard)
-            shard[.redis].out.error(
+            shard[.redis].out.writeError(
                 RedisError.refusal(.tooLarge, isInCluster: shard.store.isInCluster))
             return true
         }
@@ -86,7 +86,7 @@ enum Dispatch {
         }
         if !facts.hasOneKey, !hasShortNames(facts, words) {
             breakQueue(session, on: &shard)
-            shard[.redis].out.error(RedisError.longPattern)
+            shard[.redis].out.writeError(RedisError.longPattern)
             return true
         }
         let hooks = shard[.redis].shared.hooks
@@ -115,10 +115,10 @@ enum Dispatch {
 
     @inline(never)
     private static func refuseUnknownCommand(
-        _ words: RESPWords, for connection: Connection, in session: RESPSessionID,
+        _ words: RESPArguments, for connection: Connection, in session: RESPSessionID,
         on shard: inout Shard
     ) {
-        if words[0].isOption("post") || words[0].isOption("host:") {
+        if words[0].equalsOption("post") || words[0].equalsOption("host:") {
             // Browsers let a web page send a form to this port, with Redis commands in the body.
             // Close the connection before the body is parsed.
             connection.flags.insert(.closeAfterReply)
@@ -131,7 +131,8 @@ enum Dispatch {
 
     /// True: the command was queued after MULTI, or answered as a subscriber's.
     private static func answersWithoutRunning(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> Bool {
         if shard[.sessions][session].queue != nil, Multi.queue(session, facts, words, on: &shard) {
             return true
@@ -145,8 +146,8 @@ enum Dispatch {
 
     @inline(__always)
     private static func runCommand(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         if facts.hasOneKey {
             let key = words[Int(facts.firstKey)]
@@ -171,7 +172,7 @@ enum Dispatch {
                 connection, facts, words, context, to: target, on: &shard)
         }
         let caller = shard[.sessions][session].context.caller
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         defer { shard.charge(caller, since: start, for: facts.command) }
         return runAnywhere(connection, session, facts, words, on: &shard)
     }
@@ -180,7 +181,7 @@ enum Dispatch {
     /// error. SUBSCRIBE and similar commands are still confirmed, because a confirmation is not a
     /// reply. Earlier replies are flushed first, so that only this command's output is discarded.
     private static func commandWithoutReply(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         Sessions.flushReplies(connection, on: &shard)
@@ -207,7 +208,8 @@ enum Dispatch {
     /// admin-only need the admin. Every command without a single fixed key is checked here before
     /// it is queued or executed.
     private static func mayRun(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> Bool {
         var flags = facts.flags
         switch facts.command {
@@ -222,20 +224,21 @@ enum Dispatch {
         default: break
         }
         if let refusal = userRefusal(facts, words, shard[.sessions][session].context, on: &shard) {
-            shard[.redis].out.error(refusal)
+            shard[.redis].out.writeError(refusal)
             return false
         }
         if flags.contains(.scripting), Scripting.areOpenToAll(on: shard) {
             return true
         }
         guard flags.contains(.adminOnly), !mayAdminister(session, on: &shard) else { return true }
-        shard[.redis].out.error(flags.contains(.scripting) ? scriptsNeedAdmin : adminNeeded)
+        shard[.redis].out.writeError(flags.contains(.scripting) ? scriptsNeedAdmin : adminNeeded)
         return false
     }
 
     /// Why a limit or a private space rules out a command, sent by a client or by a script.
     static func userRefusal(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> StaticString? {
         if words.count > undividedKeysMax, hasTooManyKeys(facts, words) {
             return "ERR this command takes at most 4096 keys"
@@ -257,7 +260,7 @@ enum Dispatch {
             guard shard.store.tables[context.table].space != .shared else { return nil }
             return "NOPERM API keys cannot use channels, which all users share: use /v1/subscribe"
         case .client
-        where words.count > 2 && words[1].isOption("tracking") && words[2].isOption("on"):
+        where words.count > 2 && words[1].equalsOption("tracking") && words[2].equalsOption("on"):
             guard shard.store.tables[context.table].space != .shared else { return nil }
             return "ERR client tracking is not available with an API key: use /v1/subscribe"
         default: return nil
@@ -268,9 +271,9 @@ enum Dispatch {
     private static var undividedKeysMax: Int { 4096 }
 
     @inline(never)
-    private static func hasTooManyKeys(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+    private static func hasTooManyKeys(_ facts: CommandMetadata, _ words: RESPArguments) -> Bool {
         guard !KeyBatches.isDivided(facts, words), !facts.command.runsScript else { return false }
-        return facts.keys(words).dropFirst(undividedKeysMax).contains { _ in true }
+        return facts.keyIndices(in: words).dropFirst(undividedKeysMax).contains { _ in true }
     }
 
     private static var scriptsNeedAdmin: StaticString {
@@ -290,11 +293,11 @@ enum Dispatch {
 
     /// Whether all keys that a command writes have a valid length. Checked before the command
     /// starts: a command that fails halfway leaves half of its writes.
-    static func hasStorableKeys(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+    static func hasStorableKeys(_ facts: CommandMetadata, _ words: RESPArguments) -> Bool {
         guard facts.hasKeys, facts.flags.contains(.write) else { return true }
         // Deleting a key that cannot exist is not an error.
         if facts.command == .del || facts.command == .unlink { return true }
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             let count = words[place].count
             if count == 0 || count > Key.bytesMax { return false }
         }
@@ -308,18 +311,19 @@ enum Dispatch {
     /// Whether the client may wait for these keys; if not, the error has been written. Checked
     /// before the keys are locked: a client must not lock keys that it may not access.
     private static func mayWait(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> Bool {
         let context = shard[.sessions][session].context
         var count = 0
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             count += 1
             guard count <= waitedKeysMax else {
-                shard[.redis].out.error("ERR a blocking command takes at most 1024 keys")
+                shard[.redis].out.writeError("ERR a blocking command takes at most 1024 keys")
                 return false
             }
             if shard.mayLock(words[place], context.table, context.caller) { continue }
-            shard[.redis].out.error(RedisError.noPermission)
+            shard[.redis].out.writeError(RedisError.noPermission)
             return false
         }
         return true
@@ -327,7 +331,7 @@ enum Dispatch {
 
     /// Whether a command's channels and patterns are no longer than a key may be. A pattern may be
     /// compared at every position of a text, so two long ones would keep the shard busy for hours.
-    static func hasShortNames(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+    static func hasShortNames(_ facts: CommandMetadata, _ words: RESPArguments) -> Bool {
         let first: Int
         var last = words.count - 1
         switch facts.command {
@@ -336,9 +340,9 @@ enum Dispatch {
             first = 1
             last = 1
         case .pubsub: first = 2
-        case .config where words[1].isOption("get"): first = 2
-        case .client where words[1].isOption("tracking"): first = 2
-        case .command where words.count > 1 && words[1].isOption("list"): first = 2
+        case .config where words[1].equalsOption("get"): first = 2
+        case .client where words[1].equalsOption("tracking"): first = 2
+        case .command where words.count > 1 && words[1].equalsOption("list"): first = 2
         default: return true
         }
         guard first <= last else { return true }
@@ -348,7 +352,7 @@ enum Dispatch {
     /// Refuses an EXEC with arguments. As in Redis, this still ends the transaction.
     private static func refuseExec(_ session: RESPSessionID, on shard: inout Shard) {
         shard[.sessions][session].discardTransaction()
-        shard[.redis].out.error(
+        shard[.redis].out.writeError(
             "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
         )
     }
@@ -361,7 +365,7 @@ enum Dispatch {
     /// ends its transaction.
     @inline(never)
     static func refuseForMemory(
-        _ session: RESPSessionID, _ facts: CommandFacts, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, on shard: inout Shard
     ) -> Bool {
         guard shard.refusesForMemory(shard[.sessions][session].context.caller),
             !facts.flags.contains(.noAuth)
@@ -372,14 +376,14 @@ enum Dispatch {
         default: breakQueue(session, on: &shard)
         }
         guard facts.command != .exec else { return false }
-        shard[.redis].out.error("OOM the node uses more memory than it can account for")
+        shard[.redis].out.writeError("OOM the node uses more memory than it can account for")
         return true
     }
 
     /// Refuses a command because the node is not fit to serve, or for memory. True: it is answered.
     @inline(never)
     private static func isRefusedNow(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
         on shard: inout Shard
     ) -> Bool {
         guard let why = shard.unfitness, isRefused(facts, for: why) else {
@@ -393,7 +397,7 @@ enum Dispatch {
         return true
     }
 
-    private static func isRefused(_ facts: CommandFacts, for why: Unfitness) -> Bool {
+    private static func isRefused(_ facts: CommandMetadata, for why: Unfitness) -> Bool {
         switch facts.command {
         case .publish, .spublish, .subscribe, .psubscribe, .ssubscribe: true
         case .ping, .client, .config, .cluster: false
@@ -406,8 +410,8 @@ enum Dispatch {
 
     /// Runs commands without a key, commands with several keys, and session commands.
     static func runAnywhere(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let state = unsafe shard.address(of: .redis)
         shard[.redis].out.version = shard[.sessions][session].context.version
@@ -422,7 +426,8 @@ enum Dispatch {
         case .client where ClientList.asksForClients(words) && shard.shardCount > 1:
             return Coordinator.coordinate(connection, session, facts, words, on: &shard)
         case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl, .readonly, .readwrite:
-            // Another shard keeps the order of a connection's commands only if they have one payer.
+            // Another shard keeps the order of a connection's commands only if they have one
+            // tenant.
             let mayChangeUser = [.hello, .auth, .reset].contains(facts.command)
             if mayChangeUser, !shard[.redis].mustSend, shard.pauseForEarlier(connection) {
                 return false
@@ -441,7 +446,7 @@ enum Dispatch {
         case .ping
         where Scripting.hasOverdueScript(on: &shard) && mayAdminister(session, on: &shard):
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
-            shard[.redis].out.error(Scripting.busyScript)
+            shard[.redis].out.writeError(Scripting.busyScript)
         case .publish where !shard[.sessions][session].context.hasWaited,
             .spublish where !shard[.sessions][session].context.hasWaited:
             return TopicChannels.publishInTurn(connection, session, facts, words, on: &shard)
@@ -450,9 +455,9 @@ enum Dispatch {
             if !shard[.redis].mustSend, shard.pauseForEarlier(connection) { return false }
             InfoCommand.countCommand(facts, on: &shard)
             SaveCommands.save(connection, session, on: &shard)
-        case .xread where facts.flags.contains(.blocking) && !facts.blocks(words),
-            .xreadgroup where facts.flags.contains(.blocking) && !facts.blocks(words):
-            return runAnywhere(connection, session, facts.unblocking, words, on: &shard)
+        case .xread where facts.flags.contains(.blocking) && !facts.mayBlock(words),
+            .xreadgroup where facts.flags.contains(.blocking) && !facts.mayBlock(words):
+            return runAnywhere(connection, session, facts.nonBlocking, words, on: &shard)
         case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
             InfoCommand.countCommand(facts, on: &shard)
             guard unsafe Scripting.hasScript(facts, words, into: &state.pointee.out, on: &shard)
@@ -501,20 +506,21 @@ enum Dispatch {
     }
 
     static func reach(
-        of facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        of facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> Reach {
         guard shard.shardCount > 1 else { return .here }
         switch facts.command {
         case .randomkey: return .many
         case .debug:
-            if words[1].isOption("digest") || words[1].isOption("populate") { return .many }
+            if words[1].equalsOption("digest") || words[1].equalsOption("populate") { return .many }
             guard words.count > 2,
-                words[1].isOption("object") || words[1].isOption("digest-value")
+                words[1].equalsOption("object") || words[1].equalsOption("digest-value")
             else { return .here }
             let target = shard.store.shard(of: words[2], in: context.table)
             return target == shard.number ? .here : .shard(target)
         case .memory:
-            guard words.count > 2, words[1].isOption("usage") else { return .here }
+            guard words.count > 2, words[1].equalsOption("usage") else { return .here }
             let target = shard.store.shard(of: words[2], in: context.table)
             return target == shard.number ? .here : .shard(target)
         case .function where FunctionCommand.changesLibraries(words):
@@ -538,7 +544,7 @@ enum Dispatch {
         default: if facts.acrossShards == .everyShard { return .many }
         }
         var target = -1
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             let index = shard.store.shard(of: words[place], in: context.table)
             if target < 0 { target = index }
             if index != target { return .many }

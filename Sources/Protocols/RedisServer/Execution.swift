@@ -12,7 +12,7 @@ import Wire
 enum Execution {
 
     static func execute(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         InfoCommand.countCommand(facts, on: &shard)
@@ -22,7 +22,7 @@ enum Execution {
             return
         }
         let start = out.count
-        let ticks = Clock.ticks()
+        let ticks = Clock.cycleCount()
         LongReplies.limitReply(facts, context, &out, on: &shard)
         shard.store.commandClient = context.client
         if context.step == .whole {
@@ -57,7 +57,7 @@ enum Execution {
     /// GET needs little of `execute`, and is the most frequent command.
     @inline(never)
     static func executeGet(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         InfoCommand.countCommand(facts, on: &shard)
@@ -69,7 +69,7 @@ enum Execution {
 
     @inline(__always)
     private static func finishCommand(
-        _ facts: CommandFacts, from start: Int, _ out: inout RESPWriter, on shard: inout Shard
+        _ facts: CommandMetadata, from start: Int, _ out: inout RESPWriter, on shard: inout Shard
     ) {
         shard.announceChanges()
         out.countMax = 0
@@ -82,7 +82,7 @@ enum Execution {
     /// Runs a command about the server or its channels here, and any other as a `Call`.
     @inline(never)
     static func executeWhole(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         switch facts.command {
@@ -96,13 +96,13 @@ enum Execution {
             Latencies.run(words, on: shared.value.latencies, isOn: isOn, into: &out)
         case .memory: MemoryCommand.memory(facts, words, context, into: &out, on: &shard)
         case .debug where !shard.settings.isLocalMode:
-            out.error(
+            out.writeError(
                 "ERR DEBUG command not allowed. It is available only on a node that listens on loopback and has no ADMIN_PASSWORD."
             )
         case .info, .config, .time, .bgsave, .lastsave, .bgrewriteaof, .role, .replicaof, .slaveof,
             .cluster, .wait:
             ServerCommands.serverCommand(facts, words, into: &out, on: &shard)
-        case .readonly, .readwrite: out.error("ERR Command not allowed inside a transaction")
+        case .readonly, .readwrite: out.writeError("ERR Command not allowed inside a transaction")
         case .script: ScriptCommand.scriptCommand(words, context.caller, into: &out, on: &shard)
         case .function: FunctionCommand.functionCommand(words, into: &out, on: &shard)
         default: withCall(facts, words, context, into: &out, on: &shard) { $0.run() }
@@ -112,7 +112,7 @@ enum Execution {
     /// Lends `body` the call of a command whose keys are on this shard.
     @inline(__always)
     static func withCall<Result>(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard, _ body: (Call) -> Result
     ) -> Result {
         shard.store.keyspace.writer = context.caller
@@ -126,24 +126,27 @@ enum Execution {
     /// A call that only answers questions about a command.
     @_lifetime(copy words)
     static func inspect(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: borrowing Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: borrowing Shard
     ) -> Call {
         unsafe Call(facts, words, context, shard.storePlace, shard[.redis].scratchMemory)
     }
 
     /// The table that COPY or MOVE writes to; nil: the command fails.
     static func targetTable(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: borrowing Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: borrowing Shard
     ) -> TableNumber? {
         inspect(facts, words, context, on: shard).copyOptions()?.table
     }
 
     /// Estimates how many microseconds a command takes.
     static func effort(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: borrowing Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: borrowing Shard
     ) -> Int {
         if facts.command == .pubsub,
-            !words[1].isOption("numsub") && !words[1].isOption("shardnumsub")
+            !words[1].equalsOption("numsub") && !words[1].equalsOption("shardnumsub")
         {
             return shard[.redis].channels.nameCount * (1 + words[words.count - 1].count / 8)
         }
@@ -153,19 +156,19 @@ enum Execution {
     /// Whether a user's command is refused just before it runs; if so, the error has been written.
     @inline(never)
     static func refusesWork(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) -> Bool {
         shard.turn.isClockDue = true
         guard context.caller.isOrdinaryUser else { return false }
         if !context.ownsLocks, facts.mayJournalMuch, shard.store.isHeldBack(context.caller) {
-            out.error(Store.heldBack)
+            out.writeError(Store.heldBack)
             return true
         }
         guard facts.flags.contains(.costly), !facts.isSliced, !context.isWeighed,
             effort(facts, words, context, on: shard) > Call.commandEffortUsMax
         else { return false }
-        out.error(RedisError.tooMuchWork)
+        out.writeError(RedisError.tooMuchWork)
         return true
     }
 }

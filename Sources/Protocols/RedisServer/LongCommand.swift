@@ -59,7 +59,7 @@ final class LongCommand {
     /// When the client's shard was last asked whether the client is still there.
     var askedMs: UInt64 = 0
 
-    var payer: Payer { Payer(head.context.caller) }
+    var payer: Tenant { Tenant(head.context.caller) }
 
     /// `memory` must hold packed words.
     @unsafe init(
@@ -72,16 +72,17 @@ final class LongCommand {
         whole.context.step = .whole
         self.head = whole
         lent =
-            head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory.start)) : nil
+            head.context.step == .borrow
+            ? unsafe LentRecords(RESPArguments(packed: memory.start)) : nil
         self.memory = memory
         self.caller = caller
         self.lock = lock
         self.work = work
     }
 
-    var words: RESPWords {
+    var words: RESPArguments {
         @_lifetime(borrow self) borrowing get {
-            let message = unsafe RESPWords(packed: memory.start)
+            let message = unsafe RESPArguments(packed: memory.start)
             return lent == nil ? message : LentRecords.command(in: message)
         }
     }
@@ -120,7 +121,8 @@ enum LongCommands {
 
     @inline(__always)
     static func isLong(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> Bool {
         facts.flags.intersection([.costly, .blocking]) == .costly
             && Execution.effort(facts, words, context, on: shard) > Call.longEffortUs
@@ -155,7 +157,7 @@ enum LongCommands {
 
     /// Starts a command that runs in slices. Takes ownership of the message's memory.
     static func beginLong(
-        _ head: Message.Command, _ words: RESPWords, from sender: Int, on shard: inout Shard
+        _ head: Message.Command, _ words: RESPArguments, from sender: Int, on shard: inout Shard
     ) {
         let memory = unsafe head.memory?.takeRetainedValue() ?? OwnedBytes(packing: words)
         var lock: UInt64 = 0
@@ -186,7 +188,7 @@ enum LongCommands {
         admitOtherUsers(on: &shard)
         let scheduler = shard.scheduling.scheduler
         let running = shard[.redis].longCommands.prefix(shard[.redis].runningLongCount)
-        return running.contains { !scheduler.isResting($0.payer) }
+        return running.contains { !scheduler.isCoolingDown($0.payer) }
     }
 
     /// Runs the slices of this turn.
@@ -251,7 +253,7 @@ enum LongCommands {
     private static func continueCommand(_ long: LongCommand, on shard: inout Shard) -> Bool {
         shard.replyMemory.payer = long.payer
         let head = long.head
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         defer { shard.charge(head.context.caller, since: start, for: head.facts.command) }
         guard prepareStep(long, on: &shard) else { return false }
         let revealedBefore = shard.store.revealedWrite
@@ -261,7 +263,7 @@ enum LongCommands {
         shard.store.journalRange = JournalRange(
             transaction: long.isWriting ? long.lock : head.context.transaction)
         long.out.version = head.context.version
-        if !head.facts.takesOut { long.out.countMax = .max }
+        if !head.facts.returnsRemovedValues { long.out.countMax = .max }
         let step = runStep(long, on: &shard)
         long.out.countMax = 0
         let isDone = step.isDone || long.out.isFull
@@ -367,11 +369,11 @@ enum LongCommands {
             isDone = true
             isCounted = true
         case .refused(let why):
-            long.out.error(why)
+            long.out.writeError(why)
             isDone = true
         case .abandoned:
             long.out.removeAll()
-            long.out.error("ERR the client stopped sending during a long command")
+            long.out.writeError("ERR the client stopped sending during a long command")
             isDone = true
             isCounted = true
         }
@@ -385,7 +387,7 @@ enum LongCommands {
         let head = long.head
         let words = long.words
         var hashes = Set<UInt64>()
-        long.presentKeys = head.facts.keys(words).filter { place in
+        long.presentKeys = head.facts.keyIndices(in: words).filter { place in
             let key = unsafe Key(
                 head.context.table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
             return unsafe shard.store.keyspace.trace(of: key, at: shard.turn.wallMs)?.isThere
@@ -421,7 +423,7 @@ enum LongCommands {
         if held.grow(by: more) { return true }
         shard.replyMemory.callForRoom()
         long.out.removeAll()
-        long.out.error(RedisError.outOfRoom)
+        long.out.writeError(RedisError.outOfRoom)
         return false
     }
 
@@ -433,7 +435,7 @@ enum LongCommands {
         // commands may wait.
         let head = shard[.redis].longCommands[place].head
         if unsafe head.memory != nil {
-            shard.clientMemory.give(Int(head.packedBytes), from: Payer(head.context.caller))
+            shard.clientMemory.give(Int(head.packedBytes), from: Tenant(head.context.caller))
         }
         // This is the last reference, so the memory is free before the waiting requests run.
         shard[.redis].longCommands.remove(at: place)
@@ -445,7 +447,7 @@ enum LongCommands {
     }
 }
 
-extension CommandFacts {
+extension CommandMetadata {
     fileprivate var longWork: LongCommand.Work {
         switch slices {
         case .none: .whole

@@ -38,7 +38,7 @@ enum LongReplies {
     static func append(
         _ connection: Connection, replies: inout TransactionReplies, on shard: inout Shard
     ) -> Bool {
-        var piece = LongText(RESPText.array(replies.short.count))
+        var piece = LongText(RESPText.arrayHead(count: replies.short.count))
         for number in replies.short.indices {
             if let long = replies.long[number] {
                 piece.append(long)
@@ -86,11 +86,11 @@ enum LongReplies {
         let shift = from - first
         for insert in inserts {
             let at = insert.at + shift
-            if at > from { out.insert(text, from..<at) }
-            out.insert(insert.value, insert.range)
+            if at > from { out.insertReference(to: text, range: from..<at) }
+            out.insertReference(to: insert.value, range: insert.range)
             from = at
         }
-        if from < text.count { out.insert(text, from..<text.count) }
+        if from < text.count { out.insertReference(to: text, range: from..<text.count) }
         return true
     }
 
@@ -98,19 +98,20 @@ enum LongReplies {
     /// 0 again. A full writer then needs `settleReply`.
     @inline(__always)
     static func limitReply(
-        _ facts: CommandFacts, _ context: RESPContext, _ out: inout RESPWriter,
+        _ facts: CommandMetadata, _ context: RESPContext, _ out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        if facts.takesOut { return }
+        if facts.returnsRemovedValues { return }
         out.countMax = context.caller.isOrdinaryUser ? shard.store.limits.replyBytesMax : .max
     }
 
     /// Moves a long reply to counted client memory. An error replaces a reply that has no room.
     @inline(never)
     static func settleReply(
-        _ facts: CommandFacts, from start: Int, _ out: inout RESPWriter, on shard: inout Shard
+        _ facts: CommandMetadata, from start: Int, _ out: inout RESPWriter, on shard: inout Shard
     ) {
-        if !out.isFull, moveToClientMemory(&out, from: start, isNeeded: facts.takesOut, on: &shard)
+        if !out.isFull,
+            moveToClientMemory(&out, from: start, isNeeded: facts.returnsRemovedValues, on: &shard)
         {
             return
         }
@@ -118,8 +119,8 @@ enum LongReplies {
         if !isTooLong { shard.replyMemory.callForRoom() }
         out.dropReply(from: start)
         let mayHaveWritten = facts.flags.contains(.write) || facts.command.mayWriteByScript
-        if mayHaveWritten { return out.error(replyDropped) }
-        out.error(isTooLong ? replyTooLong : RedisError.outOfRoom)
+        if mayHaveWritten { return out.writeError(replyDropped) }
+        out.writeError(isTooLong ? replyTooLong : RedisError.outOfRoom)
     }
 
     /// The values that the output refers to, from position `start` on.

@@ -58,7 +58,7 @@ enum RESPConversation: CommandServer {
         from connection: Connection, in bytes: RawSpan, on shard: borrowing Shard
     ) -> UInt64? {
         guard let session = connection.resp,
-            let (key, _) = RESPLookahead.firstArgument(bytes, at: 0)
+            let (key, _) = RESPLookahead.peekFirstArgument(bytes, at: 0)
         else { return nil }
         let table = shard[.sessions][session].context.table
         return shard.store.keyspace.hashing.hash(table, bytes.extracting(key))
@@ -174,7 +174,7 @@ enum RESPConversation: CommandServer {
         // Notices and notifications have no ticket.
         guard command.ticket != 0 else { return nil }
         return WaitingMail.Line(
-            of: Payer(command.context.caller), isLocking: command.context.ownsLocks)
+            of: Tenant(command.context.caller), isLocking: command.context.ownsLocks)
     }
 
     static func withholdReply(at message: UnsafeMutableRawPointer) {

@@ -135,7 +135,7 @@ struct RESPSession: ~Copyable {
 /// that it arrived in.
 struct CommandQueue {
     struct Entry {
-        var facts: CommandFacts
+        var facts: CommandMetadata
         var context: RESPContext
         var place = Place.packed(block: 0, offset: 0)
     }
@@ -182,7 +182,7 @@ struct CommandQueue {
     /// False: client memory is full, and the command was not added.
     @discardableResult
     mutating func append(
-        _ facts: CommandFacts, _ context: RESPContext, _ command: RESPWords
+        _ facts: CommandMetadata, _ context: RESPContext, _ command: RESPArguments
     ) -> Bool {
         let size = command.packedBytes + MemoryLayout<Entry>.stride
         // Reserves twice the size, because the array grows by doubling.
@@ -208,7 +208,7 @@ struct CommandQueue {
     /// shard. False: client memory is full.
     /// The command must be complete, and must not change while its words are lent.
     @unsafe mutating func adopt(
-        _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
+        _ facts: CommandMetadata, _ context: RESPContext, _ command: ArrivingCommand
     ) -> Bool {
         if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
         unsafe bytes += command.words.packedBytes
@@ -226,7 +226,7 @@ struct CommandQueue {
     }
 
     /// Passes the words of a queued command to `body`. They are valid only during the call.
-    func withWords<Result>(_ number: Int, _ body: (RESPWords) -> Result) -> Result {
+    func withWords<Result>(_ number: Int, _ body: (RESPArguments) -> Result) -> Result {
         switch entries[number].place {
         case .adopted(let index):
             let command = adopted[index]
@@ -234,7 +234,7 @@ struct CommandQueue {
         case .packed(let index, let offset):
             let block = index < fullBlocks.count ? fullBlocks[index] : words
             return unsafe block.withUnsafeBytes { room in
-                body(unsafe RESPWords(packed: room.baseAddress.unsafelyUnwrapped + offset))
+                body(unsafe RESPArguments(packed: room.baseAddress.unsafelyUnwrapped + offset))
             }
         }
     }

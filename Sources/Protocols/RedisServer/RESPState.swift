@@ -18,7 +18,7 @@ import Wire
     let lookup: CommandLookup
     let scratchMemory = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
     var out: RESPWriter
-    var arguments = RESPArguments()
+    var arguments = RESPArgumentRanges()
     /// Clients that wait for elements of this shard's keys.
     var waiting = WaitingClients()
     /// Blocked commands of this shard's clients that wait on several shards, by reply ticket; and
@@ -102,7 +102,7 @@ import Wire
         unsafeMutableAddress { unsafe scratchMemory }
     }
 
-    func facts(of command: RESPCommand) -> CommandFacts? {
+    func facts(of command: RESPCommand) -> CommandMetadata? {
         command.rawValue.withBytes { lookup.find($0) }
     }
 }

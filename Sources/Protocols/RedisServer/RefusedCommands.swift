@@ -10,14 +10,15 @@ enum RefusedCommands {
     /// holds only this command's.
     @inline(never)
     static func notedCommand(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return true }
         var note = RequestNote(
             principal: shard.principalName(shard[.sessions][session].context.caller))
-        if let facts = shard[.redis].lookup.find(words[0]), facts.takes(words.count) {
+        if let facts = shard[.redis].lookup.find(words[0]), facts.acceptsArgumentCount(words.count)
+        {
             note.method = RequestNote.shown(Array(words[0])).uppercased()
             let key = Int(facts.firstKey)
             if key > 0, key < words.count {
@@ -56,7 +57,7 @@ enum RefusedCommands {
         _ note: RequestNote, _ connection: Connection, reply: RawSpan, on shard: inout Shard
     ) {
         guard reply.first == UInt8(ascii: "-"),
-            let (code, reason) = RESPText.refusal(Array(reply.extracting(first: 1024))),
+            let (code, reason) = RESPText.parseError(Array(reply.extracting(first: 1024))),
             ["NOPERM", "DENIED", "OOM"].contains(code)
         else { return }
         shard.logRefusal(note, connection, status: code, reason: RequestNote.shown(reason))

@@ -12,21 +12,21 @@ import Wire
 /// Commands about the connection itself: its user, its database, its protocol version.
 enum SessionCommands {
     static func sessionCommand(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) {
         let state = unsafe shard.address(of: .redis)
         switch facts.command {
         case .select: unsafe select(session, words, into: &state.pointee.out, on: &shard)
         case .readonly, .readwrite:
             shard[.sessions][session].readsLocally = facts.command == .readonly
-            shard[.redis].out.ok()
+            shard[.redis].out.writeOK()
         case .quit:
             // The session exists until the client closes, but it must get no more redirected
             // notifications.
             let id = shard[.sessions][session].id
             shard[.redis].shared.clients.withLock { $0[id] = nil }
-            shard[.redis].out.ok()
+            shard[.redis].out.writeOK()
             connection.flags.insert(.closeAfterReply)
         case .reset: unsafe reset(connection, session, into: &state.pointee.out, on: &shard)
         case .auth: auth(connection, session, words, on: &shard)
@@ -44,15 +44,15 @@ enum SessionCommands {
     }
 
     private static func select(
-        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter,
+        _ session: RESPSessionID, _ words: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         switch Databases.table(selectedBy: words[1], shard[.sessions][session].context, on: &shard)
         {
-        case .refused(let why): out.error(why)
+        case .refused(let why): out.writeError(why)
         case .table(let table):
             shard[.sessions][session].context.table = table
-            out.ok()
+            out.writeOK()
         }
     }
 
@@ -78,13 +78,13 @@ enum SessionCommands {
         }
         Sessions.applyLogin(connection, session, on: &shard)
         out.version = 2
-        out.simple("RESET")
+        out.writeSimpleString("RESET")
     }
 
     // MARK: Logging in
 
     private static func auth(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) {
         let state = unsafe shard.address(of: .redis)
@@ -96,12 +96,12 @@ enum SessionCommands {
         case 2 where shard.settings.hasAdmin:
             logIn(connection, session, name: adminName.bytes, secret: words[1], on: &shard)
         case 2:
-            shard[.redis].out.error(
+            shard[.redis].out.writeError(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
             )
         case 3:
             logIn(connection, session, name: words[1], secret: words[2], on: &shard)
-        default: shard[.redis].out.error(RedisError.syntax)
+        default: shard[.redis].out.writeError(RedisError.syntax)
         }
     }
 
@@ -115,7 +115,7 @@ enum SessionCommands {
         guard case .user(let principal) = authentication,
             let table = shard.ownTable(of: principal.user)
         else {
-            return out.error(wrongPassword)
+            return out.writeError(wrongPassword)
         }
         if let met = shard.accounts.authenticator.takeNewOwner() {
             shard.storeOwner(met.id, met.name)
@@ -126,7 +126,7 @@ enum SessionCommands {
         shard[.sessions][session].apiKeyEndsAtMs = shard.credential(of: authentication).endsAtMs
         shard[.sessions][session].context.table = table
         Sessions.applyLogin(connection, session, on: &shard)
-        out.ok()
+        out.writeOK()
     }
 
     static var wrongPassword: StaticString {
@@ -148,11 +148,11 @@ enum SessionCommands {
         // shard 0.
         guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Shard.secretBytesMax else {
             shard[.sessions][session].helloAsked = nil
-            return shard[.redis].out.error(wrongPassword)
+            return shard[.redis].out.writeError(wrongPassword)
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
             shard[.sessions][session].helloAsked = nil
-            return shard[.redis].out.error(TransactionJournal.busy)
+            return shard[.redis].out.writeError(TransactionJournal.busy)
         }
         Sessions.flushReplies(connection, on: &shard)
         shard[.sessions][session].userAsked = Array(name)
@@ -189,7 +189,7 @@ enum SessionCommands {
         switch verdict {
         case .accepted:
             guard case .user = authentication else {
-                shard[.redis].out.error(wrongPassword)
+                shard[.redis].out.writeError(wrongPassword)
                 break
             }
             shard[.sessions][session].user = shard[.sessions][session].userAsked
@@ -212,12 +212,12 @@ enum SessionCommands {
             if let hello {
                 greet(session, version: hello.version, name: hello.name, on: &shard)
             } else {
-                shard[.redis].out.ok()
+                shard[.redis].out.writeOK()
             }
-        case .refused: shard[.redis].out.error(wrongPassword)
-        case .busy: shard[.redis].out.error("ERR Too many logins are in progress, try again")
+        case .refused: shard[.redis].out.writeError(wrongPassword)
+        case .busy: shard[.redis].out.writeError("ERR Too many logins are in progress, try again")
         case .throttled:
-            shard[.redis].out.error("ERR Too many logins have failed, try later")
+            shard[.redis].out.writeError("ERR Too many logins have failed, try later")
         }
         Sessions.flushReplies(connection, on: &shard)
         shard.makeRunnable(connection)
@@ -226,17 +226,17 @@ enum SessionCommands {
     // MARK: Protocol version
 
     private static func hello(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) {
         var version = shard[.sessions][session].context.version
         if words.count > 1 {
-            guard let number = RESPNumber.integer(words[1]) else {
-                return shard[.redis].out.error(
+            guard let number = RESPNumber.parseInteger(words[1]) else {
+                return shard[.redis].out.writeError(
                     "ERR Protocol version is not an integer or out of range")
             }
             guard number == 2 || number == 3 else {
-                return shard[.redis].out.error("NOPROTO unsupported protocol version")
+                return shard[.redis].out.writeError("NOPROTO unsupported protocol version")
             }
             version = UInt8(number)
         }
@@ -245,12 +245,12 @@ enum SessionCommands {
         var place = 2
         while place < words.count {
             let left = words.count - 1 - place
-            if words[place].isOption("auth"), left >= 2 {
+            if words[place].equalsOption("auth"), left >= 2 {
                 login = place + 1
                 place += 3
-            } else if words[place].isOption("setname"), left >= 1 {
+            } else if words[place].equalsOption("setname"), left >= 1 {
                 guard isName(words[place + 1]) else {
-                    return shard[.redis].out.error(badName)
+                    return shard[.redis].out.writeError(badName)
                 }
                 name = Array(words[place + 1])
                 place += 2
@@ -265,7 +265,7 @@ enum SessionCommands {
                 connection, session, name: words[login], secret: words[login + 1], on: &shard)
         }
         guard shard[.sessions][session].isServed else {
-            return shard[.redis].out.error(
+            return shard[.redis].out.writeError(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time"
             )
         }
@@ -278,21 +278,21 @@ enum SessionCommands {
         shard[.sessions][session].context.version = version
         if let name { shard[.sessions][session].name = name }
         shard[.redis].out.version = version
-        shard[.redis].out.map(7)
-        shard[.redis].out.bulk("server")
-        shard[.redis].out.bulk("redis")
-        shard[.redis].out.bulk("version")
-        shard[.redis].out.bulk(RedisInfo.redisVersion)
-        shard[.redis].out.bulk("proto")
-        shard[.redis].out.integer(Int(version))
-        shard[.redis].out.bulk("id")
-        shard[.redis].out.integer(Int64(shard[.sessions][session].id))
-        shard[.redis].out.bulk("mode")
-        shard[.redis].out.bulk(mode(on: shard))
-        shard[.redis].out.bulk("role")
-        shard[.redis].out.bulk("master")
-        shard[.redis].out.bulk("modules")
-        shard[.redis].out.array(0)
+        shard[.redis].out.beginMap(7)
+        shard[.redis].out.writeBulk("server")
+        shard[.redis].out.writeBulk("redis")
+        shard[.redis].out.writeBulk("version")
+        shard[.redis].out.writeBulk(RedisInfo.redisVersion)
+        shard[.redis].out.writeBulk("proto")
+        shard[.redis].out.writeInteger(Int(version))
+        shard[.redis].out.writeBulk("id")
+        shard[.redis].out.writeInteger(Int64(shard[.sessions][session].id))
+        shard[.redis].out.writeBulk("mode")
+        shard[.redis].out.writeBulk(mode(on: shard))
+        shard[.redis].out.writeBulk("role")
+        shard[.redis].out.writeBulk("master")
+        shard[.redis].out.writeBulk("modules")
+        shard[.redis].out.beginArray(0)
     }
 
     static func mode(on shard: borrowing Shard) -> String {

@@ -62,13 +62,13 @@ enum Sessions {
         let caller = shard[.sessions][session].context.caller
         let isServed = shard[.sessions][session].isServed
         let fd = shard.transport.fd(of: connection)
-        shard.setPayer(Payer(caller, network: PeerAddress.of(fd).network), of: connection)
+        shard.setPayer(Tenant(caller, network: PeerAddress.of(fd).network), of: connection)
         shard.replyMemory.payer = shard.payer(of: connection)
         let id = shard[.sessions][session].id
         let place = ClientPlace(
             shard: shard.number, connection: connection.number, user: caller.principal)
         shard[.redis].shared.clients.withLock { $0[id] = isServed ? place : nil }
-        var limits = isServed ? RESPLimits() : RESPLimits.stranger
+        var limits = isServed ? RESPLimits() : RESPLimits.unauthenticated
         limits.allowsInline = shard[.sessions][session].limits.allowsInline
         if isServed { limits.bulkBytesMax = shard.store.limits.valueBytesMax }
         shard[.sessions][session].limits = limits
@@ -133,8 +133,8 @@ enum Sessions {
                 used = count
                 break working
             case .command(let size):
-                let words = unsafe shard[.redis].arguments.words(
-                    of: rest.unsafeBuffer.baseAddress.unsafelyUnwrapped)
+                let words = unsafe shard[.redis].arguments.arguments(
+                    base: rest.unsafeBuffer.baseAddress.unsafelyUnwrapped)
                 if used == 0, size < count, shard.shardCount == 1 {
                     prefetchRecords(rest, shard[.sessions][session].context.table, on: &shard)
                 }
@@ -166,7 +166,7 @@ enum Sessions {
         let hashes = shard.aheadHashes
         var at = 0
         var count = 0
-        while count < prefetchedMax, let (key, end) = RESPLookahead.key(bytes, at: at) {
+        while count < prefetchedMax, let (key, end) = RESPLookahead.peekKey(bytes, at: at) {
             let name = bytes.extracting(key)
             let hash = shard.store.keyspace.hashing.hash(table, name)
             shard.store.keyspace.prepare(hash)
@@ -258,7 +258,7 @@ enum Sessions {
         on shard: inout Shard
     ) {
         let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
-        if shard[.sessions][session].replies == .on { shard[.redis].out.error(refusal) }
+        if shard[.sessions][session].replies == .on { shard[.redis].out.writeError(refusal) }
         if shard.logsRefusals {
             RefusedCommands.logRefusal(connection, session, ofUnparsed: refusal, on: &shard)
         }
@@ -352,7 +352,7 @@ enum Sessions {
                 return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
             }
         }
-        shard[.redis].out.error("ERR The command took too long to arrive")
+        shard[.redis].out.writeError("ERR The command took too long to arrive")
         ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
         connection.flags.insert(.closeAfterReply)
         flushReplies(connection, on: &shard)
@@ -362,9 +362,9 @@ enum Sessions {
     static func refuse(_ connection: Connection, on shard: inout Shard) {
         connection.flags.insert(.closeAfterReply)
         if connection.flags.contains(.needsTLS) {
-            shard[.redis].out.error("ERR this node answers over TLS only")
+            shard[.redis].out.writeError("ERR this node answers over TLS only")
         } else {
-            shard[.redis].out.error("ERR max number of clients reached")
+            shard[.redis].out.writeError("ERR max number of clients reached")
         }
         ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
         flushReplies(connection, on: &shard)

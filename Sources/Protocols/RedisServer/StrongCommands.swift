@@ -23,7 +23,8 @@ enum StrongCommands {
     }
 
     static func strongUse(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> StrongUse {
         switch facts.command {
         case .flushall:
@@ -44,23 +45,23 @@ enum StrongCommands {
         return shard.store.isStrong(context.table) ? useOnStrongTable(facts, words) : .none
     }
 
-    static func useOnStrongTable(_ facts: CommandFacts, _ words: RESPWords) -> StrongUse {
+    static func useOnStrongTable(_ facts: CommandMetadata, _ words: RESPArguments) -> StrongUse {
         switch facts.command {
         case .flushdb: .unsupported
-        case .debug: words[1].isOption("populate") ? .unsupported : .none
+        case .debug: words[1].equalsOption("populate") ? .unsupported : .none
         case .sort, .sortRO: SortingAcross.sortsByOtherKeys(words) ? .unsupported : .keys
         case .keys, .scan, .dbsize, .randomkey, .object, .watch: .look
         // A reader changes nothing, so it can wait for the writes that this node merges.
-        case .xread where facts.blocks(words): .look
+        case .xread where facts.mayBlock(words): .look
         // A script without keys runs as usual, and its commands are checked one by one.
         case let command where command.runsScript:
-            facts.keys(words).first == nil ? .none : .keys
+            facts.keyIndices(in: words).first == nil ? .none : .keys
         default: facts.hasKeys && !facts.flags.contains(.pubsub) ? .keys : .none
         }
     }
 
     /// PFCOUNT stores the count in the value.
-    static func writes(_ facts: CommandFacts) -> Bool {
+    static func writes(_ facts: CommandMetadata) -> Bool {
         facts.flags.contains(.write) || facts.command == .pfcount || facts.command == .debug
             || facts.command.mayWriteByScript
     }
@@ -68,8 +69,8 @@ enum StrongCommands {
     /// Handles a command that may use a strong table. nil: the command runs as usual, without
     /// waiting for the cluster's agreement.
     static func takeStrong(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let context = shard[.sessions][session].context
         let agreement = shard[.sessions][session].agreement.take()
@@ -94,13 +95,14 @@ enum StrongCommands {
             guard let agreement else { return awaitAgreement(connection, session, on: &shard) }
             return agreement ? .proceed : refuseCommand(.noMajority, on: &shard)
         case .keys:
-            if facts.blocks(words) { return refuseCommand(notOnStrongTables, on: &shard) }
+            if facts.mayBlock(words) { return refuseCommand(notOnStrongTables, on: &shard) }
             return propose(facts, words, connection, context, on: &shard)
         }
     }
 
     static func propose(
-        _ facts: CommandFacts, _ words: RESPWords, _ connection: Connection, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ connection: Connection,
+        _ context: RESPContext,
         on shard: inout Shard
     ) -> Monitors.HookVerdict {
         guard shard.replySlots.admits(.request) else { return waitForSlot(on: &shard) }
@@ -116,7 +118,7 @@ enum StrongCommands {
     }
 
     private static func takeStrongExec(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
         on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         guard var queue = shard[.sessions][session].queue, !queue.isBroken else { return nil }
@@ -183,7 +185,7 @@ enum StrongCommands {
         var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
         for (number, entry) in queue.entries.enumerated() {
             queue.withWords(number) { words in
-                for place in entry.facts.keys(words)
+                for place in entry.facts.keyIndices(in: words)
                 where words[place].count <= Key.bytesMax && names.count <= strongKeysMax {
                     names.append(.init(table: context.table, key: Array(words[place])))
                 }
@@ -210,8 +212,8 @@ enum StrongCommands {
             connection.flags.insert(.writesStrongLog)
         }
         let target = Slot.shard(ofGroup: Slot.group(slots.first ?? 0), shards: shard.shardCount)
-        // A diverted command has this payer too, so the two keep their order.
-        let payer = isOfLogs ? Payer(context.caller) : shard.payer(of: connection)
+        // A diverted command has this tenant too, so the two keep their order.
+        let payer = isOfLogs ? Tenant(context.caller) : shard.payer(of: connection)
         shard.propose(request, bytes: queue.bytes, for: payer, on: target)
         return .isAnswered
     }
@@ -262,14 +264,15 @@ enum StrongCommands {
         for one in watched ?? [] {
             let stamp = shard.store.stamp(one.key.bytes, one.table, for: context.caller)
             if stamp == one.stamp { continue }
-            out.nullArray()
+            out.writeNullArray()
             return LongText(unsafe Array(out.written))
         }
         guard queue.entries.count == 1 || fitsOneTurn(queue, on: &shard) else {
-            out.error("EXECABORT This transaction is too much work for a strong table: split it")
+            out.writeError(
+                "EXECABORT This transaction is too much work for a strong table: split it")
             return LongText(unsafe Array(out.written))
         }
-        if watched != nil { out.array(queue.entries.count) }
+        if watched != nil { out.beginArray(queue.entries.count) }
         // The reply waits until the engines have stored the write, not for this shard's journal.
         let revealed = shard.store.revealedWrite
         var steps = 0
@@ -281,7 +284,7 @@ enum StrongCommands {
                 }
                 let reply = StrongScripts.draftScript(
                     entry, words, &messages, steps: &steps, on: &shard)
-                out.add(reply)
+                out.writeRaw(reply)
             }
             if out.count - start > ReplyMemory.inlineBytesMax {
                 LongReplies.settleReply(entry.facts, from: start, &out, on: &shard)
@@ -294,7 +297,7 @@ enum StrongCommands {
     /// Keeps `executeWhole` from being inlined twice, for commands and for scripts.
     @inline(never)
     static func executeInDraft(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         let start = out.count
@@ -331,13 +334,13 @@ enum StrongCommands {
     private static func refuseCommand(_ failure: StrongRequest.Failure, on shard: inout Shard)
         -> Monitors.HookVerdict
     {
-        shard[.redis].out.add(error: reply(to: failure))
+        shard[.redis].out.writeEncodedError(reply(to: failure))
         return .isAnswered
     }
 
     static func refuseCommand(_ error: StaticString, on shard: inout Shard) -> Monitors.HookVerdict
     {
-        shard[.redis].out.error(error)
+        shard[.redis].out.writeError(error)
         return .isAnswered
     }
 

@@ -19,11 +19,13 @@ enum StrongStreams {
     /// What a command needs because of strong logs, whatever its keys hold.
     @inline(never)
     static func strongLogUse(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> StrongCommands.StrongUse {
         switch facts.command {
         case .xadd, .xtrim, .xdel, .xsetid, .xgroup, .xreadgroup, .xack, .xclaim, .xautoclaim:
-            return shard.store.hasStrongLogs(context.table) && facts.keys(words).first != nil
+            return shard.store.hasStrongLogs(context.table)
+                && facts.keyIndices(in: words).first != nil
                 ? .keys : .none
         case .flushdb: return shard.store.hasStrongLogs(context.table) ? .unsupported : .none
         case .flushall:
@@ -52,7 +54,7 @@ enum StrongStreams {
         for (number, entry) in queue.entries.enumerated() where entry.facts.command != .ping {
             let fits = queue.withWords(number) { words in
                 guard runsOnItsKeys(entry.facts, words) else { return false }
-                for place in entry.facts.keys(words) {
+                for place in entry.facts.keyIndices(in: words) {
                     let name = RecordName(table: entry.context.table, key: Array(words[place]))
                     if uses[number] == .keys { streams.insert(name) } else { others.insert(name) }
                 }
@@ -64,7 +66,7 @@ enum StrongStreams {
     }
 
     /// Whether a command needs nothing but its keys in the connection's table.
-    private static func runsOnItsKeys(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+    private static func runsOnItsKeys(_ facts: CommandMetadata, _ words: RESPArguments) -> Bool {
         facts.command != .move && facts.command != .copy && !facts.command.runsScript
             && StrongCommands.useOnStrongTable(facts, words) == .keys
     }
@@ -72,11 +74,12 @@ enum StrongStreams {
     /// Handles a command outside a transaction. nil: strong logs don't concern it. `isChecked` is the
     /// result of `checkFlush`.
     static func takeForStrongLogs(
-        _ connection: Connection, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ connection: Connection, _ facts: CommandMetadata, _ words: RESPArguments,
+        _ context: RESPContext,
         isChecked: Bool?, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let use = strongLogUse(facts, words, context, on: &shard)
-        if use == .keys, !facts.blocks(words) {
+        if use == .keys, !facts.mayBlock(words) {
             return StrongCommands.propose(facts, words, connection, context, on: &shard)
         }
         if let verdict = awaitLogWrites(connection, on: &shard) { return verdict }
@@ -124,13 +127,15 @@ enum StrongStreams {
     /// Whether a command on one key of this shard has to go through the strong log.
     @inline(never)
     static func mustDivert(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> Bool {
         guard shard.store.hasStrongLogs(context.table), context.step == .whole, !context.ownsLocks,
-            let place = facts.keys(words).first, facts.keys(words).allSatisfy({ $0 == place }),
+            let place = facts.keyIndices(in: words).first,
+            facts.keyIndices(in: words).allSatisfy({ $0 == place }),
             words[place].count <= Key.bytesMax,
             shard.store.shard(of: words[place], in: context.table) == shard.number,
-            runsOnItsKeys(facts, words), !facts.blocks(words)
+            runsOnItsKeys(facts, words), !facts.mayBlock(words)
         else { return false }
         let key = unsafe Key(context.table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
         let writes = StrongCommands.writes(facts)
@@ -146,13 +151,14 @@ enum StrongStreams {
 
     /// Only the write leader may run a read-modify-write of a plain value.
     static func refusalToDivert(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> StaticString? {
         guard shard.mayDivert else { return TransactionJournal.busy }
         guard ClusterCommands.readsFirst(facts, words), facts.command != .del,
             facts.command != .unlink,
             strongLogUse(facts, words, context, on: &shard) == .none,
-            let place = facts.keys(words).first
+            let place = facts.keyIndices(in: words).first
         else { return nil }
         let key = unsafe Key(context.table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
         return unsafe shard.store.holdsStrongLog(key)
@@ -161,19 +167,19 @@ enum StrongStreams {
 
     @inline(never)
     static func divert(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, ticket: UInt64,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext, ticket: UInt64,
         from sender: Int, on shard: inout Shard
     ) {
         InfoCommand.countCommand(facts, on: &shard)
         var queue = CommandQueue()
         queue.append(facts, context, words)
-        let names = facts.keys(words).map {
+        let names = facts.keyIndices(in: words).map {
             RecordName(table: context.table, key: Array(words[$0]))
         }
         let request = StrongCommands.strongRequest(
             queue, nil, names, context, for: sender, ticket: ticket, on: &shard)
         request.role = .diverted
-        shard.propose(request, bytes: queue.bytes, for: Payer(context.caller), on: shard.number)
+        shard.propose(request, bytes: queue.bytes, for: Tenant(context.caller), on: shard.number)
     }
 }
 

@@ -22,11 +22,11 @@ struct Listeners {
         areInherited = !stored.isEmpty
         func listen(on address: SocketAddress) throws -> Socket {
             if let fd = stored.removeValue(forKey: address.text) {
-                return (try Listener.adopt(fd, at: address).release(), address)
+                return (try Listener.adopt(fd, at: address).takeDescriptor(), address)
             }
             let listener = try Listener.listen(on: address)
             let bound = listener.address
-            return (listener.release(), bound)
+            return (listener.takeDescriptor(), bound)
         }
         main = try listen(on: wanted[0]!)
         resp = try wanted[1].map(listen)
@@ -46,7 +46,7 @@ struct Listeners {
             if let address = SocketAddress.local(of: fd)?.text, addresses.contains(address) {
                 found[address] = fd
             } else {
-                Systemd.discard(listener: fd)
+                Systemd.shutDown(listener: fd)
             }
         }
         return found

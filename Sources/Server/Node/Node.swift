@@ -31,16 +31,16 @@ public struct Node {
     public static func run(
         _ configuration: Configuration, features: [any Feature.Type], log: Logger
     ) throws -> Int32 {
-        CrashReport.install(program: "needletail", version: OptionsText.number)
-        Clock.advance(ms: UInt64(configuration.testClockMs))
-        problems.start(log)
-        Memory.returnLongBlocks()
+        CrashReport.install(program: "needletail", version: OptionsText.versionNumber)
+        Clock.advanceForTest(ms: UInt64(configuration.testClockMs))
+        problems.startLogging(to: log)
+        Memory.releaseLargeBlocksOnFree()
         let signals = Signals.block()
         do {
             return try serve(configuration, features, signals, log)
         } catch {
             // systemd may retry for hours. Meanwhile clients must be refused, and not hang.
-            for fd in Systemd.storedListeners { Systemd.discard(listener: fd) }
+            for fd in Systemd.storedListeners { Systemd.shutDown(listener: fd) }
             throw error
         }
     }
@@ -166,7 +166,9 @@ public struct Node {
             }
             store(AdminRevocation(password: adminPassword))
         }
-        if let conflict = configuration.takeOver(setup.bootstrap.savedRules + loaded.found.rules) {
+        if let conflict = configuration.applyClusterRules(
+            setup.bootstrap.savedRules + loaded.found.rules)
+        {
             throw LoadFailure(conflict)
         }
         state.value.options.begin(with: configuration, parts.registry)
@@ -215,8 +217,8 @@ public struct Node {
         guard Systemd.isSupervising else { return }
         // Each shard takes its records over in its next turn. Until then /ready answers 503.
         while !parts.durability.isReady { usleep(200) }
-        for case let fd? in setup.listeners.fds { Systemd.store(listener: fd, log) }
-        Systemd.notifyReady(status: "Listening on \(setup.listeners.main.address.text)", log)
+        for case let fd? in setup.listeners.fds { Systemd.addToFDStore(listener: fd, log: log) }
+        Systemd.notifyReady(status: "Listening on \(setup.listeners.main.address.text)", log: log)
     }
 
     /// After a restart under systemd, clients have waited instead of getting 503. A member lets them
@@ -274,15 +276,15 @@ public struct Node {
         let certificates = setup.certificates
         var releaseMs: UInt64? = 200
         while true {
-            if releaseMs != nil { StartupPages.forget() }
+            if releaseMs != nil { StartupPages.release() }
             let pauseMs =
                 certificates == nil ? releaseMs : min(releaseMs ?? .max, Certificates.checkMs)
             let endMs = pauseMs.map { Clock.monotonicMs() + $0 } ?? .max
             var signal: Int32?
             repeat {
-                let dueMs = problems.advance(latestMs: endMs)
+                let dueMs = problems.processDue(latestMs: endMs)
                 let nowMs = Clock.monotonicMs()
-                signal = signals.waitOrReload(
+                signal = signals.waitIncludingReloadAndWake(
                     timeoutMs: dueMs == .max ? nil : max(dueMs, nowMs) - nowMs)
                 if let signal, signal != SIGHUP, signal != SIGALRM { return signal }
                 state.value.quota.refresh()

@@ -11,7 +11,7 @@ extension Setup {
 
     func logDecisions() {
         log.info(
-            "starting", ("version", OptionsText.number), ("node", facts.nodeID),
+            "starting", ("version", OptionsText.versionNumber), ("node", facts.nodeID),
             ("shards", shardCount), ("connections", connectionsMax),
             ("memory", "\((keyspace.memoryBytesMax * shardCount) >> 20)MiB"),
             ("client_memory", "\(clientBytes >> 20)MiB"), ("dir", path))

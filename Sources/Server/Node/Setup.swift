@@ -62,7 +62,7 @@ struct Setup {
         self.bootstrap = bootstrap
         configuration = bootstrap.configuration
         // Loading needs this option. A conflict is reported later: CONFIG SET may have settled it.
-        _ = configuration.takeOver(bootstrap.savedRules, of: [.eviction])
+        _ = configuration.applyClusterRules(bootstrap.savedRules, of: [.eviction])
         self.configuration = configuration
         var keyspace = try Self.keyspaceSettings(
             configuration, shardCount: shardCount, seed: KeyspaceSeed.open(path))
@@ -85,7 +85,7 @@ struct Setup {
         clientBytes = configuration.clientBytesMax ?? defaultBytes
         let bound = listeners.main.address.text
         facts = NodeFacts(
-            version: OptionsText.number, nodeID: directory.nodeID, driver: choice.name,
+            version: OptionsText.versionNumber, nodeID: directory.nodeID, driver: choice.name,
             address: configuration.advertise.map { "\($0)" } ?? bound,
             startedMs: Int64(Clock.wallMs()), directory: directory.fullPath)
     }
@@ -161,13 +161,13 @@ struct Setup {
             allowed.remove(known.feature)
         }
         switch configuration.io {
-        case .epoll: return .epoll(why: "--io epoll")
-        case .auto: return IOProbe.choose(allowed: allowed)
+        case .epoll: return .epoll(reason: "--io epoll")
+        case .auto: return IOProbe.chooseDriver(allowed: allowed)
         case .uring:
-            if case .uring(let features) = IOProbe.choose(allowed: allowed) {
+            if case .uring(let features) = IOProbe.chooseDriver(allowed: allowed) {
                 return .uring(features)
             }
-            return .uring(try IOProbe.attempt(allowed))
+            return .uring(try IOProbe.testUring(allowed))
         }
     }
 

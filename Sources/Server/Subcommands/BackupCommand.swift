@@ -33,7 +33,7 @@ public enum BackupCommand {
     /// A backup there could replace a file of the node, and would be lost with the directory.
     private static func requireOutsideNodes(_ destination: String) throws {
         // Creating the file reports a folder that is missing.
-        guard let real = unsafe realpath(WholeFile.folder(of: destination), nil) else { return }
+        guard let real = unsafe realpath(AtomicFile.folder(of: destination), nil) else { return }
         defer { unsafe free(real) }
         var folder = ""
         for part in unsafe String(cString: real).split(separator: "/") {
@@ -108,13 +108,13 @@ public enum BackupCommand {
     }
 
     private static func save(to destination: String, _ input: Backups.Input) throws {
-        let output = try WholeFile(destination)
+        let output = try AtomicFile(destination)
         var size = 0
         try Backups.follow("the backup", input) { bytes, _ in
             size += bytes.count
             try output.write(bytes)
         }
-        try output.finish()
+        try output.commit()
         complain("backed up \(size) bytes to \(destination == "-" ? "stdout" : destination)")
     }
 }

@@ -20,16 +20,16 @@ public enum CertCommand {
         where !own.isEmpty && !names.contains(own) {
             names.append(own)
         }
-        let made = try authority.certify(
+        let made = try authority.issueCertificate(
             names: names, nowS: nowS, serial: UInt64.random(in: 1...UInt64.max / 2))
         // The key first: a running node reads both when the certificate changes.
         try put(made.key, "key.pem", in: directory, mode: 0o600)
         try put(made.certificate, "cert.pem", in: directory, mode: 0o644)
         var flags = "--tls-cert \(directory)/cert.pem --tls-key \(directory)/key.pem"
         if request.withP12 {
-            let identity = try TLSIdentity.pem(certificates: made.certificate, key: made.key)
+            let identity = try TLSIdentity.fromPEM(certificates: made.certificate, key: made.key)
             try put(
-                identity.pkcs12(password: p12Password, name: "needletail"), "cert.p12",
+                identity.exportPKCS12(password: p12Password, name: "needletail"), "cert.p12",
                 in: directory, mode: 0o600)
             flags = "--tls-p12 \(directory)/cert.p12"
         }

@@ -74,7 +74,7 @@ final class Filling {
     private func requireOptions(_ rules: [String]) throws {
         let present = try admit().split(separator: "\"").map(String.init)
         let lacking = RestoredOptions.required.compactMap { option in
-            rules.last { $0.hasPrefix(option.rule("")) }
+            rules.last { $0.hasPrefix(option.rule(forValue: "")) }
         }
         .filter { !present.contains($0) }
         guard lacking.isEmpty else {

@@ -72,8 +72,8 @@ public enum RestoreCommand {
 
     /// Not in /tmp, which is often memory.
     private static func makeScratchFolder() throws -> String {
-        let parent = ProcessFacts.environment("TMPDIR") ?? "/var/tmp"
-        let path = "\(parent)/needletail-restore-\(String(Randomness.word(), radix: 16))"
+        let parent = SystemInfo.environment("TMPDIR") ?? "/var/tmp"
+        let path = "\(parent)/needletail-restore-\(String(Randomness.uint64(), radix: 16))"
         guard unsafe mkdir(path, 0o700) == 0 else {
             throw SystemError(
                 "make \(path)", errno,

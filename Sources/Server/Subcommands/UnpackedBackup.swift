@@ -95,7 +95,7 @@ final class UnpackedBackup {
     ) throws {
         for (place, part) in parts.enumerated() {
             var loading = Loading(
-                part.disk, in: part.path, keyspace: Keyspace.Settings(seed: Randomness.word()),
+                part.disk, in: part.path, keyspace: Keyspace.Settings(seed: Randomness.uint64()),
                 parseSettings: TableSettingsBody.readStored,
                 log: Logger(level: tables == nil ? .info : .warn, format: .text))
             loading.onlyTables = tables

@@ -11,10 +11,10 @@ enum Command {
     static func run(_ arguments: [String]) -> Int32 {
         do {
             let service = ServiceSettings.find(
-                for: arguments, environment: ProcessFacts.environment)
+                for: arguments, environment: SystemInfo.environment)
             if let notice = service.notice { complain(notice) }
-            let invocation = try Invocation.read(arguments) {
-                ProcessFacts.environment($0) ?? service[$0]
+            let invocation = try Invocation.parse(arguments) {
+                SystemInfo.environment($0) ?? service[$0]
             }
             if case .backup(let request) = invocation, case .node(let url) = request.source,
                 url.isFromSettings
@@ -53,7 +53,7 @@ enum Command {
         case .status(let url): return StatusCommand.run(url)
         case .cert(let request):
             return try CertCommand.run(
-                request, p12Password: ProcessFacts.environment("TLS_P12_PASSWORD") ?? "")
+                request, p12Password: SystemInfo.environment("TLS_P12_PASSWORD") ?? "")
         case .token(let request): return TokenCommand.run(request)
         case .migrate(let accounts, let outbox):
             return try MigrateCommand.run(accounts: accounts, outbox: outbox)

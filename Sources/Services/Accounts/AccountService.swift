@@ -133,7 +133,7 @@ public enum LoginForm: UInt8 {
     @usableFromInline var failures = FailedLogins()
     private var pool: WorkerPool?
     /// The hash that the worker is making.
-    private var job: LoginJob.Place?
+    private var job: LoginJob.Pointer?
 
     /// `waker` wakes the owning shard when a password hash is finished.
     public init(_ settings: AccountSettings, waker: Waker, log: Logger) {
@@ -390,11 +390,11 @@ public enum LoginForm: UInt8 {
     private mutating func collectHash(nowMs: UInt64, nowNs: UInt64) {
         guard let returned = unsafe inbox.drain() else { return }
         unsafe job = nil
-        unsafe end(LoginJob.of(returned), nowMs: nowMs, nowNs: nowNs)
+        unsafe end(LoginJob.pointer(from: returned), nowMs: nowMs, nowNs: nowNs)
         startHash(nowMs: nowMs, nowNs: nowNs)
     }
 
-    private mutating func end(_ place: LoginJob.Place, nowMs: UInt64, nowNs: UInt64) {
+    private mutating func end(_ place: LoginJob.Pointer, nowMs: UInt64, nowNs: UInt64) {
         let hashing = unsafe place.pointee.hashing
         let outcome = unsafe place.pointee.outcome
         unsafe LoginJob.free(place)

@@ -2,9 +2,9 @@ public import Identity
 public import Machine
 
 extension Randomness {
-    public static func identifier() -> Identifier { Identifier(high: word(), low: word()) }
+    public static func identifier() -> Identifier { Identifier(high: uint64(), low: uint64()) }
 
-    static func sipKey() -> SipKey { SipKey(low: word(), high: word()) }
+    static func sipKey() -> SipKey { SipKey(low: uint64(), high: uint64()) }
 }
 
 extension IPAddress {

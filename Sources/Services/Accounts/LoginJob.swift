@@ -18,8 +18,8 @@ struct LoginJob: WorkerJob, ~Copyable {
     let hashing: Logins.Hashing
     var outcome = Outcome.failed
 
-    static func make(inbox: CompletionInbox, _ hashing: Logins.Hashing) -> Place {
-        let place = Place.allocate(capacity: 1)
+    static func make(inbox: CompletionInbox, _ hashing: Logins.Hashing) -> Pointer {
+        let place = Pointer.allocate(capacity: 1)
         unsafe place.initialize(
             to: LoginJob(job: Job(inbox: inbox) { unsafe LoginJob.run($0) }, hashing: hashing))
         return unsafe place
@@ -30,7 +30,7 @@ struct LoginJob: WorkerJob, ~Copyable {
     private static let niceness: Int32 = 10
 
     /// The part of one processor that the worker may use, where the process has a quota.
-    private static let share = CPU.backgroundShare()
+    private static let share = CPU.backgroundShareThousandths()
 
     /// How many hashes the process is computing.
     static let running = Atomic(0)
@@ -44,7 +44,7 @@ struct LoginJob: WorkerJob, ~Copyable {
         let hashing = unsafe place.pointee.hashing
         running.add(1, ordering: .relaxed)
         defer { running.subtract(1, ordering: .relaxed) }
-        CPU.pace(share) { unsafe place.pointee.outcome = outcome(of: hashing) }
+        CPU.runThrottled(share: share) { unsafe place.pointee.outcome = outcome(of: hashing) }
     }
 
     private static func outcome(of hashing: Logins.Hashing) -> Outcome {

@@ -46,8 +46,8 @@ public struct SignatureChecks: ~Copyable {
         var next = unsafe inbox.drain()
         while let job = unsafe next {
             unsafe next = job.pointee.next
-            finished.append(unsafe SignatureJob.of(job).pointee.check)
-            unsafe SignatureJob.free(SignatureJob.of(job))
+            finished.append(unsafe SignatureJob.pointer(from: job).pointee.check)
+            unsafe SignatureJob.free(SignatureJob.pointer(from: job))
         }
         invariant(finished.count <= inFlight, "more signature checks ended than were in flight")
         inFlight -= finished.count
@@ -75,12 +75,13 @@ struct SignatureJob: WorkerJob {
     var check: SignatureCheck
     let keys: PublicKeys
 
-    static func make(inbox: CompletionInbox, _ check: SignatureCheck, by keys: PublicKeys) -> Place
+    static func make(inbox: CompletionInbox, _ check: SignatureCheck, by keys: PublicKeys)
+        -> Pointer
     {
         let job = unsafe Job(inbox: inbox) {
             unsafe $0.assumingMemoryBound(to: SignatureJob.self).pointee.run()
         }
-        let place = Place.allocate(capacity: 1)
+        let place = Pointer.allocate(capacity: 1)
         unsafe place.initialize(to: SignatureJob(job: job, check: check, keys: keys))
         return unsafe place
     }

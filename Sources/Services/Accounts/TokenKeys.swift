@@ -111,7 +111,7 @@ public final class TokenKeys: Sendable {
         let bytes: [UInt8]
         if source.hasPrefix("https://") {
             do throws(Fetch.Fault) {
-                bytes = try Fetch.https(source)
+                bytes = try Fetch.download(source)
             } catch {
                 throw Unreadable(code: EIO, reason: error.reason)
             }

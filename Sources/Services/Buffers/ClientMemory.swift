@@ -14,12 +14,12 @@ import Synchronization
 /// Ask before allocating memory whose size a client decides, and give back the same number after
 /// freeing it. The few kilobytes that every connection has are not counted. There are two kinds:
 ///
-/// - A payer's own memory is charged to it from `take` to `give`. `HeldBytes` does both.
+/// - A tenant's own memory is charged to it from `take` to `give`. `HeldBytes` does both.
 /// - A **buffer** carries bytes to or from connections, and many may share it. While memory is short,
 ///   each shard charges its buffers to the connections that refer to them (`setBuffers`).
 ///
-/// The last part is a reserve for backends, and for payers within their share. It has room for three
-/// of the longest values, but lies between an eighth and a quarter.
+/// The last part is a reserve for backends, and for tenants within their share. It has room for
+/// three of the longest values, but lies between an eighth and a quarter.
 ///
 /// This is a handle: its copies share the counts, which live as long as the process.
 public struct ClientMemory: @unchecked Sendable {
@@ -40,7 +40,7 @@ public struct ClientMemory: @unchecked Sendable {
         let pools = MemoryPools(
             bytesMax: bytesMax, valueBytesMax: valueBytesMax, shardCount: shardCount)
         shared = Immortal(
-            Shared(bytesMax: bytesMax, reserveBytes: pools.all.lowMark, pools: Guarded(pools)))
+            Shared(bytesMax: bytesMax, reserveBytes: pools.all.lowWaterMark, pools: Guarded(pools)))
     }
 
     public var bytesMax: Int { shared.value.bytesMax }
@@ -55,8 +55,8 @@ public struct ClientMemory: @unchecked Sendable {
     /// Whether there is room for further bytes now, with the reserve. Counts nothing.
     public func hasRoom(_ bytes: Int) -> Bool { balanceBytes + bytes <= bytesMax }
 
-    /// Whether a payer may have further bytes now. If not, the caller refuses or delays it.
-    public func admits(_ bytes: Int, for payer: Payer) -> Bool {
+    /// Whether a tenant may have further bytes now. If not, the caller refuses or delays it.
+    public func admits(_ bytes: Int, for payer: Tenant) -> Bool {
         hasRoom(bytes + reserveBytes)
             || withPools {
                 $0.admitToReserve(bytes, for: payer, freeBytes: bytesMax - balanceBytes)
@@ -65,66 +65,67 @@ public struct ClientMemory: @unchecked Sendable {
 
     /// The same for bytes that have arrived, and can't wait. A few may go beyond what `admits` allows.
     /// Otherwise clients that never read would make others lose their connections.
-    public func admitsInput(_ bytes: Int, for payer: Payer) -> Bool {
+    public func admitsInput(_ bytes: Int, for payer: Tenant) -> Bool {
         if admits(bytes, for: payer) { return true }
         if payer == .backend { return hasRoom(bytes - reserveBytes) }
         guard bytes <= Self.shortInputBytesMax else { return false }
         let holdsLittle =
-            withPools { $0.all.held(by: payer) <= $0.littleBytes }
+            withPools { $0.all.amountHeld(by: payer) <= $0.littleBytes }
         return hasRoom(holdsLittle ? bytes - bytesMax / 16 : bytes + reserveBytes - bytesMax / 16)
     }
 
     /// The same for the reply to a long write. The request and its copy are about to be freed, so they
-    /// don't count against its payer.
-    public func admitsReply(to bytes: Int, for payer: Payer) -> Bool {
-        let isOnlyRequest = payer != .backend && withPools { $0.all.held(by: payer) } < 3 * bytes
+    /// don't count against its tenant.
+    public func admitsReply(to bytes: Int, for payer: Tenant) -> Bool {
+        let isOnlyRequest =
+            payer != .backend && withPools { $0.all.amountHeld(by: payer) } < 3 * bytes
         return isOnlyRequest && hasRoom(bytes) || admits(bytes, for: payer)
     }
 
-    // MARK: A payer's own memory
+    // MARK: A tenant's own memory
 
-    /// False: the payer is refused.
-    public func take(_ bytes: Int, for payer: Payer) -> Bool {
+    /// False: the tenant is refused.
+    public func take(_ bytes: Int, for payer: Tenant) -> Bool {
         guard admits(bytes, for: payer), addWithinLimit(bytes) else { return false }
         charge(bytes, to: payer)
         return true
     }
 
     /// Counts further bytes even if there is no room, as for the reply to a write that has happened.
-    public func hold(_ bytes: Int, for payer: Payer) {
+    public func hold(_ bytes: Int, for payer: Tenant) {
         holdBuffer(bytes)
         charge(bytes, to: payer)
     }
 
-    public func give(_ bytes: Int, from payer: Payer) {
+    public func give(_ bytes: Int, from payer: Tenant) {
         releaseBuffer(bytes)
         refund(bytes, to: payer)
     }
 
     /// Backends have no share, so their requests take no lock.
-    func charge(_ bytes: Int, to payer: Payer) {
-        if payer != .backend { withPools { $0.all.hold(bytes, for: payer) } }
+    func charge(_ bytes: Int, to payer: Tenant) {
+        if payer != .backend { withPools { $0.all.forceAcquire(bytes, for: payer) } }
     }
 
-    func refund(_ bytes: Int, to payer: Payer) {
-        if payer != .backend { withPools { $0.all.give(bytes, from: payer) } }
+    func refund(_ bytes: Int, to payer: Tenant) {
+        if payer != .backend { withPools { $0.all.release(bytes, from: payer) } }
     }
 
     // MARK: Buffers
 
-    /// False: the payer is refused.
-    public func takeBuffer(_ bytes: Int, for payer: Payer) -> Bool {
+    /// False: the tenant is refused.
+    public func takeBuffer(_ bytes: Int, for payer: Tenant) -> Bool {
         guard admits(bytes, for: payer), addWithinLimit(bytes) else { return false }
         if !hasRoom(reserveBytes) { withPools { $0.noteNewBuffer(bytes, for: payer) } }
         return true
     }
 
-    /// Whether a listener may keep more messages. Above half of the memory, only a payer within its
-    /// share may. The claim makes the shards count who holds it.
-    public func admitsBacklog(_ bytes: Int, for payer: Payer) -> Bool {
+    /// Whether a listener may keep more messages. Above half of the memory, only a tenant within
+    /// its share may. The claim makes the shards count who holds it.
+    public func admitsBacklog(_ bytes: Int, for payer: Tenant) -> Bool {
         withPools { pools in
             guard pools.isWithinShare(payer) else { return false }
-            pools.all.claimRoom(0, for: payer)
+            pools.all.requestReclaim(0, for: payer)
             guard hasRoom(bytes + reserveBytes / 4) else {
                 pools.all.countRefusal(of: bytes, for: payer)
                 return false
@@ -144,7 +145,7 @@ public struct ClientMemory: @unchecked Sendable {
     }
 
     /// Replaces what a shard has last said of its buffers.
-    public func setBuffers(_ bytes: [Payer: Int], ofShard shard: Int) {
+    public func setBuffers(_ bytes: [Tenant: Int], ofShard shard: Int) {
         withPools { $0.setBuffers(bytes, ofShard: shard) }
     }
 
@@ -158,12 +159,13 @@ public struct ClientMemory: @unchecked Sendable {
     }
 
     /// The user or address that holds most, if that is more than its share and than the backends hold.
-    public var largestAboveShare: Payer? {
+    public var largestAboveShare: Tenant? {
         withPools { pools in
             pools.balance(heldBytes: heldBytes)
             guard let payer = pools.all.largestHolder, !pools.all.isWithinShare(0, for: payer)
             else { return nil }
-            return pools.all.held(by: payer) > pools.all.held(by: .backend) ? payer : nil
+            return pools.all.amountHeld(by: payer) > pools.all.amountHeld(by: .backend)
+                ? payer : nil
         }
     }
 

@@ -1,32 +1,32 @@
 public import Pools
 
-/// A payer's reservation in `ClientMemory`, which is released with the last reference to this object.
-/// Use it for memory that grows in steps and is freed all at once.
+/// A tenant's reservation in `ClientMemory`, which is released with the last reference to this
+/// object. Use it for memory that grows in steps and is freed all at once.
 public final class HeldBytes {
     public private(set) var count = 0
-    public let payer: Payer
-    /// Whether the last `grow` was refused for the payer's share.
+    public let payer: Tenant
+    /// Whether the last `grow` was refused for the tenant's share.
     public private(set) var isOverShare = false
     private let clientMemory: ClientMemory
     private let isKept: Bool
     private var referredBytes = 0
 
     /// For work that ends by itself, such as a command.
-    public init(countedIn clientMemory: ClientMemory, for payer: Payer) {
+    public init(countedIn clientMemory: ClientMemory, for payer: Tenant) {
         self.clientMemory = clientMemory
         self.payer = payer
         isKept = false
     }
 
     /// For what a client keeps as long as it likes, such as a subscription. Its share is smaller.
-    public init(countedIn clientMemory: ClientMemory, keptBy payer: Payer) {
+    public init(countedIn clientMemory: ClientMemory, keptBy payer: Tenant) {
         self.clientMemory = clientMemory
         self.payer = payer
         isKept = payer != .backend
     }
 
-    /// Reserves more bytes. False: client memory, or the payer's share, is used up. With `isNeeded`,
-    /// only the share counts. For `isIndivisible`, see `Pool.take`.
+    /// Reserves more bytes. False: client memory, or the tenant's share, is used up. With
+    /// `isNeeded`, only the share counts. For `isIndivisible`, see `Pool.tryAcquire`.
     public func grow(by bytes: Int, isNeeded: Bool = false, isIndivisible: Bool = false) -> Bool {
         if isKept {
             isOverShare = !clientMemory.withPools {
@@ -44,7 +44,7 @@ public final class HeldBytes {
         return true
     }
 
-    /// Charges the payer for a buffer that it keeps alive outside a connection's output.
+    /// Charges the tenant for a buffer that it keeps alive outside a connection's output.
     public func refer(to buffer: SharedBytes) {
         referredBytes += buffer.count
         clientMemory.charge(buffer.count, to: payer)

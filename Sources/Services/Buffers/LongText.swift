@@ -7,7 +7,7 @@ public struct LongPart {
     public let bytes: SharedBytes
     public var range: Range<Int>
     /// The compression state of the reply, or nil; and whether this is the reply's last part.
-    public var coded: CodedReply? = nil
+    public var coded: CompressedReply? = nil
     public var endsReply = false
     /// Set if the part is a run of messages, of which `bytes` is the first.
     public var backlog: MessageBacklog?
@@ -18,7 +18,7 @@ public struct LongPart {
     }
 
     public init(
-        _ bytes: SharedBytes, _ range: Range<Int>? = nil, of coded: CodedReply,
+        _ bytes: SharedBytes, _ range: Range<Int>? = nil, of coded: CompressedReply,
         endsReply: Bool = false
     ) {
         self.init(bytes, range)

@@ -21,7 +21,7 @@ public struct ReplyMemory: ~Copyable {
     public let client: ClientMemory
     /// The client whose request the shard is working on. It is set where a connection or a message is
     /// served, because replies are made far below.
-    public var payer = Payer.backend
+    public var payer = Tenant.backend
     public var texts = SharedTexts()
     /// When the requests that wait for memory are tried again.
     public var retryMs: UInt64 = 0
@@ -43,14 +43,14 @@ public struct ReplyMemory: ~Copyable {
         bytesMade = 0
     }
 
-    /// Counts a buffer for `payer`, if it is admitted. Long texts that are kept only for the next
+    /// Counts a buffer for `tenant`, if it is admitted. Long texts that are kept only for the next
     /// reader are dropped first.
     public mutating func reserve(_ bytes: Int) -> Bool {
         dropUnusedTexts(for: bytes)
         return client.takeBuffer(bytes, for: payer)
     }
 
-    /// Whether `payer` may have further bytes. If not, the caller refuses or delays it.
+    /// Whether `tenant` may have further bytes. If not, the caller refuses or delays it.
     public mutating func admits(_ bytes: Int) -> Bool {
         dropUnusedTexts(for: bytes)
         if client.admits(bytes, for: payer) { return true }

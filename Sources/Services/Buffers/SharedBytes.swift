@@ -53,7 +53,8 @@ public import Wire
 
     /// Makes the bytes and counts them in `ClientMemory`. Nil: client memory is used up.
     public static func make(
-        _ count: Int, _ form: Form = .bytes, countedIn clientMemory: ClientMemory, for payer: Payer,
+        _ count: Int, _ form: Form = .bytes, countedIn clientMemory: ClientMemory,
+        for payer: Tenant,
         _ write: (inout ByteWriter) -> Void
     ) -> SharedBytes? {
         guard clientMemory.takeBuffer(count, for: payer) else { return nil }

@@ -128,7 +128,7 @@ public struct ClusterKeys: Sendable {
         names: [String]
     ) throws(EngineFailure) -> (certificate: [UInt8], key: [UInt8]) {
         do throws(TLSFailure) {
-            return try certificateAuthority.certify(
+            return try certificateAuthority.issueCertificate(
                 names: names, nowS: Self.authorityStartS, serial: UInt64.random(in: 1 ... .max),
                 days: Self.certificateDays)
         } catch {

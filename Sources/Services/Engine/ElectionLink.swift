@@ -112,7 +112,7 @@ extension JSONText {
     }
 
     fileprivate func word(_ name: String) -> String? {
-        text(name).map { String(decoding: $0, as: UTF8.self) }
+        string(forField: name).map { String(decoding: $0, as: UTF8.self) }
     }
 
     fileprivate func integer(_ name: String) -> UInt64? {

@@ -25,11 +25,11 @@ final class EngineAdminClient {
         guard case .info(let range) = try next(by: endMs) else { throw Self.strange }
         if let why = SocketOwner.objection(toPeerOf: socket.fd) { throw EngineFailure(why) }
         let info = socket.bytes(range)
-        serverID = JetStreamAnswer.string("server_id", in: info.bytes) ?? ""
-        NATSWriter.connect(
+        serverID = JetStreamReply.string("server_id", in: info.bytes) ?? ""
+        NATSWriter.appendConnect(
             user: address.user, password: address.password, name: "needletail supervisor",
             needsTLS: false, to: &socket.output)
-        NATSWriter.subscribe("_INBOX.admin.\(serverID).*", as: 1, to: &socket.output)
+        NATSWriter.appendSubscribe("_INBOX.admin.\(serverID).*", as: 1, to: &socket.output)
     }
 
     private static let strange = EngineFailure("its answer is not understood")
@@ -44,7 +44,7 @@ final class EngineAdminClient {
                 used = byteCount
                 if case .refusal(let reason) = frame { throw EngineFailure(socket.text(reason)) }
                 if frame != .ping, frame != .pong, frame != .ok { return frame }
-                if frame == .ping { NATSWriter.pong(to: &socket.output) }
+                if frame == .ping { NATSWriter.appendPong(to: &socket.output) }
                 useUp()
             case .needMore:
                 let nowMs = Clock.monotonicMs()
@@ -76,7 +76,8 @@ final class EngineAdminClient {
         useUp()
         number += 1
         let reply = "_INBOX.admin.\(serverID).\(number)"
-        NATSWriter.publish(subject, replyTo: reply, Array(body.utf8), to: &socket.output)
+        NATSWriter.appendPublish(
+            subject, replyTo: reply, payload: Array(body.utf8), to: &socket.output)
         let endMs = Clock.monotonicMs() + waitMs
         while true {
             let frame = try next(by: endMs)
@@ -94,17 +95,17 @@ final class EngineAdminClient {
     func fill(_ health: inout EngineSupervisor.Health) throws(EngineFailure) {
         let state = try ask("$SYS.REQ.SERVER.\(serverID).HEALTHZ", "")
         let verdict = Self.member("data", of: state)
-        health.isHealthy = JetStreamAnswer.string("status", in: verdict.bytes) == "ok"
-        health.why = JetStreamAnswer.string("error", in: verdict.bytes) ?? ""
+        health.isHealthy = JetStreamReply.string("status", in: verdict.bytes) == "ok"
+        health.why = JetStreamReply.string("error", in: verdict.bytes) ?? ""
         let stats = try ask("$SYS.REQ.SERVER.\(serverID).JSZ", #"{"accounts":true,"streams":true}"#)
         let data = Self.member("data", of: stats)
         let cluster = Self.member("meta_cluster", of: data)
-        health.leader = JetStreamAnswer.string("leader", in: cluster.bytes) ?? ""
+        health.leader = JetStreamReply.string("leader", in: cluster.bytes) ?? ""
         for account in Self.elements(of: Self.member("account_details", of: data)) {
             for stream in Self.elements(of: Self.member("stream_detail", of: account)) {
-                guard let name = JetStreamAnswer.string("name", in: stream.bytes) else { continue }
+                guard let name = JetStreamReply.string("name", in: stream.bytes) else { continue }
                 let state = Self.member("state", of: stream)
-                health.sequences[name] = JetStreamAnswer.number("last_seq", in: state.bytes)
+                health.sequences[name] = JetStreamReply.number("last_seq", in: state.bytes)
             }
         }
     }
@@ -115,9 +116,9 @@ final class EngineAdminClient {
         let bytes = try ask(
             "$JS.API.SERVER.REMOVE", JSONText(["peer_id": Self.peerID(of: nodeName)]).description,
             waitMs: Self.changeWaitMs)
-        guard let answer = JetStreamAnswer.parse(bytes) else { throw Self.strange }
+        guard let answer = JetStreamReply.parse(bytes) else { throw Self.strange }
         // `noSuchServer` counts as success: the server was already removed.
-        guard answer.errorCode == 0 || answer.errorCode == JetStreamAnswer.noSuchServer else {
+        guard answer.errorCode == 0 || answer.errorCode == JetStreamReply.noSuchServer else {
             throw EngineFailure("NATS does not remove \(nodeName): \(answer.reason)")
         }
     }
@@ -142,7 +143,7 @@ final class EngineAdminClient {
 
     /// An empty object if the field is missing.
     private static func member(_ name: StaticString, of json: [UInt8]) -> [UInt8] {
-        guard case .found(let range) = JSONScanner.find(name, in: json.bytes) else {
+        guard case .found(let range) = JSONScanner.findMember(name, in: json.bytes) else {
             return Array("{}".utf8)
         }
         return Array(json[range])

@@ -70,12 +70,12 @@ public struct EngineBinary: Equatable, Sendable {
     }
 
     private static var ownFolder: String {
-        let text = ProcessFacts.executable
+        let text = SystemInfo.executable
         return String(text.prefix(upTo: text.lastIndex(of: "/") ?? text.startIndex))
     }
 
     private static var searched: [String] {
-        guard let path = ProcessFacts.environment("PATH") else { return [] }
+        guard let path = SystemInfo.environment("PATH") else { return [] }
         return path.split(separator: ":").map(String.init)
     }
 

@@ -159,7 +159,7 @@ public final class EngineLink {
     }
 
     private func subscribe(number: Int) {
-        NATSWriter.subscribe(
+        NATSWriter.appendSubscribe(
             prefix + subscriptions[number - 1], as: number, to: &socket!.output)
     }
 
@@ -167,14 +167,16 @@ public final class EngineLink {
     public func publish(_ subject: String, _ payload: [UInt8], replyTo: String? = nil) {
         guard isConnected, socket!.outputBytes + payload.count <= Self.liveBytesMax else { return }
         queueDelay.note(bytes: payload.count, at: Int64(nowMs))
-        NATSWriter.publish(
-            prefix + subject, replyTo: replyTo.map { prefix + $0 }, payload, to: &socket!.output)
+        NATSWriter.appendPublish(
+            prefix + subject, replyTo: replyTo.map { prefix + $0 }, payload: payload,
+            to: &socket!.output)
     }
 
     /// Sends a message to a subject of NATS' own, at once. It is dropped like a live message.
     func request(_ subject: String, _ payload: [UInt8], replyTo inbox: String) {
         guard isConnected, socket!.outputBytes + payload.count <= Self.liveBytesMax else { return }
-        NATSWriter.publish(subject, replyTo: prefix + inbox, payload, to: &socket!.output)
+        NATSWriter.appendPublish(
+            subject, replyTo: prefix + inbox, payload: payload, to: &socket!.output)
         if case .closed(let why) = socket!.send() { lose(why: why) }
     }
 
@@ -193,9 +195,9 @@ public final class EngineLink {
         let reply = expect(.append(ticket: ticket), within: Self.replyWaitMs, bytes: payload.count)
         guard let reply else { return }
         queueDelay.note(bytes: payload.count, at: Int64(nowMs))
-        NATSWriter.publish(
+        NATSWriter.appendPublish(
             prefix + subject, replyTo: reply, header: "Nats-Expected-Last-Subject-Sequence",
-            expecting, payload, to: &socket!.output)
+            value: expecting, payload: payload, to: &socket!.output)
     }
 
     /// Asks the stream's leader for the last sequence of a subject. `appended` is the answer: this
@@ -288,8 +290,8 @@ public final class EngineLink {
         guard let reply = expect(request, within: waitMs, bytes: body.utf8.count) else {
             return false
         }
-        NATSWriter.publish(
-            "$JS.API.\(name)", replyTo: reply, Array(body.utf8), to: &socket!.output)
+        NATSWriter.appendPublish(
+            "$JS.API.\(name)", replyTo: reply, payload: Array(body.utf8), to: &socket!.output)
         return true
     }
 
@@ -403,7 +405,7 @@ public final class EngineLink {
                 lose(why: "NATS does not answer")
             } else if askedMs == 0, nowMs >= lastReceivedMs + Self.quietMs {
                 askedMs = nowMs
-                NATSWriter.ping(to: &socket!.output)
+                NATSWriter.appendPing(to: &socket!.output)
             }
         }
         if !delayed.isEmpty {
@@ -448,7 +450,7 @@ public final class EngineLink {
     }
 
     private static func wantsTLS(_ info: [UInt8]) -> Bool {
-        guard case .found(let range) = JSONScanner.find("tls_required", in: info.bytes) else {
+        guard case .found(let range) = JSONScanner.findMember("tls_required", in: info.bytes) else {
             return false
         }
         return info[range].elementsEqual("true".utf8)
@@ -478,12 +480,12 @@ public final class EngineLink {
         if wantsTLS, !socket!.secure(host: address.host) {
             return lose(why: "there is no memory for a secure connection")
         }
-        NATSWriter.connect(
+        NATSWriter.appendConnect(
             user: address.user, password: address.password, name: "needletail", needsTLS: wantsTLS,
             to: &socket!.output)
-        NATSWriter.subscribe("\(prefix)\(inbox).*", as: 0, to: &socket!.output)
+        NATSWriter.appendSubscribe("\(prefix)\(inbox).*", as: 0, to: &socket!.output)
         for number in 1..<(subscriptions.count + 1) { subscribe(number: number) }
-        NATSWriter.ping(to: &socket!.output)
+        NATSWriter.appendPing(to: &socket!.output)
         phase = .confirming
     }
 
@@ -505,7 +507,7 @@ public final class EngineLink {
     private func take(_ frame: NATSFrame) {
         switch frame {
         case .info(let range): if phase == .greeting { greet(socket!.bytes(range)) }
-        case .ping: NATSWriter.pong(to: &socket!.output)
+        case .ping: NATSWriter.appendPong(to: &socket!.output)
         case .pong:
             guard phase == .confirming else { return }
             phase = .open
@@ -541,9 +543,9 @@ public final class EngineLink {
     private func stored(_ message: NATSMessage) -> Stored? {
         let places = socket!.look { bytes in
             (
-                NATSHeaders.number("Nats-Sequence", in: bytes, message.headers),
+                NATSHeaders.number(of: "Nats-Sequence", in: bytes, headers: message.headers),
                 NATSHeaders.number(
-                    "Nats-Expected-Last-Subject-Sequence", in: bytes, message.headers)
+                    of: "Nats-Expected-Last-Subject-Sequence", in: bytes, headers: message.headers)
             )
         }
         guard let sequence = places.0, let previous = places.1 else { return nil }
@@ -556,7 +558,7 @@ public final class EngineLink {
     private func answer(_ message: NATSMessage, to number: UInt64) {
         // Ignore a late reply to a request that was given up.
         guard var item = pending.removeValue(forKey: number) else { return }
-        let status = socket!.look { NATSHeaders.status(in: $0, message.headers) }
+        let status = socket!.look { NATSHeaders.status(in: $0, headers: message.headers) }
         if status == 503 {
             return fail(
                 item.request, sentMs: item.sentMs,
@@ -581,7 +583,7 @@ public final class EngineLink {
                 pending[number] = item
             case 204:
                 let left = socket!.look {
-                    NATSHeaders.number("Nats-Num-Pending", in: $0, message.headers)
+                    NATSHeaders.number(of: "Nats-Num-Pending", in: $0, headers: message.headers)
                 }
                 events.append(.read(ticket: ticket, messages: messages, isWhole: left == 0))
             case 404: events.append(.read(ticket: ticket, messages: messages, isWhole: true))
@@ -595,17 +597,17 @@ public final class EngineLink {
         // The reply may be a stored message. Then the caller wants only its sequence. With 404
         // there is no such message.
         let stored = socket!.look {
-            NATSHeaders.number("Nats-Sequence", in: $0, message.headers)
+            NATSHeaders.number(of: "Nats-Sequence", in: $0, headers: message.headers)
         }
         let answer =
             stored != nil || status == 404
-            ? JetStreamAnswer(sequence: stored)
-            : JetStreamAnswer.parse(socket!.bytes(message.payload))
+            ? JetStreamReply(sequence: stored)
+            : JetStreamReply.parse(socket!.bytes(message.payload))
         guard let answer else {
             return fail(
                 item.request, sentMs: item.sentMs, why: "the reply from NATS is not understood")
         }
-        if answer.errorCode != 0, answer.errorCode != JetStreamAnswer.wrongSequence {
+        if answer.errorCode != 0, answer.errorCode != JetStreamReply.wrongSequence {
             trouble = "\(answer.reason) (\(answer.errorCode))"
         }
         switch item.request {
@@ -615,7 +617,7 @@ public final class EngineLink {
             } else if let last = answer.lastSequence {
                 events.append(.appended(ticket: ticket, .refused(last: last)))
             } else {
-                let isContended = answer.errorCode == JetStreamAnswer.sequenceInFlight
+                let isContended = answer.errorCode == JetStreamReply.sequenceInFlight
                 fail(
                     item.request, sentMs: item.sentMs, why: answer.reason,
                     pauseMs: isContended ? Self.contentionPauseMs : Self.failurePauseMs)

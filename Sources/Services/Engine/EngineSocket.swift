@@ -25,7 +25,7 @@ import Safety
     private let room = UnsafeMutableRawPointer.allocate(byteCount: readBytes, alignment: 16)
 
     init(to address: SocketAddress) throws(SystemError) {
-        fd = try address.beginConnection()
+        fd = try address.startConnecting()
     }
 
     deinit {
@@ -45,7 +45,7 @@ import Safety
         if !isConnected {
             guard canWrite || canRead else { return .goesOn }
             let code = SocketOption.takeError(of: fd)
-            guard code == 0 else { return .closed(why: SystemError.text(of: code)) }
+            guard code == 0 else { return .closed(why: SystemError.message(for: code)) }
             isConnected = true
         }
         let progress = canRead ? receive() : .goesOn
@@ -70,7 +70,7 @@ import Safety
             if count < 0 {
                 if errno == EINTR { continue }
                 if errno == EAGAIN { return .goesOn }
-                return .closed(why: SystemError.text(of: errno))
+                return .closed(why: SystemError.message(for: errno))
             }
             outputStart += count
         }
@@ -111,7 +111,7 @@ import Safety
         } while count < 0 && errno == EINTR
         if count == 0 { return .closed(why: "NATS closed the connection") }
         if count < 0 {
-            return errno == EAGAIN ? .goesOn : .closed(why: SystemError.text(of: errno))
+            return errno == EAGAIN ? .goesOn : .closed(why: SystemError.message(for: errno))
         }
         unsafe input.append(contentsOf: UnsafeRawBufferPointer(start: room, count: count))
         return .goesOn

@@ -43,9 +43,9 @@ public enum EngineSource: Sendable {
 
     private static func isUsable(_ greeting: [UInt8]) -> Bool {
         // A server without JetStream omits the field `jetstream`.
-        guard case .found = JSONScanner.find("jetstream", in: greeting.bytes),
-            let version = JetStreamAnswer.string("version", in: greeting.bytes),
-            let bytes = JetStreamAnswer.number("max_payload", in: greeting.bytes)
+        guard case .found = JSONScanner.findMember("jetstream", in: greeting.bytes),
+            let version = JetStreamReply.string("version", in: greeting.bytes),
+            let bytes = JetStreamReply.number("max_payload", in: greeting.bytes)
         else { return false }
         return EngineBinary.isRecent(version) && bytes >= EngineConfiguration.messageBytesMax
     }

@@ -170,11 +170,11 @@ public final class EngineSupervisor {
             settings.binary.path, ["-c", folder + "/engine.conf"], environment, output: log)
         guard id > 0 else {
             throw EngineFailure(
-                "\(settings.binary.path) does not start: \(SystemError.text(of: errno))",
+                "\(settings.binary.path) does not start: \(SystemError.message(for: errno))",
                 hint: "give the path of nats-server with --engine")
         }
         child = id
-        CPUQuota.share(withChild: id)
+        CPUQuota.trackChildCPUTime(pid: id)
         startedMs = Clock.monotonicMs()
         try write(Array("\(id)\n".utf8), to: "engine.pid")
     }
@@ -436,7 +436,7 @@ public final class EngineSupervisor {
     private func write(_ bytes: [UInt8], to name: String) throws(EngineFailure) {
         let path = "\(folder)/\(name)"
         do throws(SystemError) { try FileBytes.replace(path, with: bytes, syncs: false) } catch {
-            throw EngineFailure("cannot write \(path)", hint: SystemError.text(of: error.code))
+            throw EngineFailure("cannot write \(path)", hint: SystemError.message(for: error.code))
         }
     }
 }

@@ -9,7 +9,7 @@ internal import Glibc
 @safe public final class EngineTLS {
     public enum Outcome {
         case moved(Int)
-        /// The call must wait until the socket is readable (`toRead`) or writable.
+        /// The call must wait until the socket is readable (`readQueue`) or writable.
         case waits(toRead: Bool)
         case closed(why: String)
     }

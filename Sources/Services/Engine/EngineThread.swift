@@ -111,7 +111,7 @@ public final class EngineThread: Sendable {
         while true {
             state.withLock { $0.status = status }
             let isStarting = status.findings.storedMs == nil && Clock.monotonicMs() < hurryUntilMs
-            waker.wait(ms: isStarting ? Self.startingPollMs : Self.pollEveryMs)
+            waker.wait(timeoutMs: isStarting ? Self.startingPollMs : Self.pollEveryMs)
             let wanted = requests.withLock { exchange(&$0, with: Requests()) }
             if wanted.stops { return supervisor.stop(isGraceful: wanted.stopsGracefully) }
             if let routes = wanted.routes {

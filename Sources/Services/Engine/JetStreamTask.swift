@@ -5,7 +5,7 @@ internal import Wire
 protocol JetStreamTask: Sendable {
     /// The request's name in JetStream's API, and its body.
     var question: (name: String, body: String) { get }
-    mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress
+    mutating func take(_ answer: JetStreamReply) -> JetStreamProgress
 }
 
 enum JetStreamProgress: Equatable {
@@ -14,7 +14,7 @@ enum JetStreamProgress: Equatable {
     case failed(String)
 }
 
-extension JetStreamAnswer {
+extension JetStreamReply {
     /// There are fewer servers than the copies that were asked for.
     var lacksServers: Bool { errorCode == 10005 || errorCode == 10074 }
 }
@@ -69,9 +69,9 @@ struct Provision: JetStreamTask {
         ]).description
     }
 
-    mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress {
+    mutating func take(_ answer: JetStreamReply) -> JetStreamProgress {
         switch step {
-        case .look where answer.errorCode == JetStreamAnswer.streamNotFound: step = .create
+        case .look where answer.errorCode == JetStreamReply.streamNotFound: step = .create
         // The operator of shared engines may have chosen another replica count.
         case .look where answer.errorCode == 0 && answer.replicas != replicas && !mayBeFewer:
             step = .change
@@ -109,7 +109,7 @@ struct ReplicaCheck: JetStreamTask {
         return ("STREAM.PURGE.\(stream)", body.description)
     }
 
-    mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress {
+    mutating func take(_ answer: JetStreamReply) -> JetStreamProgress {
         guard foundReplicas == nil, answer.currentServers.contains(engineName) else {
             let isLast = foundReplicas != nil || answer.replicas == nil
             foundReplicas = answer.replicas
@@ -168,7 +168,7 @@ struct Tidying: JetStreamTask {
     private var last: UInt64 = 0
     private var from: UInt64 = 0
 
-    mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress {
+    mutating func take(_ answer: JetStreamReply) -> JetStreamProgress {
         guard answer.errorCode == 0 else { return .failed(answer.reason) }
         switch step {
         case .look:

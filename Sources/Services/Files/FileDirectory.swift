@@ -63,7 +63,7 @@ struct FileDirectory: Sendable {
     }
 
     private func reported(_ failure: FileFailure) -> FileFailure {
-        problems.begin(
+        problems.raise(
             .diskRefusesWrites, "A file operation failed on the disk in the last minute.",
             source: -1,
             forMs: Problem.recentMs)

@@ -61,7 +61,7 @@ extension FileStore {
         guard let shortfall else { return }
         source.report(shortfall)
         let files = "\(shortfall.lost) file\(shortfall.lost == 1 ? "" : "s")"
-        problems.set(
+        problems.raiseOrClear(
             .filesLost, shortfall.lost == 0 ? nil : "No live node has the contents of \(files).")
     }
 

@@ -53,9 +53,9 @@ private struct Allowance {
     func requireDisk(_ bytes: Int, of freeBytes: Int, _ index: inout VersionIndex)
         throws(FileFailure)
     {
-        let payer: Payer = quotaBytes == nil ? .backend : .user(named: target.folder)
+        let payer: Tenant = quotaBytes == nil ? .backend : .user(named: target.folder)
         if index.admits(bytes, for: payer, freeBytes: freeBytes) { return }
-        problems.checkSoon()
+        problems.scheduleCheck()
         throw .diskFull
     }
 }

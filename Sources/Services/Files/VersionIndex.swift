@@ -192,18 +192,18 @@ struct VersionIndex {
     func unusedBytes(in folder: Tag) -> Int { unusedBytes[folder, default: 0] }
 
     /// Whether an upload may add bytes to a disk on which files can take `freeBytes` more.
-    mutating func admits(_ bytes: Int, for payer: Payer, freeBytes: Int) -> Bool {
+    mutating func admits(_ bytes: Int, for payer: Tenant, freeBytes: Int) -> Bool {
         disk.capacity = disk.count + freeBytes
-        if bytes <= 0 || disk.hasRoom(bytes, for: payer) { return true }
+        if bytes <= 0 || disk.hasCapacity(bytes, for: payer) { return true }
         disk.countRefusal(of: bytes, for: payer)
         return false
     }
 
     private mutating func chargeDisk(_ bytes: Int, to folder: Tag) {
         if bytes > 0 {
-            disk.hold(bytes, for: .user(named: folder))
+            disk.forceAcquire(bytes, for: .user(named: folder))
         } else {
-            disk.give(-bytes, from: .user(named: folder))
+            disk.release(-bytes, from: .user(named: folder))
         }
     }
 

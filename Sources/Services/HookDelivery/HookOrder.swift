@@ -177,7 +177,7 @@ public struct HookOrder: Sendable {
         var text = text(
             StoredHook(id: id, number: store.hookNumber(id), hook: hook), service, &store)
         if old == nil, !hook.isPush {
-            text = text.adding(JSONText(["secret": Delivery.text(ofSecret: hook.secret)]))
+            text = text.addingFields(of: JSONText(["secret": Delivery.text(ofSecret: hook.secret)]))
         }
         return (old == nil ? .created : .ok, .json(text.bytes))
     }

@@ -106,7 +106,7 @@ public final class HookService {
     func begin(for groups: GroupSet?, _ store: inout Store) {
         end(&store)
         if let groups, !store.assignHooks(of: groups) { return }
-        filter = HookFilter(seed: Randomness.word(), groups: groups)
+        filter = HookFilter(seed: Randomness.uint64(), groups: groups)
         firstCheckpoints = store.hookCheckpoints(of: groups ?? .all)
         checkpoint =
             groups == nil ? Checkpoint(encoded: store.value(.checkpoint) ?? []) : Checkpoint()
@@ -494,7 +494,7 @@ public final class HookService {
         guard let flight = flights.removeValue(forKey: number) else { return }
         flyingBytes -= flight.bytes
         var random: UInt64 = 0
-        if case .failed = outcome { random = Randomness.word() }
+        if case .failed = outcome { random = Randomness.uint64() }
         queue.finish(flight.attempt, outcome, atMs: store.wallMs, random: random)
     }
 
@@ -580,8 +580,8 @@ public final class HookService {
         let wasAnyLate = isAnyLate
         (isAnyLate, lateMs) = queue.checkWebhooks(lateMs: Int64(Problem.stallMs), atMs: nowMs)
         guard isAnyLate != wasAnyLate else { return }
-        guard isAnyLate else { return problems.end(.webhookStalled) }
-        problems.begin(
+        guard isAnyLate else { return problems.clear(.webhookStalled) }
+        problems.raise(
             .webhookStalled,
             "A webhook has a change that has been due for over 30 s, or has stopped.")
     }

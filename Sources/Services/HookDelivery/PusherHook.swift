@@ -49,9 +49,9 @@ extension HookService {
     }
 }
 
-extension Payer {
+extension Tenant {
     /// Who pays for the webhook of a held record. A channel's record does not say who has joined. So
-    /// all public channels are one payer, and all signed channels another.
+    /// all public channels are one tenant, and all signed channels another.
     init(ofPusherKey key: [UInt8]) {
         switch ChannelKey(key) {
         case .member(_, let user): self = .user(named: user)
@@ -63,7 +63,7 @@ extension Payer {
 
 extension HookExchange {
     /// Sends one of Pusher's webhooks from this node. Any shard may call it.
-    public func post(_ event: WebhookEvent, for payer: Payer) {
+    public func post(_ event: WebhookEvent, for payer: Tenant) {
         guard pusherURL != nil else { return }
         let message = Webhook.text(of: event)
         let merges = if case .cacheMiss = event { true } else { false }

@@ -29,7 +29,7 @@ public struct RecoveryStep: Sendable {
             if missed.includes(note), hook.covers(note.subject) { notes.append(note) }
         }
         if isAtEnd, !store.isInCluster, !store.keyspace.hasAllTombstones(sinceMs: sinceMs) {
-            problems.begin(
+            problems.raise(
                 .webhookStalled,
                 "A webhook has fallen so far behind that it may have missed deletions.", source: 1,
                 forMs: Problem.recentMs)

@@ -106,8 +106,8 @@ extension Store {
         }
     }
 
-    /// Hooks store their payers, and the number of a name holds only in this process.
-    mutating func hookPayer(_ owner: RecordOwner) -> Payer {
+    /// Hooks store their tenants, and the number of a name holds only in this process.
+    mutating func hookPayer(_ owner: RecordOwner) -> Tenant {
         if owner.rawValue < Principal.firstNamed || owner.isHidden { return .user(owner.rawValue) }
         let identifier = owners.identifier(of: owner.rawValue)
         return .user(identifiedBy: identifier.high ^ identifier.low)
@@ -127,7 +127,7 @@ extension Store {
             isFound: change.isFound)
         note.sinceMs = change.sinceMs
         note.payer =
-            change.owner == .pusher ? Payer(ofPusherKey: change.key) : hookPayer(change.owner)
+            change.owner == .pusher ? Tenant(ofPusherKey: change.key) : hookPayer(change.owner)
         return note
     }
 

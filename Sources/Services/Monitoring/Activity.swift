@@ -11,7 +11,7 @@ public struct Activity: Sendable {
     private static let anonymousBytesMax = 1 << 20
 
     private var users = Clients<String>(bytesMax: userBytesMax)
-    private var anonymous = Clients<Payer>(bytesMax: anonymousBytesMax)
+    private var anonymous = Clients<Tenant>(bytesMax: anonymousBytesMax)
 
     public init() {}
 

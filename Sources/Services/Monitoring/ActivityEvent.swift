@@ -22,7 +22,7 @@ public struct ActivityEvent: Equatable, Sendable {
     public var lists: TokenLists?
     public var address: String
     /// Whose rows this counts among, if there is no user.
-    let network: Payer
+    let network: Tenant
     /// A method and a path without its query, or the name of an operation.
     public var request: String?
     public var topics: [String] = []
@@ -30,7 +30,7 @@ public struct ActivityEvent: Equatable, Sendable {
     public internal(set) var timeMs: Int64 = 0
     public internal(set) var count = 1
 
-    public init(address: String, network: Payer) {
+    public init(address: String, network: Tenant) {
         self.address = address
         self.network = network
     }
@@ -58,6 +58,6 @@ public struct ActivityEvent: Equatable, Sendable {
             "address": address, "topic": JSONText(logged: topic), "status": JSONText(value: status),
             "reason": JSONText(logged: reason), "count": count,
             "request": JSONText(logged: request),
-        ]).adding(lists?.json).description
+        ]).addingFields(of: lists?.json).description
     }
 }

@@ -15,7 +15,7 @@ public struct OperationsJSON {
 
     public var metrics: String {
         let sum = snapshot.sum
-        let problems = Problems.rows(snapshot.problems, node: facts.address)
+        let problems = Problems.jsonRows(snapshot.problems, node: facts.address)
         let shards = snapshot.shards.map {
             JSONText([
                 "key_count": $0.keys, "requests": $0.requests, "connections": $0.connectionsOpen,
@@ -30,7 +30,9 @@ public struct OperationsJSON {
             "problems": JSONText(unchecked: "[\(problems.dropLast())]"), "turns": turns,
             "shard_messages": sum(\.messages), "shard_wakeups": sum(\.wakeUps), "shards": shards,
         ])
-        return node.adding(traffic).adding(storage).adding(replication).adding(rest).description
+        return node.addingFields(of: traffic).addingFields(of: storage).addingFields(
+            of: replication
+        ).addingFields(of: rest).description
     }
 
     private var node: JSONText {
@@ -177,7 +179,7 @@ public struct OperationsJSON {
                 "groups": map?.served(by: node.origin).count,
                 "problems": node.problems.map { JSONText(unchecked: "[\($0)]") },
             ])
-            return (Array(node.address.utf8), details.adding(isMe ? ownDetails : nil))
+            return (Array(node.address.utf8), details.addingFields(of: isMe ? ownDetails : nil))
         }
         return JSONText(fields: members).description
     }

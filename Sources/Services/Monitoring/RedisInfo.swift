@@ -72,7 +72,7 @@ public struct RedisInfo {
     /// The default sections of INFO: all except `commandstats`.
     private static var usualSections: [String] { sections.filter { $0 != "commandstats" } }
 
-    private static func sections(_ words: RESPWords) -> [String] {
+    private static func sections(_ words: RESPArguments) -> [String] {
         var wanted: [String] = []
         for place in 1..<max(1, words.count) {
             let name = String(decoding: words[place]).lowercased()
@@ -83,12 +83,12 @@ public struct RedisInfo {
     }
 
     /// Whether INFO needs the metrics of the other shards' databases.
-    public static func asksForDatabases(_ words: RESPWords) -> Bool {
+    public static func asksForDatabases(_ words: RESPArguments) -> Bool {
         sections(words).contains("keyspace")
     }
 
     public func text(
-        _ words: RESPWords, _ databases: [DatabaseMetrics], _ store: inout Store
+        _ words: RESPArguments, _ databases: [DatabaseMetrics], _ store: inout Store
     ) -> String {
         var text = ""
         for section in Self.sections(words) {
@@ -141,7 +141,7 @@ public struct RedisInfo {
         return [
             ("redis_version", Self.redisVersion),
             ("redis_mode", redirects ? "cluster" : "standalone"),
-            ("needletail_version", facts.version), ("os", ProcessFacts.system),
+            ("needletail_version", facts.version), ("os", SystemInfo.system),
             ("arch_bits", "\(Int.bitWidth)"),
             ("multiplexing_api", facts.driver), ("process_id", "\(getpid())"),
             ("run_id", facts.nodeID),
@@ -149,15 +149,15 @@ public struct RedisInfo {
             ("server_time_usec", "\(nowMs * 1000)"), ("uptime_in_seconds", "\(seconds)"),
             ("uptime_in_days", "\(seconds / 86400)"),
             ("shards", "\(counts.shards.count)"),
-            ("executable", ProcessFacts.executable), ("config_file", ""),
+            ("executable", SystemInfo.executable), ("config_file", ""),
         ]
     }
 
     /// MEMORY STATS shows these too.
     public static func memoryMetrics(_ counts: Counts, _ store: inout Store) -> [(String, String)] {
         let used = counts.sum(\.keyspaceBytes)
-        let resident = ProcessFacts.residentBytes
-        let machine = Memory.available() ?? 0
+        let resident = SystemInfo.residentBytes
+        let machine = Memory.availableBytes() ?? 0
         let most = store.limits.memoryBytesMax
         return [
             ("used_memory", "\(used)"), ("used_memory_human", human(Int(used))),

@@ -71,15 +71,15 @@ public struct ShardMetrics: @unchecked Sendable {
 
     /// Counts a RESP command.
     @inlinable @inline(__always)
-    public func countCommand(_ facts: CommandFacts) {
-        add(1, to: Self.commandsAt &+ Int(facts.number))
+    public func countCommand(_ facts: CommandMetadata) {
+        add(1, to: Self.commandsAt &+ Int(facts.rowIndex))
     }
 
     /// Counts an error reply of RESP.
-    public func countError(of facts: CommandFacts?, isRejected: Bool) {
+    public func countError(of facts: CommandMetadata?, isRejected: Bool) {
         add(1, to: Self.errorsAt)
         guard let facts else { return }
-        add(1, to: (isRejected ? Self.rejectionsAt : Self.failuresAt) + Int(facts.number))
+        add(1, to: (isRejected ? Self.rejectionsAt : Self.failuresAt) + Int(facts.rowIndex))
     }
 
     /// Called with the memory of the records before it falls.

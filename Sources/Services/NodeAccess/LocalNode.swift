@@ -50,12 +50,12 @@ public struct LocalNode: Equatable, Sendable {
     public var pid: Int? {
         var lock = stat()
         guard unsafe stat(directory + "/lock", &lock) == 0 else { return nil }
-        for line in (FileBytes.text("/proc/locks") ?? "").split(separator: "\n") {
+        for line in (FileBytes.readText("/proc/locks") ?? "").split(separator: "\n") {
             // "1: FLOCK ADVISORY WRITE PID MAJOR:MINOR:INODE 0 EOF". On btrfs, stat(2) names
             // another device, so the program's name confirms the match instead.
             let words = line.split(separator: " ")
             guard words.count > 5, words[5].hasSuffix(":\(lock.st_ino)"),
-                FileBytes.text("/proc/\(words[4])/comm")?.hasPrefix("needletail") == true
+                FileBytes.readText("/proc/\(words[4])/comm")?.hasPrefix("needletail") == true
             else { continue }
             return Int(words[4])
         }
@@ -77,12 +77,12 @@ public struct LocalNode: Equatable, Sendable {
 
     /// The path of `needletail`, which is installed beside the running program.
     public static var serverProgram: String {
-        WholeFile.folder(of: ProcessFacts.executable) + "/needletail"
+        AtomicFile.folder(of: SystemInfo.executable) + "/needletail"
     }
 
     /// For the CLI, which does not import Machine.
     public static func environment(_ name: String) -> String? {
-        ProcessFacts.environment(name)
+        SystemInfo.environment(name)
     }
 
     private func variable(_ name: String) -> String? {

@@ -51,7 +51,7 @@ public enum ServiceSettings: Equatable, Sendable {
         }
         let path = given("NEEDLETAIL_SETTINGS") ?? usualPath
         if path == usualPath, unsafe access(path, F_OK) != 0 { return .unused }
-        let text = FileBytes.text(path)
+        let text = FileBytes.readText(path)
         var variables = parse(text ?? "")
         variables["NEEDLETAIL_DIR"] = variables["NEEDLETAIL_DIR"] ?? usualDirectory
 

@@ -14,7 +14,7 @@ public struct TLSOptions: Equatable, Sendable {
         public func applies(to socket: Int32) -> Bool {
             guard self == .unlessLocal else { return self == .always }
             let isLoopback = SocketAddress.peer(of: socket)?.isLoopback == true
-            return !isLoopback && !SocketAddress.hasEqualEnds(socket)
+            return !isLoopback && !SocketAddress.hasSameHostAtBothEnds(socket)
         }
     }
 
@@ -102,7 +102,7 @@ public struct TLSOptions: Equatable, Sendable {
         if options.authorityFile == nil, options.authorityFolder == nil {
             // SSL_CERT_FILE and SSL_CERT_DIR override the machine's authorities.
             unsafe SSL_CTX_set_default_verify_paths(context)
-            if ProcessFacts.environment("SSL_CERT_FILE") == nil {
+            if SystemInfo.environment("SSL_CERT_FILE") == nil {
                 // A statically linked OpenSSL knows only Debian's paths.
                 unsafe SSL_CTX_load_verify_file(context, "/etc/ssl/certs/ca-certificates.crt")
             }

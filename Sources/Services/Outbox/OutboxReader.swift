@@ -137,7 +137,7 @@ public final class OutboxReader: @unchecked Sendable {
                 recover()
             } catch {
                 lose(error)
-                if !isLast { waker.wait(ms: Self.reconnectAfterMs) }
+                if !isLast { waker.wait(timeoutMs: Self.reconnectAfterMs) }
             }
         }
         postgres.disconnect()
@@ -206,7 +206,7 @@ public final class OutboxReader: @unchecked Sendable {
             while round.state.withLock({ $0.left > 0 }), case let nowMs = Clock.monotonicMs(),
                 nowMs < deadlineMs + ReaderState.marginMs
             {
-                waker.wait(ms: deadlineMs + ReaderState.marginMs - nowMs)
+                waker.wait(timeoutMs: deadlineMs + ReaderState.marginMs - nowMs)
             }
             batch.finishRound(round.state.withLock { $0.results })
             let nowMs = Clock.monotonicMs()
@@ -223,9 +223,11 @@ public final class OutboxReader: @unchecked Sendable {
 
     private func awaitCalls() throws(Postgres.Failure) {
         let pauseMs = state.pauseMs(at: Clock.monotonicMs())
-        guard state.hasLease else { return waker.wait(ms: pauseMs) }
+        guard state.hasLease else { return waker.wait(timeoutMs: pauseMs) }
         // The last statement may have read a notification from the socket.
-        if try !postgres.takeNotifications() { waker.wait(ms: pauseMs, orFor: postgres.socket) }
+        if try !postgres.takeNotifications() {
+            waker.wait(timeoutMs: pauseMs, orUntilReadable: postgres.socket)
+        }
     }
 
     // MARK: Problems
@@ -237,25 +239,26 @@ public final class OutboxReader: @unchecked Sendable {
         lastFailure = failure.description
         log.error("outbox away", ("error", lastFailure))
         let isOther = failure.isAboutVersion
-        problems.set(
+        problems.raiseOrClear(
             .outboxNotMigrated,
             isOther ? "The database of OUTBOX_URL lacks this version's functions." : nil)
-        problems.set(.outboxAway, isOther ? nil : "The outbox in PostgreSQL can't be read.")
+        problems.raiseOrClear(
+            .outboxAway, isOther ? nil : "The outbox in PostgreSQL can't be read.")
     }
 
     /// Only a whole turn of the loop shows that the outbox can be read again.
     private func recover() {
         guard !lastFailure.isEmpty else { return }
         lastFailure = ""
-        problems.end(.outboxNotMigrated)
-        problems.end(.outboxAway)
+        problems.clear(.outboxNotMigrated)
+        problems.clear(.outboxAway)
     }
 
     private func report(isRefused: Bool) {
         guard isRefused != self.isRefused else { return }
         self.isRefused = isRefused
         let message = "The outbox in PostgreSQL belongs to another node or cluster."
-        problems.set(.outboxTaken, isRefused ? message : nil, source: 1)
+        problems.raiseOrClear(.outboxTaken, isRefused ? message : nil, source: 1)
     }
 
     /// A single node never gets the calls that a former member of its cluster reads. The lease of a
@@ -263,7 +266,7 @@ public final class OutboxReader: @unchecked Sendable {
     private func report(isShutOut: Bool) {
         guard isShutOut != self.isShutOut else { return }
         self.isShutOut = isShutOut
-        problems.set(
+        problems.raiseOrClear(
             .outboxTaken, isShutOut ? "Another node takes the calls from PostgreSQL." : nil,
             afterMs: 2 * ReaderState.Timing.long.leaseMs)
     }
@@ -273,11 +276,11 @@ public final class OutboxReader: @unchecked Sendable {
         if lagMs == 0 { lastDelay = "" }
         if isLate != (lagMs > Problem.stallMs) {
             isLate.toggle()
-            problems.set(
+            problems.raiseOrClear(
                 .outboxBehind, isLate ? "Calls have waited in PostgreSQL for over 30 s." : nil,
                 afterMs: Self.lagGraceMs)
         }
-        problems.set(
+        problems.raiseOrClear(
             .outboxFailed, hasFailed ? "Calls from PostgreSQL could not be applied." : nil)
     }
 }

@@ -65,7 +65,7 @@ public struct ClusterBootstrap {
         }
         let isAlone = known?.isAlone == true
         if let saved = known?.rules,
-            case let rules = configuration.rules(restartingWith: saved, isAlone: isAlone),
+            case let rules = configuration.rulesAfterRestart(saved: saved, isAlone: isAlone),
             rules != saved
         {
             known?.rules = rules
@@ -75,9 +75,11 @@ public struct ClusterBootstrap {
         // The last survivor ignores its former join address.
         if isAlone { alone = known }
         let cluster = isAlone ? nil : try rejoinOrJoin(known)
-        savedRules = cluster.map { SharedOption.rules(ofCluster: $0.rules) } ?? known?.rules ?? []
+        savedRules =
+            cluster.map { SharedOption.rulesWithLegacyDefaults(ofCluster: $0.rules) } ?? known?
+            .rules ?? []
         let fixed = SharedOption.allCases.filter { !$0.canChange }
-        if let conflict = configuration.takeOver(savedRules, of: fixed) {
+        if let conflict = configuration.applyClusterRules(savedRules, of: fixed) {
             throw SystemError("open \(directory)", EINVAL, hint: conflict)
         }
         lineage = try findLineage(cluster ?? known)
@@ -257,8 +259,10 @@ public struct ClusterBootstrap {
     /// because a member that never starts makes a majority harder to reach.
     private func objection(to rules: [String]) -> String? {
         var taken = configuration
-        let rules = SharedOption.rules(ofCluster: rules)
-        if let conflict = engineConflict(rules) ?? taken.takeOver(rules) { return conflict }
+        let rules = SharedOption.rulesWithLegacyDefaults(ofCluster: rules)
+        if let conflict = engineConflict(rules) ?? taken.applyClusterRules(rules) {
+            return conflict
+        }
         guard rules.filter({ $0.hasPrefix(Self.pusherRuleStart) }) == pusherRules else {
             return "the nodes disagree about Pusher's app: give all of them the same PUSHER_ "
                 + "variables and --pusher-client-events, or none"

@@ -113,7 +113,7 @@ extension ClusterThread {
     // MARK: The map
 
     func needsMap(members count: Int) -> Bool {
-        replica?.map != nil || settings.options().replicas.copies(among: count) < count
+        replica?.map != nil || settings.options().replicas.replicaCount(forMembers: count) < count
     }
 
     /// Gives the replica the maps that the strong log has brought.
@@ -240,7 +240,7 @@ extension ClusterThread {
         let options = settings.options()
         let ballots = fitness.ballots.merging([journal.next.origin: ballot]) { $1 }
         var planner = Planner(
-            replicas: options.replicas.copies(among: others.count + 1),
+            replicas: options.replicas.replicaCount(forMembers: others.count + 1),
             exceptions: settings.spreadExceptions())
         for origin in journal.next.membership.origins {
             let silentMs = nowMs - (moves.silentSinceMs[origin] ?? nowMs)

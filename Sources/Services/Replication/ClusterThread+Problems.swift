@@ -22,25 +22,26 @@ extension ClusterThread {
 
     /// `newest` is nil once the node runs alone.
     func reportProblems(_ newest: ClusterView?) {
-        if let newest, newest.trouble != nil || !newest.isCaughtUp { problems.checkSoon() }
+        if let newest, newest.trouble != nil || !newest.isCaughtUp { problems.scheduleCheck() }
         let isStarting = newest?.isCaughtUp == false && nowMs < startedMs + Self.startingMs
         let view = isStarting ? nil : newest
-        problems.set(
+        problems.raiseOrClear(
             .engineAway, view?.hasEngine == false ? "The node cannot reach NATS." : nil)
         let isMember = view != nil && replica != nil
-        problems.set(.engineDamaged, isMember ? logWatch.monitor.fault?.message : nil)
-        problems.set(.engineStalled, isMember ? stallMessage : nil)
+        problems.raiseOrClear(.engineDamaged, isMember ? logWatch.monitor.fault?.message : nil)
+        problems.raiseOrClear(.engineStalled, isMember ? stallMessage : nil)
         let lost = view?.mapView?.orphans.count ?? 0
-        problems.set(
+        problems.raiseOrClear(
             .groupsUnreachable,
             lost == 0 ? nil : "No live node holds \(lost) of 128 groups. Their keys get 503.")
         let isRestless = view != nil && moves.pace.keepsChanging(at: nowMs)
-        problems.set(.mapKeepsChanging, isRestless ? "The cluster map keeps changing." : nil)
+        problems.raiseOrClear(
+            .mapKeepsChanging, isRestless ? "The cluster map keeps changing." : nil)
         let nodes = view?.nodes ?? []
         let dead = nodes.filter { !$0.isAlive && !$0.isMe }
         report(.memberDead, dead, "unreachable")
         let lacksThird = nodes.count == 2 && journal.next.membership.keepsLogsStrong
-        problems.set(
+        problems.raiseOrClear(
             .twoMembers,
             lacksThird ? "Only two nodes are left, so appends stop if one of them fails." : nil)
         // A member that restarts claims nothing new while another one is dead, so it seems to lag.
@@ -71,7 +72,7 @@ extension ClusterThread {
             let refusing = copies?.refusingGroups.count ?? 0
             if copies?.awaitsFirstCopy != true {
                 // Without a map no command makes a copy, and the silent member is the problem.
-                problems.set(
+                problems.raiseOrClear(
                     .copiesMissing,
                     groups == 0 || copies?.map == nil
                         ? nil
@@ -80,9 +81,9 @@ extension ClusterThread {
             } else if moves.counted.copies?.awaitsFirstCopy != true {
                 // Every join begins so.
                 let message = "A new node has not finished its first copy of the records."
-                problems.begin(.copiesMissing, message, afterMs: Problem.stallMs)
+                problems.raise(.copiesMissing, message, afterMs: Problem.stallMs)
             }
-            problems.set(
+            problems.raiseOrClear(
                 .filesMissing,
                 groups > 0 || files == 0 ? nil : "Files with too few copies: \(files).")
             isWatching = copies?.isMoveWatched(by: journal.next.origin) ?? false
@@ -92,30 +93,32 @@ extension ClusterThread {
             isWatching ? [copies?.map?.number ?? 0, moves.copiedBytes, pieces] : nil
         if progress != moves.counted.progress {
             let message = "A move of groups has made no progress for 30 s."
-            problems.set(.moveStalled, isWatching ? message : nil, afterMs: Problem.stallMs)
+            problems.raiseOrClear(
+                .moveStalled, isWatching ? message : nil, afterMs: Problem.stallMs)
         }
         moves.counted = (copies, progress)
     }
 
     private func report(_ problem: Problem, _ nodes: [ClusterView.Node], _ state: String) {
-        guard !nodes.isEmpty else { return problems.end(problem) }
+        guard !nodes.isEmpty else { return problems.clear(problem) }
         let names = nodes.map(\.address).joined(separator: ", ")
-        problems.begin(problem, "\(names) \(nodes.count == 1 ? "is" : "are") \(state).")
+        problems.raise(problem, "\(names) \(nodes.count == 1 ? "is" : "are") \(state).")
     }
 
     func reportIfSlow(_ turn: TurnCheck) {
         guard
-            let ms = turn.slowMs(atNs: Clock.kernelMonotonicNs(), processorNs: Clock.processorNs())
+            let ms = turn.slowMs(
+                atNs: Clock.kernelMonotonicNs(), processorNs: Clock.threadCPUTimeNs())
         else { return }
         exchange.send(.slowTurn, to: 0)
         log.warn("slow turn", ("ms", ms), ("thread", "cluster"))
-        problems.begin(
+        problems.raise(
             .slowTurn, "The cluster thread sent no heartbeats for \(ms) ms.",
             forMs: Problem.recentMs)
     }
 
     func shareProblems() {
-        let rows = String(Problems.rows(problems.all, node: settings.address).dropLast())
+        let rows = String(Problems.jsonRows(problems.all, node: settings.address).dropLast())
         guard rows != sharedProblems.own || nowMs >= sharedProblems.repeatDueMs else { return }
         sharedProblems.own = rows
         sharedProblems.repeatDueMs = nowMs + SharedProblems.repeatMs
@@ -125,7 +128,7 @@ extension ClusterThread {
 
     func sendProblems(_ id: UInt64, to caller: Origin) {
         let all = problems.all
-        let text = Array(Problems.rows(all, node: settings.address).utf8)
+        let text = Array(Problems.jsonRows(all, node: settings.address).utf8)
         send(.connections(id: id, ConnectionRows(count: all.count, text: text)), to: caller)
     }
 }

@@ -61,7 +61,7 @@ extension ClusterThread {
         begin()
     }
 
-    private var lockIdentity: String { fileBirth(settings.directory + "/lock") ?? "" }
+    private var lockIdentity: String { fileIdentity(at: settings.directory + "/lock") ?? "" }
 
     func runRollCall() {
         if replica?.isCopy == true { return leave(.copy) }

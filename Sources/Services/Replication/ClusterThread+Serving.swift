@@ -14,7 +14,7 @@ struct Serving {
 
     init(_ me: Origin, at nowMs: Int64) {
         rule = ServingRule(me)
-        gaps = MessageGaps(me, run: Randomness.word(), at: nowMs)
+        gaps = MessageGaps(me, run: Randomness.uint64(), at: nowMs)
     }
 }
 
@@ -37,7 +37,7 @@ extension ClusterThread {
         guard unfitness != exchange.unfitness else { return }
         exchange.announce(unfitness)
         health.sendDueMs = 0
-        problems.checkSoon()
+        problems.scheduleCheck()
         guard let unfitness else { return log.info("fit to serve again") }
         let silent = others.filter { !heard.contains($0) }
         let addresses = silent.compactMap { journal.next.membership[$0]?.address }

@@ -245,7 +245,7 @@ final class ClusterThread {
                     fd: exchange.waker.descriptor, events: Int16(POLLIN), revents: 0)
                 _ = unsafe poll(&descriptor, 1, journal.next.origin > 0 ? 100 : 1000)
             }
-            turnCheck.begin(atNs: Clock.kernelMonotonicNs(), processorNs: Clock.processorNs())
+            turnCheck.begin(atNs: Clock.kernelMonotonicNs(), processorNs: Clock.threadCPUTimeNs())
             readClocks()
             noticeStall()
             reviewMajority()

@@ -29,7 +29,7 @@ struct JoinSurvey {
                 log.info(
                     "waiting for nodes", ("addr", awaited.joined(separator: ",")), ("why", why))
                 // The operator may start the next node only when this one has started.
-                Systemd.notifyReady(status: "Waiting for the other nodes: \(why)", log)
+                Systemd.notifyReady(status: "Waiting for the other nodes: \(why)", log: log)
             }
             logged = step
             if Signals().wait(timeoutMs: Self.pauseMs) != nil {

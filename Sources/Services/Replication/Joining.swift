@@ -61,7 +61,7 @@ struct Joining {
             }
             if reason != why {
                 log.info("joining", ("member", "\(member)"), ("waits", reason))
-                Systemd.notifyReady(status: "Waiting to join \(member): \(reason)", log)
+                Systemd.notifyReady(status: "Waiting to join \(member): \(reason)", log: log)
             }
             why = reason
             if Signals().wait(timeoutMs: Self.pauseMs) != nil {

@@ -114,7 +114,7 @@ public struct NodeClient {
         } catch {
             throw Failure(description: "\(error)")
         }
-        let fd = socket.openStream()
+        let fd = socket.makeSocket()
         let unanswered = Failure(description: "nobody answers at \(address)")
         guard fd >= 0 else { throw unanswered }
         let body = Body(fd, address)
@@ -127,7 +127,7 @@ public struct NodeClient {
         SocketOption.setTimeout(
             SO_SNDTIMEO, seconds: min(connectMsMax, silenceMsMax) / 1000, on: fd)
         SocketOption.setTimeout(SO_RCVTIMEO, seconds: silenceMsMax / 1000, on: fd)
-        guard socket.connectStream(fd) else { throw unanswered }
+        guard socket.connect(fd) else { throw unanswered }
         guard isSecure else { return body }
         let check: TLSOptions.Check = isFromSettings ? .unlessLocal : .always
         body.tls = EngineTLS(fd, host: address.host, peer: "node", verifies: check.applies(to: fd))

@@ -64,7 +64,7 @@ final class PositionFile: Sendable {
         var file = OverwrittenFile(path: path)
         var hasWarned = false
         while true {
-            waker.wait(ms: 60_000)
+            waker.wait(timeoutMs: 60_000)
             let wanted = requests.withLock { exchange(&$0, with: Requests()) }
             if wanted.stops { return }
             guard let position = wanted.position else { continue }

@@ -17,7 +17,7 @@ public import Synchronization
 public final class TableRegistry: @unchecked Sendable {
     private struct AwaitedTable {
         var listeners = 0
-        let payer: Payer
+        let payer: Tenant
     }
 
     private struct Known: ~Copyable {
@@ -189,7 +189,7 @@ public final class TableRegistry: @unchecked Sendable {
     /// missing, and its subscriber is counted. nil: the client has used its share of
     /// awaited tables.
     public func number(
-        awaiting name: RawSpan, for payer: Payer, updating copy: inout Tables
+        awaiting name: RawSpan, for payer: Tenant, updating copy: inout Tables
     ) -> TableNumber? {
         known.withLock { known in
             defer { Self.copyChanges(known, to: &copy) }
@@ -199,14 +199,14 @@ public final class TableRegistry: @unchecked Sendable {
                     known.awaited[number]?.listeners += 1
                     return number
                 }
-                guard known.shares.take(1, for: payer) else { return nil }
+                guard known.shares.tryAcquire(1, for: payer) else { return nil }
                 known.vacant.remove(number)
                 known.awaited[number] = AwaitedTable(listeners: 1, payer: payer)
                 return number
             }
-            guard known.shares.take(1, for: payer) else { return nil }
+            guard known.shares.tryAcquire(1, for: payer) else { return nil }
             guard let number = lend(to: name, &known) else {
-                known.shares.give(1, from: payer)
+                known.shares.release(1, from: payer)
                 return nil
             }
             known.awaited[number] = AwaitedTable(listeners: 1, payer: payer)
@@ -235,7 +235,7 @@ public final class TableRegistry: @unchecked Sendable {
             known.awaited[number] = awaited
             guard awaited.listeners == 0 else { return }
             known.awaited[number] = nil
-            known.shares.give(1, from: awaited.payer)
+            known.shares.release(1, from: awaited.payer)
             known.vacant.insert(number)
         }
     }
@@ -246,7 +246,7 @@ public final class TableRegistry: @unchecked Sendable {
         known.numbersLent -= 1
         known.vacant.remove(number)
         if let awaited = known.awaited.removeValue(forKey: number) {
-            known.shares.give(1, from: awaited.payer)
+            known.shares.release(1, from: awaited.payer)
         }
         _ = known.note(number)
     }

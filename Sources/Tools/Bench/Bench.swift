@@ -109,7 +109,7 @@ public enum Bench {
         _ settings: Settings, _ peer: Peer
     ) throws(RunError) -> [String] {
         guard let user = settings.user else { return [] }
-        guard let secret = ProcessFacts.environment("NEEDLETAIL_BENCH_SECRET") else {
+        guard let secret = SystemInfo.environment("NEEDLETAIL_BENCH_SECRET") else {
             throw RunError("--user \(user): set the secret in NEEDLETAIL_BENCH_SECRET")
         }
         let token = try SignIn.token(user: user, secret: secret, peer: peer, host: settings.target)

@@ -44,7 +44,7 @@ struct Pipe {
             case .closed(let why): return ended(why)
             case .interrupted: return ended("interrupted")
             }
-            while case .reply(let value) = parser.next() {
+            while case .reply(let value) = parser.nextReply() {
                 if case .bulk(let text) = value, text == mark, hasEnded {
                     printError("\(replies) replies, \(errors) errors")
                     return errors == 0

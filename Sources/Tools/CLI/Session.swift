@@ -196,7 +196,7 @@ struct Session {
     /// The next reply.
     private mutating func nextReply() -> CommandOutcome {
         while let link {
-            switch parser.next() {
+            switch parser.nextReply() {
             case .reply(let value): return .reply(value)
             case .violation(let what):
                 self.link = nil

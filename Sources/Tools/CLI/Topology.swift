@@ -29,7 +29,7 @@ final class Topology {
     /// Applies the topology updates that have arrived.
     func update() {
         while let link {
-            switch parser.next() {
+            switch parser.nextReply() {
             case .reply(.bulk(let info)) where info.first == UInt8(ascii: "#"):
                 // Trust only Needletail. On another server any client could publish a fake topology
                 // and receive our password on failover.

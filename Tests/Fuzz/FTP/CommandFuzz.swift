@@ -23,15 +23,17 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
 }
 
 func check(_ command: FTPCommand) {
-    _ = (command.word, command.number, command.hostAndPort, command.listedPath)
+    _ = (command.keyword, command.number, command.hostAndPort, command.listedPath)
     if let (timeMs, name) = command.timeAndPath {
         demand(
-            command.argument.starts(with: FTPTime.text(timeMs)), "another time when written again")
-        let entry = FTPListing.long.text(name: name, size: 0, timeMs: timeMs, nowMs: 0)
-        demand(FTPListing.line(entry).count { $0 < 0x20 } == 2, "an entry of several lines")
+            command.argument.starts(with: FTPTime.format(timeMs)), "another time when written again"
+        )
+        let entry = FTPListing.long.formatEntry(name: name, size: 0, timeMs: timeMs, nowMs: 0)
+        demand(
+            FTPListing.sanitizedLine(entry).count { $0 < 0x20 } == 2, "an entry of several lines")
     }
     demand(
-        FTPReply.folder(command.argument, "").bytes.count { $0 < 0x20 } == 2,
+        FTPReply.folder(command.argument, message: "").bytes.count { $0 < 0x20 } == 2,
         "a reply of several lines")
 }
 

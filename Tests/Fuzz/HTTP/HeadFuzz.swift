@@ -21,7 +21,7 @@ func fuzzHead(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
 }
 
 /// What was remembered of earlier inputs, all under the same limits.
-nonisolated(unsafe) private var memo = HTTPHeadMemo()
+nonisolated(unsafe) private var memo = HTTPHeadCache()
 
 /// What is recalled is what the parser says, and what the parser says can be recalled.
 private func holdsForMemo(_ bytes: [UInt8]) {
@@ -31,11 +31,11 @@ private func holdsForMemo(_ bytes: [UInt8]) {
     exact.copyBytes(from: bytes)
     let span = UnsafeRawBufferPointer(exact).bytes
     var recalled = HTTPRequestHead()
-    let isKnown = memo.recall(span, connection: 0, limits: limits, into: &recalled)
+    let isKnown = memo.parseFromCache(span, connection: 0, limits: limits, into: &recalled)
     guard case .head(let head) = HTTPRequestParser.parse(span, limits: limits) else {
         return demand(!isKnown, "recalled what is no head")
     }
-    memo.remember(span, connection: 0, head)
+    memo.store(span, connection: 0, head: head)
     guard isKnown else { return }
     demand(
         recalled.headByteCount == head.headByteCount && recalled.path == head.path
@@ -45,7 +45,9 @@ private func holdsForMemo(_ bytes: [UInt8]) {
             && recalled.expectsContinue == head.expectsContinue,
         "recalled another head")
     for (field, name) in names {
-        demand(recalled.range(field) == head.range(field), "recalled another \(name)")
+        demand(
+            recalled.valueRange(of: field) == head.valueRange(of: field), "recalled another \(name)"
+        )
         demand(recalled.isRepeated(field) == head.isRepeated(field), "recalled \(name) again")
     }
 }
@@ -117,7 +119,7 @@ private func holdsForHead(_ head: HTTPRequestHead, _ bytes: [UInt8], _ limits: H
         if field == .host, head.target == .absolute { continue }
         demand(head.has(field) == !values.isEmpty, "\(name) is there for one reader only")
         demand(head.isRepeated(field) == (values.count > 1), "\(name) is repeated for one reader")
-        guard let first = values.first, let range = head.range(field) else { continue }
+        guard let first = values.first, let range = head.valueRange(of: field) else { continue }
         demand(Array(bytes[Int(range.start)..<Int(range.end)]) == Array(first), "value of \(name)")
     }
     demand(named.filter { $0.name == "host" }.count <= 1, "two hosts")

@@ -36,11 +36,13 @@ private func demand(_ condition: Bool, _ what: String) {
     if !condition { fatalError(what) }
 }
 
-private func decode(_ bytes: [UInt8], _ part: Percent.Part) -> [UInt8]? {
+private func decode(_ bytes: [UInt8], _ part: PercentEncoding.Part) -> [UInt8]? {
     let room = UnsafeMutablePointer<UInt8>.allocate(capacity: bytes.count)
     defer { room.deallocate() }
     var writer = ByteWriter(room, capacity: bytes.count)
-    guard Percent.decode(bytes.span.bytes, as: part, into: &writer) != nil else { return nil }
+    guard PercentEncoding.decode(bytes.span.bytes, as: part, into: &writer) != nil else {
+        return nil
+    }
     return Array(writer.written)
 }
 
@@ -48,7 +50,7 @@ private func encode(_ bytes: [UInt8]) -> [UInt8] {
     let room = UnsafeMutablePointer<UInt8>.allocate(capacity: bytes.count * 3)
     defer { room.deallocate() }
     var writer = ByteWriter(room, capacity: bytes.count * 3)
-    Percent.encode(bytes.span.bytes, into: &writer)
+    PercentEncoding.encode(bytes.span.bytes, into: &writer)
     return Array(writer.written)
 }
 

@@ -14,7 +14,7 @@ func fuzzSession(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     let reply = replies[form]
     reply.withUnsafeBufferPointer { reply in
         func handleEvents() {
-            while let event = session.next() {
+            while let event = session.nextEvent() {
                 switch event {
                 case .received(let stream, let text):
                     if stream.connection == nil {
@@ -40,11 +40,11 @@ func fuzzSession(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
             handleEvents()
             var room = [UInt8](repeating: 0, count: 512)
             for _ in 0..<100 where session.hasOutput {
-                _ = room.withUnsafeMutableBytes { session.write(into: $0) }
+                _ = room.withUnsafeMutableBytes { session.writeFrames(into: $0) }
                 handleEvents()
             }
         }
-        session.end()
+        session.handleDisconnect()
         handleEvents()
     }
     if session.streamCount != 0 { fatalError("\(session.streamCount) streams are left") }

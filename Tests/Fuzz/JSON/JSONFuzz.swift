@@ -91,11 +91,11 @@ private func strings(_ input: [UInt8]) {
     let raw = encode(input)
     check(isValid(raw) == isUTF8, "what was encoded is not JSON")
     check(decode(raw) == input, "what was encoded does not decode to the same")
-    _ = unsafe input.withUnsafeBytes { unsafe JSONNumber.integer($0.bytes) }
+    _ = unsafe input.withUnsafeBytes { unsafe JSONNumber.parseInteger($0.bytes) }
     if let text = String(validating: input, as: UTF8.self), let number = Int64(text),
         isValid(input)
     {
-        let read = unsafe input.withUnsafeBytes { unsafe JSONNumber.integer($0.bytes) }
+        let read = unsafe input.withUnsafeBytes { unsafe JSONNumber.parseInteger($0.bytes) }
         // White space around a number is valid JSON, but not to the exact reader.
         check(read == .exact(number), "an integer was read as another")
     }
@@ -138,7 +138,7 @@ private func scan(_ input: [UInt8]) {
         }
         let isObject = members.next() == .end
         if isObject { check(isWhole, "the scanner accepts what the validator refuses") }
-        let found = unsafe JSONScanner.find("value", in: bytes.bytes)
+        let found = unsafe JSONScanner.findMember("value", in: bytes.bytes)
         if isObject {
             check(
                 found == (repeats == 0 ? .absent : repeats == 1 ? .found(last!) : .repeated),

@@ -21,9 +21,10 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
             if case .frame = NATSFrame.parse(less.bytes) { demand(false, "whole before its end") }
             if case .message(let message) = frame {
                 demand(message.payload.upperBound <= byteCount, "a payload beyond its frame")
-                _ = NATSHeaders.status(in: rest.bytes, message.headers)
-                _ = NATSHeaders.number("Nats-Sequence", in: rest.bytes, message.headers)
-                _ = JetStreamAnswer.parse(Array(rest[message.payload]))?.lastSequence
+                _ = NATSHeaders.status(in: rest.bytes, headers: message.headers)
+                _ = NATSHeaders.number(
+                    of: "Nats-Sequence", in: rest.bytes, headers: message.headers)
+                _ = JetStreamReply.parse(Array(rest[message.payload]))?.lastSequence
             }
             at += byteCount
         }

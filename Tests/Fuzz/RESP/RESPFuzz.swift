@@ -23,7 +23,7 @@ private func check(_ condition: Bool, _ broken: StaticString) {
 private func read(_ pieces: [[UInt8]], inline: Bool, gathering: Bool) -> [[UInt8]] {
     var limits = RESPLimits()
     limits.allowsInline = inline
-    var arguments = RESPArguments()
+    var arguments = RESPArgumentRanges()
     var parser = RESPRequestParser()
     var unread: [UInt8] = []
     var said: [[UInt8]] = []
@@ -44,7 +44,8 @@ private func read(_ pieces: [[UInt8]], inline: Bool, gathering: Bool) -> [[UInt8
                 check(size > 0 && size <= bytes.count, "a command is longer than its bytes")
                 unsafe bytes.withUnsafeBytes { raw in
                     for number in 0..<arguments.count {
-                        unsafe said.append(Array(arguments.bytes(number, of: raw.baseAddress!)))
+                        unsafe said.append(
+                            Array(arguments.bytes(at: number, base: raw.baseAddress!)))
                     }
                 }
                 said.append([0])
@@ -75,7 +76,7 @@ private func replies(_ input: [UInt8], _ split: Int) {
         var steps: [RESPReplyParser.Step] = []
         for piece in pieces {
             parser.feed(piece)
-            while case let step = parser.next(), step != .needMore {
+            while case let step = parser.nextReply(), step != .needMore {
                 steps.append(step)
                 if case .violation = step { return steps }
             }

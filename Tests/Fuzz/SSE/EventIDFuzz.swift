@@ -14,13 +14,14 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
             room, capacity: EventID.bytesMax(positions: parsed.positions.count))
         EventID.write(origin: parsed.origin, into: &writer)
         for (place, position) in parsed.positions.enumerated() {
-            EventID.write(position.shard, position.seq, isFirst: place == 0, into: &writer)
+            EventID.writePosition(
+                shard: position.shard, seq: position.seq, isFirst: place == 0, into: &writer)
         }
         let again = UnsafeRawBufferPointer(writer.written)
         demand(EventID.parse(again.bytes) == parsed, "another id when written again")
     }
     var flat = bytes
-    flat.withUnsafeMutableBytes { EventStream.flatten($0) }
+    flat.withUnsafeMutableBytes { EventStream.replaceLineBreaks(in: $0) }
     demand(flat == bytes.map { $0 == 10 || $0 == 13 ? 32 : $0 }, "not one line")
     return 0
 }

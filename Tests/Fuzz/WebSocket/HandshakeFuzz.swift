@@ -7,7 +7,9 @@ func fuzzHandshake(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     let bytes = Array(UnsafeBufferPointer(start: start, count: count))
     guard case .head(let head) = HTTPRequestParser.parse(bytes.span.bytes, limits: HTTPLimits())
     else { return 0 }
-    guard case .open(let key) = WebSocketHandshake.judge(head, bytes.span.bytes) else { return 0 }
+    guard case .open(let key) = WebSocketHandshake.validate(head, in: bytes.span.bytes) else {
+        return 0
+    }
     let lines = String(decoding: bytes[..<Int(head.headByteCount)], as: UTF8.self)
         .split(separator: "\r\n")
     func values(_ name: String) -> [String] {
@@ -33,6 +35,6 @@ func fuzzHandshake(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     let room = UnsafeMutablePointer<UInt8>.allocate(capacity: WebSocketHandshake.acceptBytesMax)
     defer { room.deallocate() }
     var writer = ByteWriter(room, capacity: WebSocketHandshake.acceptBytesMax)
-    WebSocketHandshake.writeAccept(key: bytes.span.bytes.slice(key), into: &writer)
+    WebSocketHandshake.writeAcceptFields(key: bytes.span.bytes.slice(key), into: &writer)
     return 0
 }

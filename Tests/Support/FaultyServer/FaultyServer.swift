@@ -98,7 +98,7 @@ public final class FaultyServer: Sendable {
         let address = try SocketAddress.resolve(host: "127.0.0.1", port: 0)
         let listener = try Listener.listen(on: address)
         port = listener.address.port
-        listenerFD = listener.release()
+        listenerFD = listener.takeDescriptor()
         let thread = try Machine.Thread.start(name: "faulty accept") { [self] in acceptAll() }
         _ = consume thread
     }

@@ -33,7 +33,7 @@ public final class RESPCaller: @unchecked Sendable {
         client.noteCall(file: file, line: line)
         var receivedCount = 0
         while true {
-            switch parser.next() {
+            switch parser.nextReply() {
             case .reply(let value): return value
             case .violation(let sentence): throw ClientError.malformed(sentence, client.report())
             case .needMore: break
@@ -51,7 +51,7 @@ public final class RESPCaller: @unchecked Sendable {
     /// Whether a reply has come already; it is taken.
     public func isHeardNow() throws -> Bool {
         while true {
-            switch parser.next() {
+            switch parser.nextReply() {
             case .reply: return true
             case .violation(let sentence): throw ClientError.malformed(sentence, client.report())
             case .needMore: break

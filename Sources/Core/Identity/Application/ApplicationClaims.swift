@@ -29,17 +29,17 @@ public struct ApplicationClaims: Equatable, Sendable {
         guard let object = JSONText(object: payload) else { throw .wrongClaims }
         guard let subject = object.name("sub") else { throw .wrongClaim(.sub) }
         guard let expiresAtS = object.seconds("exp") else { throw .wrongClaim(.exp) }
-        if object.has("iss"), object.text("iss") == nil { throw .wrongClaim(.iss) }
-        if object.has("nbf"), object.seconds("nbf") == nil { throw .wrongClaim(.nbf) }
-        issuer = object.text("iss") ?? []
+        if object.hasField("iss"), object.string(forField: "iss") == nil { throw .wrongClaim(.iss) }
+        if object.hasField("nbf"), object.seconds("nbf") == nil { throw .wrongClaim(.nbf) }
+        issuer = object.string(forField: "iss") ?? []
         self.subject = subject
         self.expiresAtS = expiresAtS
         notBeforeS = object.seconds("nbf") ?? 0
         // A time in milliseconds would be later than every revocation.
         issuedAtS = object.seconds("iat").flatMap { $0 < 100_000_000_000 ? $0 : nil }
         sessionName = object.name("sid")
-        isAdmin = object.text("needletail") == Array("admin".utf8)
-        isBackend = object.text("needletail") == Array("backend".utf8)
+        isAdmin = object.string(forField: "needletail") == Array("admin".utf8)
+        isBackend = object.string(forField: "needletail") == Array("backend".utf8)
         if let audience = object["aud"] {
             if let one = audience.string {
                 audiences = [one]
@@ -135,7 +135,8 @@ private struct TopicLists {
     mutating func add(details: JSONText) -> Bool {
         guard let rows = details.elements else { return false }
         for row in rows {
-            guard let row = JSONText(object: row.bytes), let type = row.text("type") else {
+            guard let row = JSONText(object: row.bytes), let type = row.string(forField: "type")
+            else {
                 return false
             }
             guard
@@ -152,7 +153,7 @@ private struct TopicLists {
                 var list = (reads ? read : write) ?? TopicList()
                 for topic in topics {
                     guard let matcher = JSONText(object: topic.bytes),
-                        let text = matcher.text("match"),
+                        let text = matcher.string(forField: "match"),
                         // URL patterns do not apply to our topics.
                         matcher["match_type"].map(\.string) ?? Array("exact".utf8)
                             == Array("exact".utf8),

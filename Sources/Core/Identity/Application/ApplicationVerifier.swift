@@ -65,20 +65,20 @@ public struct ApplicationVerifier: ~Copyable {
         guard token.byteCount <= tokenBytesMax, let parts = TokenVerifier.Parts(token),
             let header = header(of: token, parts)
         else { return false }
-        let name = header.text("alg")
+        let name = header.string(forField: "alg")
         return TokenAlgorithm.allCases.contains { $0 != .hs256 && $0.isNamed(name) }
     }
 
     /// Checks the signature against the keys. This slow part of `verify` is meant for a worker.
     public static func isSigned(_ token: RawSpan, by keys: PublicKeys) -> Bool {
         guard token.byteCount <= tokenBytesMax, let parts = TokenVerifier.Parts(token),
-            let header = header(of: token, parts), let name = header.text("alg"),
+            let header = header(of: token, parts), let name = header.string(forField: "alg"),
             let algorithm = TokenAlgorithm.allCases.first(where: { $0.isNamed(name) }),
             algorithm != .hs256, let signature = decoded(token, parts.signature)
         else { return false }
         return keys.verify(
             token.extracting(0..<parts.payload.upperBound),
-            signature: signature.bytes, algorithm: algorithm, name: header.text("kid"))
+            signature: signature.bytes, algorithm: algorithm, name: header.string(forField: "kid"))
     }
 
     private static func header(of token: RawSpan, _ parts: TokenVerifier.Parts) -> JSONText? {
@@ -128,7 +128,7 @@ public struct ApplicationVerifier: ~Copyable {
         guard let parts = TokenVerifier.Parts(token), let header = Self.header(of: token, parts)
         else { return .refused(.malformed) }
         // RFC 7515 section 4.1.11: `crit` lists mandatory extensions, and we support none.
-        guard !header.has("crit"), let name = header.text("alg"),
+        guard !header.hasField("crit"), let name = header.string(forField: "alg"),
             let algorithm = TokenAlgorithm.allCases.first(where: { $0.isNamed(name) })
         else { return .refused(.unsupportedHeader) }
         guard let signature = Self.decoded(token, parts.signature) else {
@@ -141,7 +141,7 @@ public struct ApplicationVerifier: ~Copyable {
             }
         } else {
             guard let keys else { return .refused(.unsupportedHeader) }
-            let keyName = header.text("kid")
+            let keyName = header.string(forField: "kid")
             guard
                 isSigned
                     ?? keys.verify(

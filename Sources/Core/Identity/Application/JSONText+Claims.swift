@@ -9,12 +9,12 @@ extension JSONText {
         let digits = (self[name]?.bytes).flatMap { raw in
             raw.allSatisfy { $0 &- 0x30 < 10 } ? raw : nil
         }
-        return (text(name) ?? digits).flatMap { $0.isEmpty ? nil : $0 }
+        return (string(forField: name) ?? digits).flatMap { $0.isEmpty ? nil : $0 }
     }
 
     /// Decodes a member from URL-safe base64, which key sets use for numbers.
     func number(_ name: String) -> [UInt8]? {
-        guard let text = text(name) else { return nil }
+        guard let text = string(forField: name) else { return nil }
         return Base64.decoded(text.bytes, .urlSafe)
     }
 

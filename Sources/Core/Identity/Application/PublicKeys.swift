@@ -200,9 +200,9 @@ public final class PublicKeys: @unchecked Sendable {
     }
 
     private static func key(_ object: JSONText) -> Key? {
-        if let use = object.text("use"), use != Array("sig".utf8) { return nil }
-        let kind = object.text("kty").map { String(decoding: $0, as: UTF8.self) }
-        let curve = object.text("crv").map { String(decoding: $0, as: UTF8.self) }
+        if let use = object.string(forField: "use"), use != Array("sig".utf8) { return nil }
+        let kind = object.string(forField: "kty").map { String(decoding: $0, as: UTF8.self) }
+        let curve = object.string(forField: "crv").map { String(decoding: $0, as: UTF8.self) }
         let parsed: OpaquePointer?
         switch (kind, curve) {
         case ("RSA", _):
@@ -222,14 +222,14 @@ public final class PublicKeys: @unchecked Sendable {
             ERR_clear_error()
             return nil
         }
-        let declared = object.text("alg")
+        let declared = object.string(forField: "alg")
         guard let algorithm = unsafe algorithm(of: key),
             declared == nil || algorithm.isNamed(declared)
         else {
             unsafe EVP_PKEY_free(key)
             return nil
         }
-        return unsafe Key(algorithm: algorithm, name: object.text("kid"), key: key)
+        return unsafe Key(algorithm: algorithm, name: object.string(forField: "kid"), key: key)
     }
 
     private static func rsaKey(modulus: [UInt8], exponent: [UInt8]) -> OpaquePointer? {

@@ -25,8 +25,8 @@ public struct Revocation: Equatable, Sendable, BitwiseCopyable {
     /// Whose tokens the body of `POST /token/revoke` names. nil: `sub` is missing, or a member is
     /// empty or of the wrong type. An empty `sid` must not sign out all devices.
     public static func target(of body: JSONText) -> (user: Identifier, session: Identifier)? {
-        guard let subject = body.name("sub"), !body.has("sid") || body.name("sid") != nil,
-            let issuer = body.has("iss") ? body.text("iss") : []
+        guard let subject = body.name("sub"), !body.hasField("sid") || body.name("sid") != nil,
+            let issuer = body.hasField("iss") ? body.string(forField: "iss") : []
         else { return nil }
         let user = ApplicationClaims.identifier(issuer: issuer, subject: subject)
         return (user, ApplicationClaims.session(body.name("sid"), of: user))

@@ -19,25 +19,25 @@ extension RawSpan {
     }
 
     @inline(__always)
-    func half(_ index: Int) -> UInt16 {
+    func uint16(at index: Int) -> UInt16 {
         assert(index >= 0 && index + 2 <= byteCount)
         return unsafe unsafeLoadUnaligned(fromUncheckedByteOffset: index, as: UInt16.self)
     }
 
     @inline(__always)
-    func word32(_ index: Int) -> UInt32 {
+    func uint32(at index: Int) -> UInt32 {
         assert(index >= 0 && index + 4 <= byteCount)
         return unsafe unsafeLoadUnaligned(fromUncheckedByteOffset: index, as: UInt32.self)
     }
 
     @inline(__always)
-    func word64(_ index: Int) -> UInt64 {
+    func uint64(at index: Int) -> UInt64 {
         assert(index >= 0 && index + 8 <= byteCount)
         return unsafe unsafeLoadUnaligned(fromUncheckedByteOffset: index, as: UInt64.self)
     }
 
     @inline(__always)
-    func lanes(_ index: Int) -> SIMD16<UInt8> {
+    func simd16(at index: Int) -> SIMD16<UInt8> {
         assert(index >= 0 && index + 16 <= byteCount)
         return unsafe unsafeLoadUnaligned(fromUncheckedByteOffset: index, as: SIMD16<UInt8>.self)
     }
@@ -51,38 +51,41 @@ extension RawSpan {
 extension SIMD16<UInt8> {
     /// Marks the lanes that equal `byte`.
     @inline(__always)
-    func marking(_ byte: UInt8) -> SIMD16<UInt8> { nt_lanes_equal(self, byte) }
+    func marking(equalTo byte: UInt8) -> SIMD16<UInt8> { nt_lanes_equal(self, byte) }
 
     /// Marks the lanes that are less than `bound`, and those that are not ASCII.
     @inline(__always)
-    func marking(outsideASCIIFrom bound: Int8) -> SIMD16<UInt8> { nt_lanes_less(self, bound) }
+    func marking(nonASCIIOrBelow bound: Int8) -> SIMD16<UInt8> { nt_lanes_less(self, bound) }
 
     /// Marks the lanes that a JSON string must escape, and those that are not ASCII.
     @inline(__always)
     var stringStops: SIMD16<UInt8> {
-        marking(0x22) | marking(0x5C) | marking(outsideASCIIFrom: 0x20)
+        marking(equalTo: 0x22) | marking(equalTo: 0x5C) | marking(nonASCIIOrBelow: 0x20)
     }
 
     /// Marks a control, a space, DEL, `#`, `?` and the lanes that are not ASCII.
     @inline(__always)
     var targetStops: SIMD16<UInt8> {
-        marking(outsideASCIIFrom: 0x21) | marking(0x7F) | marking(0x23) | marking(0x3F)
+        marking(nonASCIIOrBelow: 0x21) | marking(equalTo: 0x7F) | marking(equalTo: 0x23)
+            | marking(equalTo: 0x3F)
     }
 
     /// The lower seven bits are not less than `bound`.
     @inline(__always)
-    func sevenBitsReach(_ bound: UInt8) -> SIMD16<UInt8> { (self & 0x7F) &+ (128 &- bound) }
+    func markingLow7Bits(atLeast bound: UInt8) -> SIMD16<UInt8> { (self & 0x7F) &+ (128 &- bound) }
 
     /// The lower seven bits differ from those of `byte`.
     @inline(__always)
-    func sevenBitsDiffer(from byte: UInt8) -> SIMD16<UInt8> { (self ^ byte).sevenBitsReach(1) }
+    func markingLow7Bits(notEqualTo byte: UInt8) -> SIMD16<UInt8> {
+        (self ^ byte).markingLow7Bits(atLeast: 1)
+    }
 
     @inline(__always)
     var isUnmarked: Bool { nt_top_bits(self) == 0 }
 
     /// The first marked lane among the last `count`, counted from the first of these; or `count`.
     @inline(__always)
-    func firstMarked(inLast count: Int) -> Int {
+    func firstMarkedLane(inLast count: Int) -> Int {
         ((UInt32(nt_top_bits(self)) | 1 << 16) &>> (16 &- count)).trailingZeroBitCount
     }
 
@@ -133,11 +136,12 @@ enum ByteScan {
     static func tokenEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
         while index &+ 16 <= end {
-            let lanes = bytes.lanes(index)
+            let lanes = bytes.simd16(at: index)
             let folded = lanes | 0x20
-            let letter = folded.sevenBitsReach(0x61) & ~folded.sevenBitsReach(0x7B)
+            let letter =
+                folded.markingLow7Bits(atLeast: 0x61) & ~folded.markingLow7Bits(atLeast: 0x7B)
             // Case folding turns CR into a dash, so compare the dash with the unfolded bytes.
-            let other = ((~letter & lanes.sevenBitsDiffer(from: 0x2D)) | lanes).firstMarked
+            let other = ((~letter & lanes.markingLow7Bits(notEqualTo: 0x2D)) | lanes).firstMarked
             index &+= other
             if other < 16 {
                 if !ASCIISet.token.contains(bytes.byte(index)) { return index }
@@ -153,9 +157,10 @@ enum ByteScan {
     static func fieldValueEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
         while index &+ 16 <= end {
-            let lanes = bytes.lanes(index)
-            let spoilt = ~lanes.sevenBitsReach(0x20) | lanes.sevenBitsReach(0x7F)
-            let control = (spoilt & ~lanes).firstMarked
+            let lanes = bytes.simd16(at: index)
+            let invalid =
+                ~lanes.markingLow7Bits(atLeast: 0x20) | lanes.markingLow7Bits(atLeast: 0x7F)
+            let control = (invalid & ~lanes).firstMarked
             index &+= control
             if control < 16 {
                 if bytes.byte(index) != 0x09 { return index }
@@ -169,10 +174,10 @@ enum ByteScan {
     /// The first byte that ends a request target, is invalid in it, or begins its query: a control,
     /// a space, DEL, `#`, `?` or a byte beyond ASCII.
     @inline(__always)
-    static func targetStop(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
+    static func targetEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
         while index &+ 16 <= end {
-            let stops = bytes.lanes(index).targetStops
+            let stops = bytes.simd16(at: index).targetStops
             if !stops.isUnmarked { return index &+ stops.firstMarked }
             index &+= 16
         }
@@ -185,13 +190,13 @@ enum ByteScan {
     }
 
     /// The end of a path that needs no decoding. The scan stops at `%`, and at every byte that
-    /// `targetStop` stops at.
+    /// `targetEnd` stops at.
     @inline(__always)
     static func plainPathEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
         while index &+ 16 <= end {
-            let lanes = bytes.lanes(index)
-            let stops = lanes.targetStops | lanes.marking(0x25)
+            let lanes = bytes.simd16(at: index)
+            let stops = lanes.targetStops | lanes.marking(equalTo: 0x25)
             if !stops.isUnmarked { return index &+ stops.firstMarked }
             index &+= 16
         }
@@ -210,12 +215,13 @@ enum ByteScan {
     static func plainHostEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
         while index &+ 16 <= end {
-            let lanes = bytes.lanes(index)
+            let lanes = bytes.simd16(at: index)
             let folded = lanes | 0x20
-            let letter = folded.sevenBitsReach(0x61) & ~folded.sevenBitsReach(0x7B)
+            let letter =
+                folded.markingLow7Bits(atLeast: 0x61) & ~folded.markingLow7Bits(atLeast: 0x7B)
             // 0x2D up to 0x39 is dash, dot, slash and the digits.
-            let digit = lanes.sevenBitsReach(0x2D) & ~lanes.sevenBitsReach(0x3A)
-            let plain = letter | (digit & lanes.sevenBitsDiffer(from: 0x2F))
+            let digit = lanes.markingLow7Bits(atLeast: 0x2D) & ~lanes.markingLow7Bits(atLeast: 0x3A)
+            let plain = letter | (digit & lanes.markingLow7Bits(notEqualTo: 0x2F))
             let other = (~plain | lanes).firstMarked
             index &+= other
             if other < 16 { return index }
@@ -234,7 +240,7 @@ enum ByteScan {
     static func digitsEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var index = start
         while index &+ 8 <= end {
-            let word = bytes.word64(index)
+            let word = bytes.uint64(at: index)
             // Marks bytes below 0x30 and above 0x39 in their top bits. The sums cannot carry
             // between bytes.
             let seven = word & 0x7F7F_7F7F_7F7F_7F7F
@@ -250,13 +256,14 @@ enum ByteScan {
 
     /// The first occurrence of either of two ASCII bytes.
     @inline(__always)
-    static func first(
+    static func firstIndex(
         of one: UInt8, or other: UInt8, in bytes: RawSpan, from start: Int, to end: Int
     ) -> Int {
         var index = start
         while index &+ 16 <= end {
-            let lanes = bytes.lanes(index)
-            let equal = ~(lanes.sevenBitsDiffer(from: one) & lanes.sevenBitsDiffer(from: other))
+            let lanes = bytes.simd16(at: index)
+            let equal =
+                ~(lanes.markingLow7Bits(notEqualTo: one) & lanes.markingLow7Bits(notEqualTo: other))
             let found = (equal & ~lanes).firstMarked
             index &+= found
             if found < 16 { return index }

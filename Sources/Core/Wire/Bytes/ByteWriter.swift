@@ -2,8 +2,8 @@ public import Safety
 
 /// Appends bytes to memory that the caller owns and has reserved.
 ///
-/// The caller knows the maximum length of its reply, so running out of room is our own bug and
-/// stops the process. If the length depends on a peer, the caller checks `hasRoom` first.
+/// The caller knows the maximum length of its reply, so running out of space is our own bug and
+/// stops the process. If the length depends on a peer, the caller checks `hasCapacity` first.
 ///
 /// It is safe because each write checks its bounds, only unsafe code can make a writer, and code that
 /// is lent one can't keep it. A function that returns a writer must be `@unsafe`.
@@ -23,11 +23,11 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     }
 
     @inlinable @inline(__always) @_lifetime(immortal)
-    public init(over room: UnsafeMutableRawBufferPointer) {
+    public init(over buffer: UnsafeMutableRawBufferPointer) {
         // An empty buffer may have no address. It is never written, so any address serves.
-        let start = unsafe room.baseAddress ?? UnsafeMutableRawPointer(bitPattern: 1)!
+        let start = unsafe buffer.baseAddress ?? UnsafeMutableRawPointer(bitPattern: 1)!
         unsafe base = start.assumingMemoryBound(to: UInt8.self)
-        capacity = room.count
+        capacity = buffer.count
         used = 0
     }
 
@@ -36,8 +36,8 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     public static func withScratch<Result>(capacity: Int, _ body: (inout ByteWriter) -> Result)
         -> Result
     {
-        unsafe withUnsafeTemporaryAllocation(byteCount: capacity, alignment: 8) { room in
-            var writer = unsafe ByteWriter(over: room)
+        unsafe withUnsafeTemporaryAllocation(byteCount: capacity, alignment: 8) { buffer in
+            var writer = unsafe ByteWriter(over: buffer)
             return body(&writer)
         }
     }
@@ -46,7 +46,7 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     @inlinable public var remaining: Int { capacity &- used }
 
     @inlinable @inline(__always)
-    public func hasRoom(_ bytes: Int) -> Bool { bytes <= capacity &- used }
+    public func hasCapacity(_ bytes: Int) -> Bool { bytes <= capacity &- used }
 
     /// The bytes written so far.
     public var written: UnsafeBufferPointer<UInt8> {
@@ -70,13 +70,13 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     @inlinable @inline(__always)
     public mutating func write(_ text: StaticString) {
         let size = text.utf8CodeUnitCount
-        unsafe reserve(size).update(from: text.utf8Start, count: size)
+        unsafe appendUninitialized(size).update(from: text.utf8Start, count: size)
     }
 
     @inlinable @inline(__always)
     public mutating func write(_ bytes: RawSpan) {
         let size = bytes.byteCount
-        let target = unsafe reserve(size)
+        let target = unsafe appendUninitialized(size)
         unsafe bytes.withUnsafeBytes { source in
             guard let start = source.baseAddress else { return }
             unsafe UnsafeMutableRawPointer(target).copyMemory(from: start, byteCount: size)
@@ -85,19 +85,19 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
 
     @inlinable @inline(__always)
     public mutating func write(_ bytes: UnsafeRawBufferPointer) {
-        let target = unsafe reserve(bytes.count)
+        let target = unsafe appendUninitialized(bytes.count)
         guard let start = bytes.baseAddress else { return }
         unsafe UnsafeMutableRawPointer(target).copyMemory(from: start, byteCount: bytes.count)
     }
 
     @inlinable @inline(__always)
     public mutating func write(byte: UInt8) {
-        unsafe reserve(1).pointee = byte
+        unsafe appendUninitialized(1).pointee = byte
     }
 
     @inlinable @inline(__always)
     public mutating func writeLineEnd() {
-        let target = unsafe reserve(2)
+        let target = unsafe appendUninitialized(2)
         unsafe target[0] = 0x0D
         unsafe target[1] = 0x0A
     }
@@ -106,19 +106,19 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     @inlinable @inline(__always)
     public mutating func write(decimal value: UInt64) {
         if value < 10 { return write(byte: 0x30 | UInt8(truncatingIfNeeded: value)) }
-        if value < 10_000 { return writeUpToFour(UInt32(truncatingIfNeeded: value)) }
-        writeLong(value)
+        if value < 10_000 { return writeUpToFourDigits(UInt32(truncatingIfNeeded: value)) }
+        writeLongDecimal(value)
     }
 
     /// Most numbers are short, because they count bytes or parts.
     @inlinable @inline(__always)
-    mutating func writeUpToFour(_ value: UInt32) {
-        let digits = DigitText.fourDigits(value)
+    mutating func writeUpToFourDigits(_ value: UInt32) {
+        let digits = DigitText.packFourDigits(value)
         let zeros = digits.trailingZeroBitCount &>> 3
         var text = (digits | 0x3030_3030) &>> UInt32(truncatingIfNeeded: zeros &* 8)
         let count = 4 &- zeros
-        if hasRoom(4) {
-            let target = unsafe reserve(count)
+        if hasCapacity(4) {
+            let target = unsafe appendUninitialized(count)
             return unsafe UnsafeMutableRawPointer(target).storeBytes(of: text, as: UInt32.self)
         }
         for _ in 0..<count {
@@ -128,33 +128,34 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     }
 
     @inlinable
-    mutating func writeLong(_ value: UInt64) {
-        if value < 100_000_000 { return writeUpToEight(UInt32(truncatingIfNeeded: value)) }
+    mutating func writeLongDecimal(_ value: UInt64) {
+        if value < 100_000_000 { return writeUpToEightDigits(UInt32(truncatingIfNeeded: value)) }
         let upper = value / 100_000_000
         if upper < 100_000_000 {
-            writeUpToEight(UInt32(truncatingIfNeeded: upper))
+            writeUpToEightDigits(UInt32(truncatingIfNeeded: upper))
         } else {
-            writeUpToEight(UInt32(truncatingIfNeeded: upper / 100_000_000))
-            writeEight(UInt32(truncatingIfNeeded: upper % 100_000_000))
+            writeUpToEightDigits(UInt32(truncatingIfNeeded: upper / 100_000_000))
+            writeEightDigits(UInt32(truncatingIfNeeded: upper % 100_000_000))
         }
-        writeEight(UInt32(truncatingIfNeeded: value &- upper &* 100_000_000))
+        writeEightDigits(UInt32(truncatingIfNeeded: value &- upper &* 100_000_000))
     }
 
     @inlinable @inline(__always)
-    mutating func writeEight(_ value: UInt32) {
-        let digits = DigitText.eightDigits(value) | 0x3030_3030_3030_3030
-        unsafe UnsafeMutableRawPointer(reserve(8)).storeBytes(of: digits, as: UInt64.self)
+    mutating func writeEightDigits(_ value: UInt32) {
+        let digits = DigitText.packEightDigits(value) | 0x3030_3030_3030_3030
+        unsafe UnsafeMutableRawPointer(appendUninitialized(8)).storeBytes(
+            of: digits, as: UInt64.self)
     }
 
     @inlinable @inline(__always)
-    mutating func writeUpToEight(_ value: UInt32) {
-        let digits = DigitText.eightDigits(value)
+    mutating func writeUpToEightDigits(_ value: UInt32) {
+        let digits = DigitText.packEightDigits(value)
         let zeros = min(digits.trailingZeroBitCount &>> 3, 7)
         var text = (digits | 0x3030_3030_3030_3030) &>> UInt64(zeros &* 8)
         let count = 8 &- zeros
-        if hasRoom(8) {
+        if hasCapacity(8) {
             // The next write overwrites the extra bytes after the number.
-            let target = unsafe reserve(count)
+            let target = unsafe appendUninitialized(count)
             return unsafe UnsafeMutableRawPointer(target).storeBytes(of: text, as: UInt64.self)
         }
         for _ in 0..<count {
@@ -179,7 +180,7 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     @inlinable
     public mutating func writeHex(_ value: UInt64, digits: Int) {
         if digits == 16 { return writeHex16(value) }
-        let target = unsafe reserve(digits)
+        let target = unsafe appendUninitialized(digits)
         var rest = value
         var index = digits
         while index > 0 {
@@ -193,19 +194,19 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
     /// All sixteen digits of the number.
     @inlinable @inline(__always)
     public mutating func writeHex16(_ value: UInt64) {
-        writeEightHex(UInt32(truncatingIfNeeded: value &>> 32))
-        writeEightHex(UInt32(truncatingIfNeeded: value))
+        writeEightHexDigits(UInt32(truncatingIfNeeded: value &>> 32))
+        writeEightHexDigits(UInt32(truncatingIfNeeded: value))
     }
 
     @inlinable @inline(__always)
-    mutating func writeEightHex(_ value: UInt32) {
-        let text = DigitText.eightHexDigits(value)
-        unsafe UnsafeMutableRawPointer(reserve(8)).storeBytes(of: text, as: UInt64.self)
+    mutating func writeEightHexDigits(_ value: UInt32) {
+        let text = DigitText.packEightHexDigits(value)
+        unsafe UnsafeMutableRawPointer(appendUninitialized(8)).storeBytes(of: text, as: UInt64.self)
     }
 
     /// Counts `size` more bytes as written and returns their address. The caller fills them.
     @unsafe @inlinable @inline(__always)
-    public mutating func reserve(_ size: Int) -> UnsafeMutablePointer<UInt8> {
+    public mutating func appendUninitialized(_ size: Int) -> UnsafeMutablePointer<UInt8> {
         invariant(size >= 0 && size <= capacity &- used, "a reply longer than its reserved room")
         let target = unsafe base + used
         used &+= size
@@ -214,7 +215,7 @@ public struct ByteWriter: ~Escapable, BitwiseCopyable {
 
     /// How many digits `write(decimal:)` writes.
     @inlinable @inline(__always)
-    public static func decimalDigits(of value: UInt64) -> Int {
+    public static func decimalDigitCount(of value: UInt64) -> Int {
         // Fast path for timestamps: milliseconds since 1970 have 13 digits from 2001 to 2286.
         if value &- 1_000_000_000_000 < 9_000_000_000_000 { return 13 }
         if value < 10 { return 1 }
@@ -235,10 +236,10 @@ extension [UInt8] {
     /// The bytes that `write` writes, which are at most `capacity`.
     @inlinable
     public init(capacity: Int, writing write: (inout ByteWriter) -> Void) {
-        unsafe self.init(unsafeUninitializedCapacity: capacity) { room, count in
-            var writer = unsafe ByteWriter(over: UnsafeMutableRawBufferPointer(room))
+        unsafe self.init(unsafeUninitializedCapacity: capacity) { buffer, count in
+            var writer = unsafe ByteWriter(over: UnsafeMutableRawBufferPointer(buffer))
             write(&writer)
-            invariant(writer.count <= room.count, "a writer was replaced")
+            invariant(writer.count <= buffer.count, "a writer was replaced")
             count = writer.count
         }
     }

@@ -5,7 +5,7 @@ public enum DigitText {
     /// The number is split into halves, then pairs, then digits, in parallel within one word. The
     /// factors are the reciprocals of 100 and 10, and are exact for four and two digits.
     @inlinable @inline(__always)
-    static func eightDigits(_ value: UInt32) -> UInt64 {
+    static func packEightDigits(_ value: UInt32) -> UInt64 {
         let upper = UInt64(value / 10_000)
         let halves = upper | (UInt64(value) &- upper &* 10_000) &<< 32
         let hundreds = ((halves &* 10_486) &>> 20) & 0x0000_007F_0000_007F
@@ -14,9 +14,9 @@ public enum DigitText {
         return tens | (pairs &- tens &* 10) &<< 8
     }
 
-    /// Like `eightDigits`, for four digits.
+    /// Like `packEightDigits`, for four digits.
     @inlinable @inline(__always)
-    static func fourDigits(_ value: UInt32) -> UInt32 {
+    static func packFourDigits(_ value: UInt32) -> UInt32 {
         let hundreds = (value &* 5243) &>> 19
         let pairs = hundreds | (value &- hundreds &* 100) &<< 16
         let tens = ((pairs &* 103) &>> 10) & 0x000F_000F
@@ -26,7 +26,7 @@ public enum DigitText {
     /// The eight hexadecimal digits as text, the first in the lowest byte: the nibbles are spread
     /// over the bytes of a word, then each is made a character.
     @inlinable @inline(__always)
-    public static func eightHexDigits(_ value: UInt32) -> UInt64 {
+    public static func packEightHexDigits(_ value: UInt32) -> UInt64 {
         var word = UInt64(value)
         word = (word | word &<< 16) & 0x0000_FFFF_0000_FFFF
         word = (word | word &<< 8) & 0x00FF_00FF_00FF_00FF
@@ -38,21 +38,23 @@ public enum DigitText {
     /// Writes a time in milliseconds since 1970 that has thirteen digits, as all have from 2001 to
     /// 2286.
     @unsafe @inlinable @inline(__always)
-    public static func writeTime(_ milliseconds: UInt64, to place: UnsafeMutableRawPointer) {
+    public static func writeTimestamp(
+        _ milliseconds: UInt64, to destination: UnsafeMutableRawPointer
+    ) {
         let upper = milliseconds / 100_000_000
         let zeros: UInt64 = 0x3030_3030_3030_3030
         // Stores five digits and drops the three leading ones.
-        let first = (eightDigits(UInt32(truncatingIfNeeded: upper)) | zeros) &>> 24
-        unsafe place.storeBytes(of: first, as: UInt64.self)
+        let first = (packEightDigits(UInt32(truncatingIfNeeded: upper)) | zeros) &>> 24
+        unsafe destination.storeBytes(of: first, as: UInt64.self)
         let rest = milliseconds &- upper &* 100_000_000
-        unsafe place.storeBytes(
-            of: eightDigits(UInt32(truncatingIfNeeded: rest)) | zeros, toByteOffset: 5,
+        unsafe destination.storeBytes(
+            of: packEightDigits(UInt32(truncatingIfNeeded: rest)) | zeros, toByteOffset: 5,
             as: UInt64.self)
     }
 
-    /// Whether the time has the thirteen digits that `writeTime` requires.
+    /// Whether the time has the thirteen digits that `writeTimestamp` requires.
     @inlinable @inline(__always)
-    public static func isTime(_ milliseconds: UInt64) -> Bool {
+    public static func hasThirteenDigits(_ milliseconds: UInt64) -> Bool {
         milliseconds &- 1_000_000_000_000 < 9_000_000_000_000
     }
 }

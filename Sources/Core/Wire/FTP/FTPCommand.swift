@@ -57,20 +57,20 @@ public struct FTPCommand: Equatable, Sendable {
         // Clients send Telnet's "interrupt" and "synch" before ABOR (RFC 959 4.1.3).
         var line = Array(bytes.extracting(first: end)).drop { $0 >= 0xF0 }
         if line.last == 0x0D { line.removeLast() }
-        let word = line.prefix { $0 != 0x20 }
-        let argument = Array(line.dropFirst(word.count + 1))
-        let name = lowercased(word.prefix(8))
+        let token = line.prefix { $0 != 0x20 }
+        let argument = Array(line.dropFirst(token.count + 1))
+        let name = lowercased(token.prefix(8))
         // A web page can make a browser post commands to this port.
         if ["get", "post", "put", "head", "options", "host:"].contains(name) {
             return .violation(FTPReply(500, "This port speaks FTP, not HTTP"))
         }
-        guard let verb = Verb(rawValue: name) ?? olderNames[name] else {
+        guard let verb = Verb(rawValue: name) ?? legacyVerbs[name] else {
             return .refused(FTPReply(502, "Not implemented"), byteCount: end + 1)
         }
         if verb.needsArgument, argument.isEmpty {
             return .refused(FTPReply(501, "The command needs an argument"), byteCount: end + 1)
         }
-        guard verb == .pass || isText(argument) else {
+        guard verb == .pass || isPrintableUTF8(argument) else {
             return .refused(
                 FTPReply(501, "Send UTF-8 without control characters"), byteCount: end + 1)
         }
@@ -78,10 +78,10 @@ public struct FTPCommand: Equatable, Sendable {
     }
 
     /// The argument as a keyword, in lower case.
-    public var word: String { Self.lowercased(argument[...]) }
+    public var keyword: String { Self.lowercased(argument[...]) }
 
     /// The argument of REST: decimal digits.
-    public var number: Int? { Self.number(argument[...]) }
+    public var number: Int? { Self.parseDecimal(argument[...]) }
 
     /// The argument of LIST, NLST or STAT without the options of `ls`, which many clients send.
     public var listedPath: [UInt8] {
@@ -109,26 +109,26 @@ public struct FTPCommand: Equatable, Sendable {
     public var hostAndPort: (host: String, port: UInt16)? {
         if verb == .port {
             let parts = argument.split(separator: 0x2C, omittingEmptySubsequences: false)
-            let bytes = parts.compactMap { Self.number($0).flatMap(UInt8.init(exactly:)) }
+            let bytes = parts.compactMap { Self.parseDecimal($0).flatMap(UInt8.init(exactly:)) }
             guard parts.count == 6, bytes.count == 6 else { return nil }
             let host = bytes[..<4].map { String($0) }.joined(separator: ".")
             return (host, UInt16(bytes[4]) << 8 | UInt16(bytes[5]))
         }
         guard let mark = argument.first else { return nil }
         let parts = argument.split(separator: mark, omittingEmptySubsequences: false)
-        guard parts.count == 5, parts[4].isEmpty, [1, 2].contains(Self.number(parts[1])),
-            let port = Self.number(parts[3]).flatMap(UInt16.init(exactly:))
+        guard parts.count == 5, parts[4].isEmpty, [1, 2].contains(Self.parseDecimal(parts[1])),
+            let port = Self.parseDecimal(parts[3]).flatMap(UInt16.init(exactly:))
         else { return nil }
         return (String(decoding: parts[2], as: UTF8.self), port)
     }
 
     /// The names of RFC 775, which Windows' client still sends.
-    private static let olderNames: [String: Verb] = [
+    private static let legacyVerbs: [String: Verb] = [
         "xpwd": .pwd, "xcwd": .cwd, "xcup": .cdup, "xmkd": .mkd, "xrmd": .rmd,
     ]
 
     /// At most 18 digits, so the number fits.
-    static func number(_ digits: ArraySlice<UInt8>) -> Int? {
+    static func parseDecimal(_ digits: ArraySlice<UInt8>) -> Int? {
         guard (1...18).contains(digits.count), digits.allSatisfy({ $0 &- 0x30 < 10 }) else {
             return nil
         }
@@ -139,7 +139,7 @@ public struct FTPCommand: Equatable, Sendable {
         String(decoding: bytes.map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }, as: UTF8.self)
     }
 
-    private static func isText(_ bytes: [UInt8]) -> Bool {
+    private static func isPrintableUTF8(_ bytes: [UInt8]) -> Bool {
         bytes.allSatisfy { $0 >= 0x20 && $0 != 0x7F } && UTF8Text.isValid(bytes.bytes)
     }
 }

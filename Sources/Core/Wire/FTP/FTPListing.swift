@@ -8,7 +8,7 @@ public enum FTPListing: Sendable {
     case facts
 
     /// One entry without its line's end. A folder has no `size`.
-    public func text(name: [UInt8], size: Int?, timeMs: Int64, nowMs: Int64) -> [UInt8] {
+    public func formatEntry(name: [UInt8], size: Int?, timeMs: Int64, nowMs: Int64) -> [UInt8] {
         var text: [UInt8] = []
         text.reserveCapacity(64 + name.count)
         switch self {
@@ -19,11 +19,11 @@ public enum FTPListing: Sendable {
             text += repeatElement(0x20, count: max(0, 12 - digits.count))
             text += digits
             text.append(0x20)
-            text += FTPTime.listed(timeMs, nowMs: nowMs)
+            text += FTPTime.formatForListing(timeMs, nowMs: nowMs)
             text.append(0x20)
         case .facts:
             text += (size.map { "type=file;size=\($0);modify=" } ?? "type=dir;modify=").utf8
-            text += FTPTime.text(timeMs)
+            text += FTPTime.format(timeMs)
             text += "; ".utf8
         }
         text += name
@@ -31,9 +31,9 @@ public enum FTPListing: Sendable {
     }
 
     /// Ends a line. A line break inside it would let a name forge an entry or a reply.
-    public static func line(_ text: [UInt8]) -> [UInt8] {
+    public static func sanitizedLine(_ text: [UInt8]) -> [UInt8] {
         var line = text
-        for place in line.indices where line[place] < 0x20 { line[place] = UInt8(ascii: "?") }
+        for index in line.indices where line[index] < 0x20 { line[index] = UInt8(ascii: "?") }
         line.append(0x0D)
         line.append(0x0A)
         return line

@@ -16,11 +16,11 @@ public struct FTPReply: Equatable, Sendable {
         let all =
             lines.isEmpty
             ? ["\(code) \(text)"] : ["\(code)-\(text)"] + lines.map { " " + $0 } + ["\(code) End"]
-        return all.flatMap { FTPListing.line(Array($0.utf8)) }
+        return all.flatMap { FTPListing.sanitizedLine(Array($0.utf8)) }
     }
 
     /// The reply to PWD or MKD. A quote in the path is doubled (RFC 959 appendix II).
-    public static func folder(_ path: [UInt8], _ text: String) -> FTPReply {
+    public static func folder(_ path: [UInt8], message text: String) -> FTPReply {
         let quoted = path.flatMap { $0 == 0x22 ? [$0, $0] : [$0] }
         return FTPReply(257, "\"\(String(decoding: quoted, as: UTF8.self))\" \(text)")
     }

@@ -1,7 +1,7 @@
 /// FTP's times, which are all in UTC.
 public enum FTPTime {
     /// `19941106084937` (RFC 3659 2.3).
-    public static func text(_ timeMs: Int64) -> [UInt8] {
+    public static func format(_ timeMs: Int64) -> [UInt8] {
         let digits = HTTPDate.rfc3339(epochMs: UInt64(clamping: timeMs)).utf8
         return Array(digits.lazy.filter { $0 &- 0x30 < 10 }.prefix(14))
     }
@@ -9,8 +9,8 @@ public enum FTPTime {
     /// Reads that form from 1970 on, and drops a fraction of a second.
     public static func parse(_ text: ArraySlice<UInt8>) -> Int64? {
         let whole = text.prefix { $0 != UInt8(ascii: ".") }
-        guard whole.count == 14, let digits = FTPCommand.number(whole),
-            whole.count == text.count || FTPCommand.number(text.dropFirst(15)) != nil
+        guard whole.count == 14, let digits = FTPCommand.parseDecimal(whole),
+            whole.count == text.count || FTPCommand.parseDecimal(text.dropFirst(15)) != nil
         else { return nil }
         let (date, clock) = digits.quotientAndRemainder(dividingBy: 1_000_000)
         let year = date / 10_000
@@ -22,16 +22,16 @@ public enum FTPTime {
         let seconds = clock / 10_000 * 3600 + clock / 100 % 100 * 60 + clock % 100
         let timeMs = Int64(days * 86_400 + seconds) * 1000
         // The 30th of February would be written as another day.
-        return Self.text(timeMs).elementsEqual(whole) ? timeMs : nil
+        return Self.format(timeMs).elementsEqual(whole) ? timeMs : nil
     }
 
     /// As `ls -l` shows it: `Nov 06 08:49` within the last half year, else `Nov 06  1994`.
-    static func listed(_ timeMs: Int64, nowMs: Int64) -> [UInt8] {
+    static func formatForListing(_ timeMs: Int64, nowMs: Int64) -> [UInt8] {
         let date = HTTPDate(epochSeconds: timeMs / 1000).text
         let isRecent = (nowMs - halfYearMs...nowMs + clockErrorMs).contains(timeMs)
-        let places =
+        let indices =
             [8, 9, 10, 4, 5, 6, 7] + (isRecent ? [17, 18, 19, 20, 21] : [11, 12, 13, 14, 15])
-        return places.map { date[$0] }
+        return indices.map { date[$0] }
     }
 
     private static let daysBeforeMonth = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334]

@@ -63,7 +63,7 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
             if phase == .ended { return .end(consumed: index) }
             if phase == .failed { return .violation(failure) }
             guard index < end else { return .needMore }
-            framing(bytes.byte(index), limits)
+            consumeFramingByte(bytes.byte(index), limits: limits)
             index &+= 1
         }
     }
@@ -75,19 +75,19 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
         failure = violation
     }
 
-    private mutating func framing(_ byte: UInt8, _ limits: HTTPLimits) {
+    private mutating func consumeFramingByte(_ byte: UInt8, limits: HTTPLimits) {
         switch phase {
         case .sizeStart:
             chunkBytes = 0
             sizeDigits = 0
-            sizeDigit(byte)
+            consumeSizeDigit(byte)
         case .size:
             switch byte {
-            case 0x0D: announced(.sizeLineFeed, limits)
-            case 0x3B: announced(.extensions, limits)
-            default: sizeDigit(byte)
+            case 0x0D: finishChunkSize(then: .sizeLineFeed, limits: limits)
+            case 0x3B: finishChunkSize(then: .extensions, limits: limits)
+            default: consumeSizeDigit(byte)
             }
-        case .extensions: chunkExtension(byte, limits)
+        case .extensions: consumeExtensionByte(byte, limits: limits)
         case .sizeLineFeed:
             guard byte == 0x0A else { return fail(.bareCarriageReturn) }
             phase = chunkBytes == 0 ? .trailerStart : .data
@@ -97,12 +97,12 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
         case .dataLineFeed:
             guard byte == 0x0A else { return fail(.malformedChunkEnd) }
             phase = .sizeStart
-        default: trailer(byte, limits)
+        default: consumeTrailerByte(byte, limits: limits)
         }
     }
 
     /// Digits only: no sign, no `0x`, no blanks, and few enough that nothing overflows.
-    private mutating func sizeDigit(_ byte: UInt8) {
+    private mutating func consumeSizeDigit(_ byte: UInt8) {
         let digit = ByteScan.hexValue(byte)
         guard digit < 16, sizeDigits < HTTPLimits.chunkSizeDigitsMax else {
             return fail(byte == 0x0A ? .bareLineFeed : .malformedChunkSize)
@@ -113,14 +113,14 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
     }
 
     /// Handles a complete chunk size. Refuses an oversized body before its data arrives.
-    private mutating func announced(_ next: Phase, _ limits: HTTPLimits) {
+    private mutating func finishChunkSize(then next: Phase, limits: HTTPLimits) {
         guard chunkBytes <= limits.bodyBytesMax, bodyBytes <= limits.bodyBytesMax - chunkBytes
         else { return fail(.bodyTooLarge) }
         bodyBytes += chunkBytes
         phase = next
     }
 
-    private mutating func chunkExtension(_ byte: UInt8, _ limits: HTTPLimits) {
+    private mutating func consumeExtensionByte(_ byte: UInt8, limits: HTTPLimits) {
         if byte == 0x0D {
             phase = .sizeLineFeed
             return
@@ -132,7 +132,7 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
         if extensionBytes > limits.chunkExtensionBytesMax { fail(.chunkExtensionsTooLarge) }
     }
 
-    private mutating func trailer(_ byte: UInt8, _ limits: HTTPLimits) {
+    private mutating func consumeTrailerByte(_ byte: UInt8, limits: HTTPLimits) {
         trailerBytes += 1
         guard trailerBytes <= limits.trailerBytesMax else { return fail(.trailersTooLarge) }
         switch phase {
@@ -141,20 +141,20 @@ public struct HTTPChunkedDecoder: Sendable, BitwiseCopyable {
             phase = phase == .endLineFeed ? .ended : .trailerStart
         case .trailerStart where byte == 0x0D: phase = .endLineFeed
         case .trailerStart:
-            guard ASCIISet.token.contains(byte) else { return spoiltTrailer(byte) }
+            guard ASCIISet.token.contains(byte) else { return rejectTrailer(at: byte) }
             trailers += 1
             if trailers > limits.headerCountMax { return fail(.trailersTooLarge) }
             phase = .trailerName
         case .trailerName where byte == 0x3A: phase = .trailerValue
         case .trailerName:
-            guard ASCIISet.token.contains(byte) else { return spoiltTrailer(byte) }
+            guard ASCIISet.token.contains(byte) else { return rejectTrailer(at: byte) }
         case .trailerValue where byte == 0x0D: phase = .trailerLineFeed
         default:
-            guard ByteScan.isFieldValueByte(byte) else { return spoiltTrailer(byte) }
+            guard ByteScan.isFieldValueByte(byte) else { return rejectTrailer(at: byte) }
         }
     }
 
-    private mutating func spoiltTrailer(_ byte: UInt8) {
+    private mutating func rejectTrailer(at byte: UInt8) {
         fail(byte == 0x0A ? .bareLineFeed : .malformedTrailer)
     }
 }

@@ -3,17 +3,17 @@ import Safety
 /// Collects and checks the header fields that frame a message (RFC 9112 6), line by line.
 struct HTTPFieldRules {
     private var length: UInt64 = 0
-    private var said: Said = []
+    private var flags: Flags = []
 
-    private struct Said: OptionSet {
+    private struct Flags: OptionSet {
         var rawValue: UInt8
 
-        static let lastCodingIsChunked = Said(rawValue: 1)
-        static let unknownCoding = Said(rawValue: 2)
-        static let close = Said(rawValue: 4)
-        static let keepAlive = Said(rawValue: 8)
-        static let upgrade = Said(rawValue: 16)
-        static let expectContinue = Said(rawValue: 32)
+        static let lastCodingIsChunked = Flags(rawValue: 1)
+        static let unknownCoding = Flags(rawValue: 2)
+        static let close = Flags(rawValue: 4)
+        static let keepAlive = Flags(rawValue: 8)
+        static let upgrade = Flags(rawValue: 16)
+        static let expectContinue = Flags(rawValue: 32)
     }
 
     @inline(__always)
@@ -21,33 +21,38 @@ struct HTTPFieldRules {
 
     /// Processes one line of a known field and records the range of its value.
     @inline(__always)
-    mutating func take(
-        _ field: HTTPKnownField, _ bytes: RawSpan, _ start: Int, _ end: Int,
-        _ head: inout HTTPRequestHead
+    mutating func parseField(
+        _ field: HTTPKnownField, in bytes: RawSpan, from start: Int, to end: Int,
+        into head: inout HTTPRequestHead
     ) -> HTTPRequestParser.Step {
         if head.present & field.bit != 0 {
-            if HTTPKnownField.onlyOnce & field.bit != 0 { return .wrong(repetition(of: field)) }
+            if HTTPKnownField.onlyOnce & field.bit != 0 {
+                return .invalid(violation(forRepeated: field))
+            }
             head.repeated |= field.bit
         } else {
             head.present |= field.bit
             // The host of an absolute target is already stored and takes precedence (RFC 9112
             // 3.2.2).
             if field != .host || head.target != .absolute {
-                head.place(field, from: start, to: end)
+                head.setValueRange(of: field, from: start, to: end)
             }
         }
         guard HTTPKnownField.readByParser & field.bit != 0 else { return .done }
         if field == .host {
-            return HTTPTargetForms.isHost(bytes, from: start, to: end)
-                ? .done : .wrong(.malformedHost)
+            return HTTPTargetForms.isValidHost(bytes, from: start, to: end)
+                ? .done : .invalid(.malformedHost)
         }
-        return read(field, bytes, start, end, head.minorVersion)
+        return parseValue(
+            of: field, in: bytes, from: start, to: end, minorVersion: head.minorVersion)
     }
 
     /// Runs the checks that need all field lines.
     @inline(__always)
-    func conclude(_ limits: HTTPLimits, _ head: inout HTTPRequestHead) -> HTTPRequestParser.Step {
-        if !head.has(.host), head.minorVersion > 0 { return .wrong(.hostMissing) }
+    func validateAllFields(limits: HTTPLimits, head: inout HTTPRequestHead)
+        -> HTTPRequestParser.Step
+    {
+        if !head.has(.host), head.minorVersion > 0 { return .invalid(.hostMissing) }
         if head.target == .absolute { head.present |= HTTPKnownField.host.bit }
         if head.present & HTTPKnownField.readByParser == HTTPKnownField.host.bit {
             // The common case: no field concerns the framing or the connection.
@@ -55,22 +60,22 @@ struct HTTPFieldRules {
             return .done
         }
         if head.has(.transferEncoding) {
-            if head.has(.contentLength) { return .wrong(.lengthAndCoding) }
-            if !said.contains(.lastCodingIsChunked) { return .wrong(.chunkedNotLast) }
-            if said.contains(.unknownCoding) { return .wrong(.unknownTransferCoding) }
+            if head.has(.contentLength) { return .invalid(.lengthAndCoding) }
+            if !flags.contains(.lastCodingIsChunked) { return .invalid(.chunkedNotLast) }
+            if flags.contains(.unknownCoding) { return .invalid(.unknownTransferCoding) }
             head.body = .chunked
         } else if head.has(.contentLength) {
-            if length > limits.bodyBytesMax { return .wrong(.bodyTooLarge) }
+            if length > limits.bodyBytesMax { return .invalid(.bodyTooLarge) }
             head.body = .length(length)
         }
         if head.minorVersion == 0 {
-            head.keepAlive = said.contains(.keepAlive) && !said.contains(.close)
+            head.keepAlive = flags.contains(.keepAlive) && !flags.contains(.close)
         } else {
-            head.keepAlive = !said.contains(.close)
-            head.isUpgrade = said.contains(.upgrade) && head.has(.upgrade)
+            head.keepAlive = !flags.contains(.close)
+            head.isUpgrade = flags.contains(.upgrade) && head.has(.upgrade)
             // Ignore `Expect: 100-continue` if the request has no body.
             head.expectsContinue =
-                said.contains(.expectContinue) && (head.body == .chunked || length > 0)
+                flags.contains(.expectContinue) && (head.body == .chunked || length > 0)
         }
         return .done
     }
@@ -78,28 +83,31 @@ struct HTTPFieldRules {
     // MARK: One line
 
     @inline(never)
-    private mutating func read(
-        _ field: HTTPKnownField, _ bytes: RawSpan, _ start: Int, _ end: Int, _ minorVersion: UInt8
+    private mutating func parseValue(
+        of field: HTTPKnownField, in bytes: RawSpan, from start: Int, to end: Int,
+        minorVersion: UInt8
     ) -> HTTPRequestParser.Step {
         switch field {
-        case .contentLength: return readLength(bytes, start, end)
+        case .contentLength: return parseContentLength(bytes, from: start, to: end)
         case .transferEncoding:
             // RFC 9112 6.1: Transfer-Encoding from an HTTP/1.0 client can't be trusted.
-            if minorVersion == 0 { return .wrong(.codingInOldVersion) }
-            return readCodings(bytes, start, end)
+            if minorVersion == 0 { return .invalid(.codingInOldVersion) }
+            return parseTransferEncoding(bytes, from: start, to: end)
         case .connection:
-            readConnection(bytes, start, end)
+            parseConnection(bytes, from: start, to: end)
             return .done
         case .expect:
-            guard Self.isContinue(bytes, start, end) else { return .wrong(.unknownExpectation) }
-            said.insert(.expectContinue)
+            guard Self.is100Continue(bytes, from: start, to: end) else {
+                return .invalid(.unknownExpectation)
+            }
+            flags.insert(.expectContinue)
             return .done
         default: return .done
         }
     }
 
     @inline(never)
-    private func repetition(of field: HTTPKnownField) -> HTTPViolation {
+    private func violation(forRepeated field: HTTPKnownField) -> HTTPViolation {
         switch field {
         case .host: .hostRepeated
         case .contentLength: .contentLengthRepeated
@@ -108,17 +116,17 @@ struct HTTPFieldRules {
     }
 
     /// Digits only, and no list: RFC 9110 8.6 lets a recipient refuse even equal values.
-    private mutating func readLength(
-        _ bytes: RawSpan, _ start: Int, _ end: Int
+    private mutating func parseContentLength(
+        _ bytes: RawSpan, from start: Int, to end: Int
     ) -> HTTPRequestParser.Step {
-        guard start < end else { return .wrong(.malformedContentLength) }
+        guard start < end else { return .invalid(.malformedContentLength) }
         var number: UInt64 = 0
         for index in start..<end {
             let digit = bytes.byte(index) &- 0x30
-            guard digit < 10 else { return .wrong(.malformedContentLength) }
+            guard digit < 10 else { return .invalid(.malformedContentLength) }
             let (tens, overTens) = number.multipliedReportingOverflow(by: 10)
             let (sum, overSum) = tens.addingReportingOverflow(UInt64(digit))
-            if overTens || overSum { return .wrong(.malformedContentLength) }
+            if overTens || overSum { return .invalid(.malformedContentLength) }
             number = sum
         }
         length = number
@@ -127,26 +135,26 @@ struct HTTPFieldRules {
 
     /// The lines of Transfer-Encoding form one list. RFC 9110 5.6.1 allows empty elements, but we
     /// refuse them, because here they can only cause confusion.
-    private mutating func readCodings(
-        _ bytes: RawSpan, _ start: Int, _ end: Int
+    private mutating func parseTransferEncoding(
+        _ bytes: RawSpan, from start: Int, to end: Int
     ) -> HTTPRequestParser.Step {
         var list = HTTPListElements(from: start, to: end)
         while let element = list.next(in: bytes) {
-            guard !element.isEmpty else { return .wrong(.malformedTransferCoding) }
-            if said.contains(.lastCodingIsChunked) { return .wrong(.chunkedNotLast) }
+            guard !element.isEmpty else { return .invalid(.malformedTransferCoding) }
+            if flags.contains(.lastCodingIsChunked) { return .invalid(.chunkedNotLast) }
             let nameEnd = ByteScan.tokenEnd(bytes, from: element.lowerBound, to: element.upperBound)
-            guard nameEnd > element.lowerBound else { return .wrong(.malformedTransferCoding) }
+            guard nameEnd > element.lowerBound else { return .invalid(.malformedTransferCoding) }
             let name = ByteRange(element.lowerBound, upTo: nameEnd)
             if bytes.slice(name).equalsIgnoringCase("chunked") {
                 // RFC 9112 7.1: chunked has no parameters, and having some is an error.
                 guard nameEnd == element.upperBound else {
-                    return .wrong(.malformedTransferCoding)
+                    return .invalid(.malformedTransferCoding)
                 }
-                said.insert(.lastCodingIsChunked)
+                flags.insert(.lastCodingIsChunked)
             } else {
                 guard nameEnd == element.upperBound || Self.beginsParameters(bytes.byte(nameEnd))
-                else { return .wrong(.malformedTransferCoding) }
-                said.insert(.unknownCoding)
+                else { return .invalid(.malformedTransferCoding) }
+                flags.insert(.unknownCoding)
             }
         }
         return .done
@@ -156,20 +164,20 @@ struct HTTPFieldRules {
         byte == 0x3B || ByteScan.isBlank(byte)
     }
 
-    private mutating func readConnection(_ bytes: RawSpan, _ start: Int, _ end: Int) {
+    private mutating func parseConnection(_ bytes: RawSpan, from start: Int, to end: Int) {
         var list = HTTPListElements(from: start, to: end)
         while let element = list.next(in: bytes) {
             let option = bytes.slice(ByteRange(element.lowerBound, upTo: element.upperBound))
             switch option.byteCount {
-            case 5 where option.equalsIgnoringCase("close"): said.insert(.close)
-            case 7 where option.equalsIgnoringCase("upgrade"): said.insert(.upgrade)
-            case 10 where option.equalsIgnoringCase("keep-alive"): said.insert(.keepAlive)
+            case 5 where option.equalsIgnoringCase("close"): flags.insert(.close)
+            case 7 where option.equalsIgnoringCase("upgrade"): flags.insert(.upgrade)
+            case 10 where option.equalsIgnoringCase("keep-alive"): flags.insert(.keepAlive)
             default: break
             }
         }
     }
 
-    private static func isContinue(_ bytes: RawSpan, _ start: Int, _ end: Int) -> Bool {
+    private static func is100Continue(_ bytes: RawSpan, from start: Int, to end: Int) -> Bool {
         bytes.slice(ByteRange(start, upTo: end)).equalsIgnoringCase("100-continue")
     }
 }
@@ -203,7 +211,7 @@ struct HTTPListElements {
 extension RawSpan {
     /// Whether this field value is a list that names `token` (in lower case): `Upgrade: websocket`,
     /// `Accept-Encoding: gzip`. Parameters after a semicolon are disregarded.
-    public func lists(_ token: StaticString) -> Bool {
+    public func containsListToken(_ token: StaticString) -> Bool {
         var list = HTTPListElements(from: 0, to: byteCount)
         while let element = list.next(in: self) {
             let nameEnd = ByteScan.tokenEnd(self, from: element.lowerBound, to: element.upperBound)

@@ -51,7 +51,7 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     }
 
     /// Fields that do not affect the reply to a public read. Any other field must be examined.
-    static var idleInRead: UInt32 {
+    static var irrelevantToRead: UInt32 {
         HTTPKnownField.host.bit | HTTPKnownField.authorization.bit | HTTPKnownField.xAPIKey.bit
             | HTTPKnownField.contentType.bit | HTTPKnownField.accept.bit
             | HTTPKnownField.acceptEncoding.bit | HTTPKnownField.userAgent.bit
@@ -72,79 +72,79 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     init?(name bytes: RawSpan, at start: Int, length: Int) {
         /// Names of one length are told apart by comparing them in turn: there are at most five.
         @inline(__always)
-        func spells(_ text: StaticString) -> Bool { bytes.spells(text, at: start) }
+        func matches(_ text: StaticString) -> Bool { bytes.matchesToken(text, at: start) }
 
         switch length {
-        case 4 where spells("host"): self = .host
+        case 4 where matches("host"): self = .host
         case 6:
-            if spells("accept") {
+            if matches("accept") {
                 self = .accept
-            } else if spells("origin") {
+            } else if matches("origin") {
                 self = .origin
-            } else if spells("expect") {
+            } else if matches("expect") {
                 self = .expect
             } else {
                 return nil
             }
-        case 7 where spells("upgrade"): self = .upgrade
-        case 8 where spells("if-match"): self = .ifMatch
+        case 7 where matches("upgrade"): self = .upgrade
+        case 8 where matches("if-match"): self = .ifMatch
         case 9:
-            if spells("x-api-key") {
+            if matches("x-api-key") {
                 self = .xAPIKey
-            } else if spells("forwarded") {
+            } else if matches("forwarded") {
                 self = .forwarded
             } else {
                 return nil
             }
         case 10:
-            if spells("connection") {
+            if matches("connection") {
                 self = .connection
-            } else if spells("user-agent") {
+            } else if matches("user-agent") {
                 self = .userAgent
             } else {
                 return nil
             }
-        case 12 where spells("content-type"): self = .contentType
+        case 12 where matches("content-type"): self = .contentType
         case 13:
-            if spells("authorization") {
+            if matches("authorization") {
                 self = .authorization
-            } else if spells("if-none-match") {
+            } else if matches("if-none-match") {
                 self = .ifNoneMatch
-            } else if spells("last-event-id") {
+            } else if matches("last-event-id") {
                 self = .lastEventID
-            } else if spells("x-consistency") {
+            } else if matches("x-consistency") {
                 self = .xConsistency
             } else {
                 return nil
             }
-        case 14 where spells("content-length"): self = .contentLength
+        case 14 where matches("content-length"): self = .contentLength
         case 15:
-            if spells("accept-encoding") {
+            if matches("accept-encoding") {
                 self = .acceptEncoding
-            } else if spells("x-forwarded-for") {
+            } else if matches("x-forwarded-for") {
                 self = .xForwardedFor
-            } else if spells("idempotency-key") {
+            } else if matches("idempotency-key") {
                 self = .idempotencyKey
             } else {
                 return nil
             }
-        case 16 where spells("content-encoding"): self = .contentEncoding
+        case 16 where matches("content-encoding"): self = .contentEncoding
         case 17:
-            if spells("transfer-encoding") {
+            if matches("transfer-encoding") {
                 self = .transferEncoding
-            } else if spells("sec-websocket-key") {
+            } else if matches("sec-websocket-key") {
                 self = .secWebSocketKey
-            } else if spells("x-forwarded-proto") {
+            } else if matches("x-forwarded-proto") {
                 self = .xForwardedProto
             } else {
                 return nil
             }
-        case 18 where spells("x-needletail-token"): self = .xNeedletailToken
-        case 21 where spells("sec-websocket-version"): self = .secWebSocketVersion
-        case 22 where spells("sec-websocket-protocol"): self = .secWebSocketProtocol
-        case 24 where spells("sec-websocket-extensions"): self = .secWebSocketExtensions
-        case 29 where spells("access-control-request-method"): self = .accessControlRequestMethod
-        case 30 where spells("access-control-request-headers"): self = .accessControlRequestHeaders
+        case 18 where matches("x-needletail-token"): self = .xNeedletailToken
+        case 21 where matches("sec-websocket-version"): self = .secWebSocketVersion
+        case 22 where matches("sec-websocket-protocol"): self = .secWebSocketProtocol
+        case 24 where matches("sec-websocket-extensions"): self = .secWebSocketExtensions
+        case 29 where matches("access-control-request-method"): self = .accessControlRequestMethod
+        case 30 where matches("access-control-request-headers"): self = .accessControlRequestHeaders
         default: return nil
         }
     }
@@ -158,23 +158,24 @@ extension RawSpan {
     /// Setting bit 5 folds letters. It also makes other bytes equal to each other, but none of
     /// them can be in a token.
     @inline(__always)
-    fileprivate func spells(_ text: StaticString, at start: Int) -> Bool {
+    fileprivate func matchesToken(_ text: StaticString, at start: Int) -> Bool {
         let count = text.utf8CodeUnitCount
         let wanted = unsafe UnsafeRawPointer(text.utf8Start)
         if count >= 8 {
             var index = 0
             while index &+ 8 <= count {
                 let word = unsafe wanted.loadUnaligned(fromByteOffset: index, as: UInt64.self)
-                if word64(start &+ index) | 0x2020_2020_2020_2020 != word { return false }
+                if uint64(at: start &+ index) | 0x2020_2020_2020_2020 != word { return false }
                 index &+= 8
             }
             let last = count &- 8
             let word = unsafe wanted.loadUnaligned(fromByteOffset: last, as: UInt64.self)
-            return word64(start &+ last) | 0x2020_2020_2020_2020 == word
+            return uint64(at: start &+ last) | 0x2020_2020_2020_2020 == word
         }
         let last = count &- 4
         let head = unsafe wanted.loadUnaligned(as: UInt32.self)
         let tail = unsafe wanted.loadUnaligned(fromByteOffset: last, as: UInt32.self)
-        return word32(start) | 0x2020_2020 == head && word32(start &+ last) | 0x2020_2020 == tail
+        return uint32(at: start) | 0x2020_2020 == head
+            && uint32(at: start &+ last) | 0x2020_2020 == tail
     }
 }

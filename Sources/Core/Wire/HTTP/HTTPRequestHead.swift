@@ -4,7 +4,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     /// The form of the request target (RFC 9112 3.2).
     public enum TargetForm: UInt8, Sendable, BitwiseCopyable {
         case origin
-        /// `http://host/path`; the host of the target has taken the place of the Host field.
+        /// `http://host/path`; the host of the target replaces the Host field.
         case absolute
         /// `OPTIONS *`.
         case asterisk
@@ -47,7 +47,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     /// Copies the parsed fields of another head. This request must have the same field bytes, and
     /// its version starts at `base`.
     @inline(__always)
-    mutating func takeFields(of other: borrowing HTTPRequestHead, at base: UInt32) {
+    mutating func copyFields(from other: borrowing HTTPRequestHead, at base: UInt32) {
         minorVersion = other.minorVersion
         keepAlive = other.keepAlive
         expectsContinue = other.expectsContinue
@@ -84,13 +84,13 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     /// True for a keep-alive HTTP/1.1 request with no body and no field that needs handling. The
     /// path alone then determines the reply to a public read.
     var fieldsArePlain: Bool {
-        present & ~HTTPKnownField.idleInRead == 0 && minorVersion == 1 && keepAlive
+        present & ~HTTPKnownField.irrelevantToRead == 0 && minorVersion == 1 && keepAlive
             && body == .none
     }
 
     /// The field's value, without surrounding white space. For a repeated field, the first value.
     @inlinable @inline(__always)
-    public func range(_ field: HTTPKnownField) -> ByteRange? {
+    public func valueRange(of field: HTTPKnownField) -> ByteRange? {
         guard has(field) else { return nil }
         let slot = slots[Int(field.rawValue)]
         return ByteRange(start: fieldsBase &+ (slot & 0xFFFF), count: slot &>> 16)
@@ -105,7 +105,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
 
     /// Offsets fit sixteen bits because no head is longer than `HTTPLimits.headBytesCeiling`.
     @inline(__always)
-    mutating func place(_ field: HTTPKnownField, from start: Int, to end: Int) {
+    mutating func setValueRange(of field: HTTPKnownField, from start: Int, to end: Int) {
         let count = UInt32(truncatingIfNeeded: end &- start)
         let from = UInt32(truncatingIfNeeded: start) &- fieldsBase
         slots[Int(field.rawValue)] = count &<< 16 | from

@@ -41,15 +41,17 @@ public enum HTTPRequestParser {
         let limit = limits.headBytesMax
         let end = min(bytes.byteCount, limit)
         head.reset()
-        var place = 0
-        var step = requestLine(bytes, end, limits, &place, &head)
-        if step == .done { step = fields(bytes, end, limits, &place, &head) }
+        var offset = 0
+        var step = parseRequestLine(bytes, end: end, limits: limits, offset: &offset, into: &head)
+        if step == .done {
+            step = parseFields(bytes, end: end, limits: limits, offset: &offset, into: &head)
+        }
         switch step {
         case .done:
-            head.headByteCount = UInt32(truncatingIfNeeded: place)
+            head.headByteCount = UInt32(truncatingIfNeeded: offset)
             return .head
-        case .ranOut: return end < limit ? .needMore : .violation(.headTooLarge)
-        case .wrong(let violation): return .violation(violation)
+        case .incomplete: return end < limit ? .needMore : .violation(.headTooLarge)
+        case .invalid(let violation): return .violation(violation)
         }
     }
 
@@ -57,63 +59,65 @@ public enum HTTPRequestParser {
     enum Step: Equatable {
         case done
         /// Parsing reached `end`: the input is incomplete, or it exceeds a limit.
-        case ranOut
-        case wrong(HTTPViolation)
+        case incomplete
+        case invalid(HTTPViolation)
     }
 
     // MARK: Request line
 
     @inline(__always)
-    private static func requestLine(
-        _ bytes: RawSpan, _ end: Int, _ limits: HTTPLimits, _ place: inout Int,
-        _ head: inout HTTPRequestHead
+    private static func parseRequestLine(
+        _ bytes: RawSpan, end: Int, limits: HTTPLimits, offset: inout Int,
+        into head: inout HTTPRequestHead
     ) -> Step {
         var step = Step.done
-        if place < end, bytes.byte(place) < 0x20 {
-            var slow = place
-            step = emptyLines(bytes, end, &slow)
-            place = slow
+        if offset < end, bytes.byte(offset) < 0x20 {
+            var slow = offset
+            step = skipEmptyLines(bytes, end: end, offset: &slow)
+            offset = slow
         }
-        if step == .done { step = method(bytes, end, &place, &head) }
-        if step == .done { step = target(bytes, end, limits, &place, &head) }
-        if head.target != .absolute { head.fieldsBase = UInt32(truncatingIfNeeded: place) }
-        if step == .done { step = version(bytes, end, &place, &head) }
+        if step == .done { step = parseMethod(bytes, end: end, offset: &offset, into: &head) }
+        if step == .done {
+            step = parseTarget(bytes, end: end, limits: limits, offset: &offset, into: &head)
+        }
+        if head.target != .absolute { head.fieldsBase = UInt32(truncatingIfNeeded: offset) }
+        if step == .done { step = parseVersion(bytes, end: end, offset: &offset, into: &head) }
         if step == .done, head.target == .asterisk, head.method != .options {
-            return .wrong(.asteriskWithoutOptions)
+            return .invalid(.asteriskWithoutOptions)
         }
         return step
     }
 
     /// RFC 9112 2.2: skips a limited number of CRLFs before a request line.
     @inline(never)
-    private static func emptyLines(_ bytes: RawSpan, _ end: Int, _ place: inout Int) -> Step {
+    private static func skipEmptyLines(_ bytes: RawSpan, end: Int, offset: inout Int) -> Step {
         var lines = 0
-        while place < end {
-            let first = bytes.byte(place)
-            if first == 0x0A { return .wrong(.bareLineFeed) }
+        while offset < end {
+            let first = bytes.byte(offset)
+            if first == 0x0A { return .invalid(.bareLineFeed) }
             guard first == 0x0D else { return .done }
-            if lines == HTTPLimits.emptyLinesMax { return .wrong(.tooManyEmptyLines) }
-            let step = lineEnd(bytes, end, &place)
+            if lines == HTTPLimits.emptyLinesMax { return .invalid(.tooManyEmptyLines) }
+            let step = skipLineEnd(bytes, end: end, offset: &offset)
             if step != .done { return step }
             lines += 1
         }
-        return .ranOut
+        return .incomplete
     }
 
     @inline(__always)
-    private static func method(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    private static func parseMethod(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> Step {
-        if place &+ 8 <= end {
-            let word = bytes.word64(place)
+        if offset &+ 8 <= end {
+            let word = bytes.uint64(at: offset)
             if word & 0xFFFF_FFFF == 0x2054_4547 {
                 head.method = .get
-                place &+= 4
+                offset &+= 4
                 return .done
             }
             if word & 0xFFFF_FFFF == 0x2054_5550 {
                 head.method = .put
-                place &+= 4
+                offset &+= 4
                 return .done
             }
             // Finds the lowest space exactly. A borrow can only affect the bytes above it.
@@ -124,59 +128,59 @@ public enum HTTPRequestParser {
                 let method = HTTPMethod(word: word, length: length)
                 if method != .other {
                     head.method = method
-                    place &+= length &+ 1
+                    offset &+= length &+ 1
                     return .done
                 }
             }
         }
-        // A copy, so that `place` itself can stay in a register.
-        var slow = place
-        defer { place = slow }
-        return anyMethod(bytes, end, &slow, &head)
+        // A copy, so that `offset` itself can stay in a register.
+        var slow = offset
+        defer { offset = slow }
+        return parseMethodSlowPath(bytes, end: end, offset: &slow, into: &head)
     }
 
     @inline(never)
-    private static func anyMethod(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    private static func parseMethodSlowPath(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> Step {
-        let start = place
+        let start = offset
         var word: UInt64 = 0
-        while place < end {
-            let byte = bytes.byte(place)
-            let length = place &- start
+        while offset < end {
+            let byte = bytes.byte(offset)
+            let length = offset &- start
             if byte == 0x20, length > 0 {
                 head.method = HTTPMethod(word: word, length: length)
-                place &+= 1
+                offset &+= 1
                 return .done
             }
-            guard ASCIISet.token.contains(byte) else { return .wrong(.malformedMethod) }
-            if length == HTTPLimits.methodBytesMax { return .wrong(.unknownLongMethod) }
+            guard ASCIISet.token.contains(byte) else { return .invalid(.malformedMethod) }
+            if length == HTTPLimits.methodBytesMax { return .invalid(.unknownLongMethod) }
             if length < 8 { word |= UInt64(byte) &<< UInt64(length &* 8) }
-            place &+= 1
+            offset &+= 1
         }
-        return .ranOut
+        return .incomplete
     }
 
     @inline(__always)
-    private static func target(
-        _ bytes: RawSpan, _ end: Int, _ limits: HTTPLimits, _ place: inout Int,
-        _ head: inout HTTPRequestHead
+    private static func parseTarget(
+        _ bytes: RawSpan, end: Int, limits: HTTPLimits, offset: inout Int,
+        into head: inout HTTPRequestHead
     ) -> Step {
-        guard place < end else { return .ranOut }
+        guard offset < end else { return .incomplete }
         // Scan one byte past the longest target, because that byte may be the space that ends it.
-        let bound = place &+ limits.targetBytesMax &+ 1
+        let bound = offset &+ limits.targetBytesMax &+ 1
         let stop = min(end, bound)
         let step: Step
-        if bytes.byte(place) == 0x2F, head.method != .connect {
-            step = pathAndQuery(bytes, stop, &place, &head)
+        if bytes.byte(offset) == 0x2F, head.method != .connect {
+            step = parsePathAndQuery(bytes, end: stop, offset: &offset, into: &head)
         } else {
-            var slow = place
-            step = HTTPTargetForms.read(bytes, stop, &slow, &head)
-            place = slow
+            var slow = offset
+            step = HTTPTargetForms.parseNonPathTarget(bytes, end: stop, offset: &slow, into: &head)
+            offset = slow
         }
-        guard step == .ranOut else { return step }
+        guard step == .incomplete else { return step }
         let tooLong = bound <= end || end == limits.headBytesMax
-        return tooLong ? .wrong(.targetTooLong) : .ranOut
+        return tooLong ? .invalid(.targetTooLong) : .incomplete
     }
 
     /// Reads from the path's first slash to the space after the target.
@@ -185,132 +189,133 @@ public enum HTTPRequestParser {
     /// Visible characters that a URI should not hold either, such as `{` or `|`, are let through:
     /// people type them, curl sends them, and nobody reads them differently.
     @inline(__always)
-    static func pathAndQuery(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    static func parsePathAndQuery(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> Step {
-        let start = place
-        var stop = ByteScan.targetStop(bytes, from: start, to: end)
-        guard stop < end else { return .ranOut }
+        let start = offset
+        var stop = ByteScan.targetEnd(bytes, from: start, to: end)
+        guard stop < end else { return .incomplete }
         head.path = ByteRange(start, upTo: stop)
         if bytes.byte(stop) == 0x3F {
             let query = stop &+ 1
             repeat {
-                stop = ByteScan.targetStop(bytes, from: stop &+ 1, to: end)
-                guard stop < end else { return .ranOut }
+                stop = ByteScan.targetEnd(bytes, from: stop &+ 1, to: end)
+                guard stop < end else { return .incomplete }
             } while bytes.byte(stop) == 0x3F
             head.hasQuery = true
             head.query = ByteRange(query, upTo: stop)
         }
-        guard bytes.byte(stop) == 0x20 else { return .wrong(.malformedTarget) }
-        place = stop &+ 1
+        guard bytes.byte(stop) == 0x20 else { return .invalid(.malformedTarget) }
+        offset = stop &+ 1
         return .done
     }
 
     @inline(__always)
-    private static func version(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    private static func parseVersion(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> Step {
-        if place &+ 10 <= end, bytes.word64(place) == 0x312E_312F_5054_5448,
-            bytes.half(place &+ 8) == 0x0A0D
+        if offset &+ 10 <= end, bytes.uint64(at: offset) == 0x312E_312F_5054_5448,
+            bytes.uint16(at: offset &+ 8) == 0x0A0D
         {
-            place &+= 10
+            offset &+= 10
             return .done
         }
-        var slow = place
-        defer { place = slow }
-        return anyVersion(bytes, end, &slow, &head)
+        var slow = offset
+        defer { offset = slow }
+        return parseVersionSlowPath(bytes, end: end, offset: &slow, into: &head)
     }
 
     @inline(never)
-    private static func anyVersion(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    private static func parseVersionSlowPath(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> Step {
         // RFC 9112 2.3: the name is case-sensitive, each number is one digit.
         let name: StaticString = "HTTP/"
         for index in 0..<name.utf8CodeUnitCount {
-            guard place < end else { return .ranOut }
-            guard unsafe bytes.byte(place) == name.utf8Start[index] else {
-                return .wrong(.malformedVersion)
+            guard offset < end else { return .incomplete }
+            guard unsafe bytes.byte(offset) == name.utf8Start[index] else {
+                return .invalid(.malformedVersion)
             }
-            place &+= 1
+            offset &+= 1
         }
-        guard place < end else { return .ranOut }
-        guard ByteScan.isDigit(bytes.byte(place)) else { return .wrong(.malformedVersion) }
-        guard bytes.byte(place) == 0x31 else { return .wrong(.unsupportedVersion) }
-        place &+= 1
-        guard place < end else { return .ranOut }
-        guard bytes.byte(place) == 0x2E else { return .wrong(.malformedVersion) }
-        place &+= 1
-        guard place < end else { return .ranOut }
-        guard ByteScan.isDigit(bytes.byte(place)) else { return .wrong(.malformedVersion) }
+        guard offset < end else { return .incomplete }
+        guard ByteScan.isDigit(bytes.byte(offset)) else { return .invalid(.malformedVersion) }
+        guard bytes.byte(offset) == 0x31 else { return .invalid(.unsupportedVersion) }
+        offset &+= 1
+        guard offset < end else { return .incomplete }
+        guard bytes.byte(offset) == 0x2E else { return .invalid(.malformedVersion) }
+        offset &+= 1
+        guard offset < end else { return .incomplete }
+        guard ByteScan.isDigit(bytes.byte(offset)) else { return .invalid(.malformedVersion) }
         // A later minor version is answered as the highest one known (RFC 9110 2.5).
-        head.minorVersion = bytes.byte(place) == 0x30 ? 0 : 1
-        place &+= 1
-        guard place < end else { return .ranOut }
-        if bytes.byte(place) == 0x0A { return .wrong(.bareLineFeed) }
-        guard bytes.byte(place) == 0x0D else { return .wrong(.malformedVersion) }
-        return lineEnd(bytes, end, &place)
+        head.minorVersion = bytes.byte(offset) == 0x30 ? 0 : 1
+        offset &+= 1
+        guard offset < end else { return .incomplete }
+        if bytes.byte(offset) == 0x0A { return .invalid(.bareLineFeed) }
+        guard bytes.byte(offset) == 0x0D else { return .invalid(.malformedVersion) }
+        return skipLineEnd(bytes, end: end, offset: &offset)
     }
 
-    /// Steps over the LF after a CR at `place`.
+    /// Steps over the LF after a CR at `offset`.
     @inline(__always)
-    private static func lineEnd(_ bytes: RawSpan, _ end: Int, _ place: inout Int) -> Step {
-        guard place &+ 1 < end else { return .ranOut }
-        guard bytes.byte(place &+ 1) == 0x0A else { return .wrong(.bareCarriageReturn) }
-        place &+= 2
+    private static func skipLineEnd(_ bytes: RawSpan, end: Int, offset: inout Int) -> Step {
+        guard offset &+ 1 < end else { return .incomplete }
+        guard bytes.byte(offset &+ 1) == 0x0A else { return .invalid(.bareCarriageReturn) }
+        offset &+= 2
         return .done
     }
 
     // MARK: Fields
 
     @inline(__always)
-    private static func fields(
-        _ bytes: RawSpan, _ end: Int, _ limits: HTTPLimits, _ place: inout Int,
-        _ head: inout HTTPRequestHead
+    private static func parseFields(
+        _ bytes: RawSpan, end: Int, limits: HTTPLimits, offset: inout Int,
+        into head: inout HTTPRequestHead
     ) -> Step {
-        head.fieldsStart = UInt32(truncatingIfNeeded: place)
+        head.fieldsStart = UInt32(truncatingIfNeeded: offset)
         var rules = HTTPFieldRules()
         var left = limits.headerCountMax
-        if left > 0, let next = plainHostLine(bytes, end, place, &head) {
+        if left > 0, let next = parsePlainHostLine(bytes, end: end, offset: offset, into: &head) {
             left &-= 1
-            place = next
+            offset = next
             // A request without fields, as health checks and benchmarks send it.
-            if place &+ 2 <= end, bytes.half(place) == 0x0A0D {
-                place &+= 2
-                return rules.conclude(limits, &head)
+            if offset &+ 2 <= end, bytes.uint16(at: offset) == 0x0A0D {
+                offset &+= 2
+                return rules.validateAllFields(limits: limits, head: &head)
             }
         }
         while true {
-            guard place < end else { return .ranOut }
-            if bytes.byte(place) == 0x0D {
-                let step = lineEnd(bytes, end, &place)
-                return step == .done ? rules.conclude(limits, &head) : step
+            guard offset < end else { return .incomplete }
+            if bytes.byte(offset) == 0x0D {
+                let step = skipLineEnd(bytes, end: end, offset: &offset)
+                return step == .done ? rules.validateAllFields(limits: limits, head: &head) : step
             }
-            if left == 0 { return .wrong(.tooManyFields) }
+            if left == 0 { return .invalid(.tooManyFields) }
             left &-= 1
 
-            let name = place
+            let name = offset
             let colon = ByteScan.tokenEnd(bytes, from: name, to: end)
-            guard colon < end else { return .ranOut }
+            guard colon < end else { return .incomplete }
             guard bytes.byte(colon) == 0x3A, colon > name else {
-                return .wrong(spoiltName(bytes.byte(colon), first: colon == name))
+                return .invalid(violation(forNameByte: bytes.byte(colon), isFirst: colon == name))
             }
 
             var value = colon &+ 1
             while value < end, ByteScan.isBlank(bytes.byte(value)) { value &+= 1 }
             var valueEnd = ByteScan.fieldValueEnd(bytes, from: value, to: end)
-            guard valueEnd < end else { return .ranOut }
+            guard valueEnd < end else { return .incomplete }
             guard bytes.byte(valueEnd) == 0x0D else {
-                return .wrong(
+                return .invalid(
                     bytes.byte(valueEnd) == 0x0A ? .bareLineFeed : .malformedFieldValue)
             }
-            place = valueEnd
-            let step = lineEnd(bytes, end, &place)
+            offset = valueEnd
+            let step = skipLineEnd(bytes, end: end, offset: &offset)
             guard step == .done else { return step }
             while valueEnd > value, ByteScan.isBlank(bytes.byte(valueEnd &- 1)) { valueEnd &-= 1 }
 
             if let field = HTTPKnownField(name: bytes, at: name, length: colon &- name) {
-                let step = rules.take(field, bytes, value, valueEnd, &head)
+                let step = rules.parseField(
+                    field, in: bytes, from: value, to: valueEnd, into: &head)
                 guard step == .done else { return step }
             }
         }
@@ -320,24 +325,24 @@ public enum HTTPRequestParser {
     /// other form, valid or not, goes to the general path. That path gives the same result but
     /// costs three times as much.
     @inline(__always)
-    private static func plainHostLine(
-        _ bytes: RawSpan, _ end: Int, _ place: Int, _ head: inout HTTPRequestHead
+    private static func parsePlainHostLine(
+        _ bytes: RawSpan, end: Int, offset: Int, into head: inout HTTPRequestHead
     ) -> Int? {
-        guard place &+ 8 <= end,
-            (bytes.word64(place) | 0x2020_2020) & 0xFFFF_FFFF_FFFF == 0x203A_7473_6F68
+        guard offset &+ 8 <= end,
+            (bytes.uint64(at: offset) | 0x2020_2020) & 0xFFFF_FFFF_FFFF == 0x203A_7473_6F68
         else { return nil }
-        let start = place &+ 6
+        let start = offset &+ 6
         var stop = ByteScan.plainHostEnd(bytes, from: start, to: end)
         guard stop > start, stop &+ 2 <= end else { return nil }
         if bytes.byte(stop) == 0x3A { stop = ByteScan.digitsEnd(bytes, from: stop &+ 1, to: end) }
-        guard stop &+ 2 <= end, bytes.half(stop) == 0x0A0D else { return nil }
+        guard stop &+ 2 <= end, bytes.uint16(at: stop) == 0x0A0D else { return nil }
         head.present |= HTTPKnownField.host.bit
-        if head.target != .absolute { head.place(.host, from: start, to: stop) }
+        if head.target != .absolute { head.setValueRange(of: .host, from: start, to: stop) }
         return stop &+ 2
     }
 
     @inline(never)
-    private static func spoiltName(_ byte: UInt8, first: Bool) -> HTTPViolation {
+    private static func violation(forNameByte byte: UInt8, isFirst first: Bool) -> HTTPViolation {
         switch byte {
         case 0x20, 0x09: first ? .foldedField : .blankBeforeColon
         case 0x0A: .bareLineFeed

@@ -89,7 +89,7 @@ public enum HTTPStatus: UInt16, Sendable, BitwiseCopyable, CaseIterable {
         }
     }
 
-    /// The reason phrase of the status line: `Not Found`.
+    /// The reason phrase of the status line, such as "Not Found".
     public var reason: UnsafeBufferPointer<UInt8> {
         let line = line
         let prefix = 13

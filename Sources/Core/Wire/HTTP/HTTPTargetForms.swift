@@ -5,101 +5,105 @@ import Safety
 enum HTTPTargetForms {
     /// Reads a target that is not a path, including the space after it.
     @inline(never)
-    static func read(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    static func parseNonPathTarget(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> HTTPRequestParser.Step {
-        if head.method == .connect { return authorityForm(bytes, end, &place, &head) }
-        if bytes.byte(place) == 0x2A { return asteriskForm(bytes, end, &place, &head) }
-        return absoluteForm(bytes, end, &place, &head)
+        if head.method == .connect {
+            return parseAuthorityForm(bytes, end: end, offset: &offset, into: &head)
+        }
+        if bytes.byte(offset) == 0x2A {
+            return parseAsteriskForm(bytes, end: end, offset: &offset, into: &head)
+        }
+        return parseAbsoluteForm(bytes, end: end, offset: &offset, into: &head)
     }
 
     /// Whether the bytes are `uri-host [ ":" port ]` (RFC 9110 7.2) with a non-empty host. RFC 9110
     /// 4.2.1 requires that an `http` URI without a host is rejected.
     @inline(__always)
-    static func isHost(_ bytes: RawSpan, from start: Int, to end: Int) -> Bool {
+    static func isValidHost(_ bytes: RawSpan, from start: Int, to end: Int) -> Bool {
         let nameEnd = ByteScan.plainHostEnd(bytes, from: start, to: end)
         if nameEnd == end { return nameEnd > start }
         if bytes.byte(nameEnd) == 0x3A, nameEnd > start {
             return ByteScan.digitsEnd(bytes, from: nameEnd &+ 1, to: end) == end
         }
-        return isUnusualHost(bytes, from: start, to: end)
+        return isValidHostSlowPath(bytes, from: start, to: end)
     }
 
     // MARK: Forms
 
-    private static func asteriskForm(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    private static func parseAsteriskForm(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> HTTPRequestParser.Step {
-        guard place + 1 < end else { return .ranOut }
-        guard bytes.byte(place + 1) == 0x20 else { return .wrong(.malformedTarget) }
+        guard offset + 1 < end else { return .incomplete }
+        guard bytes.byte(offset + 1) == 0x20 else { return .invalid(.malformedTarget) }
         head.target = .asterisk
-        head.path = ByteRange(place, upTo: place + 1)
-        place += 2
+        head.path = ByteRange(offset, upTo: offset + 1)
+        offset += 2
         return .done
     }
 
-    private static func authorityForm(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    private static func parseAuthorityForm(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> HTTPRequestParser.Step {
-        let start = place
-        let stop = ByteScan.targetStop(bytes, from: start, to: end)
-        guard stop < end else { return .ranOut }
-        guard bytes.byte(stop) == 0x20, isHost(bytes, from: start, to: stop) else {
-            return .wrong(.malformedTarget)
+        let start = offset
+        let stop = ByteScan.targetEnd(bytes, from: start, to: end)
+        guard stop < end else { return .incomplete }
+        guard bytes.byte(stop) == 0x20, isValidHost(bytes, from: start, to: stop) else {
+            return .invalid(.malformedTarget)
         }
         head.target = .authority
         head.path = ByteRange(start, upTo: stop)
-        place = stop + 1
+        offset = stop + 1
         return .done
     }
 
     /// Parses `http://host/path?query`. Proxies send this form, and a server must accept it.
-    private static func absoluteForm(
-        _ bytes: RawSpan, _ end: Int, _ place: inout Int, _ head: inout HTTPRequestHead
+    private static func parseAbsoluteForm(
+        _ bytes: RawSpan, end: Int, offset: inout Int, into head: inout HTTPRequestHead
     ) -> HTTPRequestParser.Step {
-        var index = place
-        var step = scheme(bytes, end, &index)
+        var index = offset
+        var step = skipScheme(bytes, end: end, offset: &index)
         guard step == .done else { return step }
         let host = index
         while index < end, !endsAuthority(bytes.byte(index)) { index += 1 }
-        guard index < end else { return .ranOut }
-        guard isHost(bytes, from: host, to: index) else { return .wrong(.malformedTarget) }
+        guard index < end else { return .incomplete }
+        guard isValidHost(bytes, from: host, to: index) else { return .invalid(.malformedTarget) }
 
         let hostEnd = index
         if bytes.byte(index) == 0x2F {
-            step = HTTPRequestParser.pathAndQuery(bytes, end, &index, &head)
+            step = HTTPRequestParser.parsePathAndQuery(bytes, end: end, offset: &index, into: &head)
         } else {
             // An empty path means "/" (RFC 9110 4.2.3). Parse the query, if any. The path then
             // points to the slash before the host.
-            step = HTTPRequestParser.pathAndQuery(bytes, end, &index, &head)
+            step = HTTPRequestParser.parsePathAndQuery(bytes, end: end, offset: &index, into: &head)
             head.path = ByteRange(host - 1, upTo: host)
         }
         guard step == .done else { return step }
         head.target = .absolute
-        head.place(.host, from: host, to: hostEnd)
-        place = index
+        head.setValueRange(of: .host, from: host, to: hostEnd)
+        offset = index
         return .done
     }
 
     /// `http://` or `https://` in any case: TLS may have ended at a proxy before us.
-    private static func scheme(
-        _ bytes: RawSpan, _ end: Int, _ index: inout Int
+    private static func skipScheme(
+        _ bytes: RawSpan, end: Int, offset index: inout Int
     ) -> HTTPRequestParser.Step {
         let name: StaticString = "http"
         for letter in 0..<name.utf8CodeUnitCount {
-            guard index < end else { return .ranOut }
+            guard index < end else { return .incomplete }
             guard bytes.byte(index) | 0x20 == name.bytes[letter] else {
-                return .wrong(.malformedTarget)
+                return .invalid(.malformedTarget)
             }
             index += 1
         }
-        guard index < end else { return .ranOut }
+        guard index < end else { return .incomplete }
         if bytes.byte(index) | 0x20 == 0x73 { index += 1 }
         let mark: StaticString = "://"
         for letter in 0..<mark.utf8CodeUnitCount {
-            guard index < end else { return .ranOut }
+            guard index < end else { return .incomplete }
             guard bytes.byte(index) == mark.bytes[letter] else {
-                return .wrong(.malformedTarget)
+                return .invalid(.malformedTarget)
             }
             index += 1
         }
@@ -114,12 +118,13 @@ enum HTTPTargetForms {
 
     /// An IPv6 address in brackets, or a registered name with characters beyond the plain ones.
     @inline(never)
-    private static func isUnusualHost(_ bytes: RawSpan, from start: Int, to end: Int) -> Bool {
+    private static func isValidHostSlowPath(_ bytes: RawSpan, from start: Int, to end: Int) -> Bool
+    {
         guard start < end else { return false }
         var index = start
         if bytes.byte(start) == 0x5B {
             index += 1
-            while index < end, isAddressByte(bytes.byte(index)) { index += 1 }
+            while index < end, isIPv6AddressByte(bytes.byte(index)) { index += 1 }
             // The shortest address is "::".
             guard index < end, bytes.byte(index) == 0x5D, index - start >= 3 else { return false }
             index += 1
@@ -142,7 +147,7 @@ enum HTTPTargetForms {
             && ByteScan.digitsEnd(bytes, from: index + 1, to: end) == end
     }
 
-    private static func isAddressByte(_ byte: UInt8) -> Bool {
+    private static func isIPv6AddressByte(_ byte: UInt8) -> Bool {
         ByteScan.hexValue(byte) < 16 || byte == 0x3A || byte == 0x2E
     }
 }

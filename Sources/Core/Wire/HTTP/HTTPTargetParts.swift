@@ -30,14 +30,14 @@ public struct QueryItems: Sendable, BitwiseCopyable {
         while next < end, bytes.byte(next) == 0x26 { next &+= 1 }
         guard next < end else { return nil }
         let start = next
-        let stop = ByteScan.first(of: 0x26, or: 0x3D, in: bytes, from: start, to: end)
+        let stop = ByteScan.firstIndex(of: 0x26, or: 0x3D, in: bytes, from: start, to: end)
         guard stop < end, bytes.byte(stop) == 0x3D else {
             next = stop &+ 1
             return Item(
                 name: ByteRange(start, upTo: stop), value: ByteRange(stop, upTo: stop),
                 hasValue: false)
         }
-        let valueEnd = ByteScan.first(of: 0x26, or: 0x26, in: bytes, from: stop &+ 1, to: end)
+        let valueEnd = ByteScan.firstIndex(of: 0x26, or: 0x26, in: bytes, from: stop &+ 1, to: end)
         next = valueEnd &+ 1
         return Item(
             name: ByteRange(start, upTo: stop), value: ByteRange(stop &+ 1, upTo: valueEnd),

@@ -41,7 +41,7 @@ public enum Base64 {
         var written = 0
         while at + 8 <= bytes.count {
             let word = bytes.integer(at: at, as: UInt64.self)
-            let characters = characters(UInt64(bigEndian: word) >> 16, alphabet)
+            let characters = encodeBlock(UInt64(bigEndian: word) >> 16, alphabet)
             unsafe output.storeBytes(
                 of: characters.bigEndian, toByteOffset: written, as: UInt64.self)
             at += 6
@@ -51,7 +51,7 @@ public enum Base64 {
             let left = min(6, bytes.count - at)
             var bits: UInt64 = 0
             for i in 0..<left { bits |= UInt64(bytes[at + i]) << (40 - 8 * UInt64(i)) }
-            let characters = characters(bits, alphabet)
+            let characters = encodeBlock(bits, alphabet)
             for i in 0..<((left * 8 + 5) / 6) {
                 unsafe output[written] = UInt8(truncatingIfNeeded: characters >> (56 - 8 * i))
                 written += 1
@@ -81,12 +81,12 @@ public enum Base64 {
         guard left != 1 else { return nil }
         let count = length / 4 * 3 + (left == 0 ? 0 : left - 1)
         guard output.count >= count else { return nil }
-        var wrong: UInt64 = 0
+        var invalidBits: UInt64 = 0
         var at = 0
         var written = 0
         while at + 8 <= length {
             let word = text.integer(at: at, as: UInt64.self)
-            let bits = bits(UInt64(bigEndian: word), alphabet, &wrong)
+            let bits = decodeBlock(UInt64(bigEndian: word), alphabet, invalidBits: &invalidBits)
             unsafe output.storeBytes(
                 of: UInt32(truncatingIfNeeded: bits >> 16).bigEndian, toByteOffset: written,
                 as: UInt32.self)
@@ -103,14 +103,14 @@ public enum Base64 {
                 let shift = 56 - 8 * UInt64(i)
                 word = word & ~(0xFF << shift) | UInt64(text[at + i]) << shift
             }
-            let bits = bits(word, alphabet, &wrong)
+            let bits = decodeBlock(word, alphabet, invalidBits: &invalidBits)
             for i in 0..<(count - written) {
                 unsafe output[written + i] = UInt8(truncatingIfNeeded: bits >> (40 - 8 * i))
             }
             // Bits after the last whole byte must be zero, or the encoding is not unique.
-            wrong |= bits & (1 << (48 - 8 * UInt64(count - written)) - 1)
+            invalidBits |= bits & (1 << (48 - 8 * UInt64(count - written)) - 1)
         }
-        return wrong == 0 ? count : nil
+        return invalidBits == 0 ? count : nil
     }
 
     public static func append(_ bytes: RawSpan, _ alphabet: Alphabet, to output: inout [UInt8]) {
@@ -125,7 +125,8 @@ public enum Base64 {
     public static func write(_ bytes: RawSpan, _ alphabet: Alphabet, into writer: inout ByteWriter)
     {
         let count = encodedCount(bytes.count, alphabet)
-        _ = unsafe encode(bytes, alphabet, into: .init(start: writer.reserve(count), count: count))
+        _ = unsafe encode(
+            bytes, alphabet, into: .init(start: writer.appendUninitialized(count), count: count))
     }
 
     /// Nil if `text` is not canonical.
@@ -139,7 +140,7 @@ public enum Base64 {
 
     /// Decodes a part of `text` into the start of `output`.
     public static func decode(
-        _ text: RawSpan, _ range: Range<Int>, _ alphabet: Alphabet,
+        _ text: RawSpan, range: Range<Int>, _ alphabet: Alphabet,
         into output: inout MutableRawSpan
     ) -> Int? {
         unsafe output.withUnsafeMutableBytes {
@@ -153,56 +154,58 @@ public enum Base64 {
 
     /// 1 in each byte that is at least `bound`, 0 in the others; for bytes below 0x80.
     @inline(__always)
-    private static func atLeast(_ bound: UInt64, _ bytes: UInt64) -> UInt64 {
+    private static func markBytes(atLeast bound: UInt64, in bytes: UInt64) -> UInt64 {
         (bytes &+ (0x80 - bound) &* ones) >> 7 & ones
     }
 
     /// 1 in each byte from `low` to `high`, 0 in the others; for bytes below 0x80.
     @inline(__always)
-    private static func within(_ low: UInt64, _ high: UInt64, _ bytes: UInt64) -> UInt64 {
-        atLeast(low, bytes) ^ atLeast(high + 1, bytes)
+    private static func markBytes(from low: UInt64, through high: UInt64, in bytes: UInt64)
+        -> UInt64
+    {
+        markBytes(atLeast: low, in: bytes) ^ markBytes(atLeast: high + 1, in: bytes)
     }
 
     /// The eight characters for 48 bits, first one highest.
     @inline(__always)
-    private static func characters(_ bits: UInt64, _ alphabet: Alphabet) -> UInt64 {
+    private static func encodeBlock(_ bits: UInt64, _ alphabet: Alphabet) -> UInt64 {
         var values = (bits & 0xFFFF_FF00_0000) << 8 | bits & 0xFF_FFFF
         values = (values & 0x00FF_F000_00FF_F000) << 4 | values & 0x0000_0FFF_0000_0FFF
         values = (values & 0x0FC0_0FC0_0FC0_0FC0) << 2 | values & 0x003F_003F_003F_003F
         // Adds the offset of each alphabet range from the previous one. No sum overflows its byte.
         let isStandard = alphabet != .urlSafe
         let more =
-            values &+ 0x41 &* ones &+ 6 &* atLeast(26, values)
-            &+ (isStandard ? 3 : 49) &* atLeast(63, values)
-        return more &- 75 &* atLeast(52, values)
-            &- (isStandard ? 15 : 13) &* atLeast(62, values)
+            values &+ 0x41 &* ones &+ 6 &* markBytes(atLeast: 26, in: values)
+            &+ (isStandard ? 3 : 49) &* markBytes(atLeast: 63, in: values)
+        return more &- 75 &* markBytes(atLeast: 52, in: values)
+            &- (isStandard ? 15 : 13) &* markBytes(atLeast: 62, in: values)
     }
 
-    /// Decodes eight characters to 48 bits. Sets a bit in `wrong` if a character is invalid.
+    /// Decodes eight characters to 48 bits. Sets a bit in `invalidBits` if a character is invalid.
     @inline(__always)
-    private static func bits(
-        _ characters: UInt64, _ alphabet: Alphabet, _ wrong: inout UInt64
+    private static func decodeBlock(
+        _ characters: UInt64, _ alphabet: Alphabet, invalidBits: inout UInt64
     ) -> UInt64 {
         let high = characters & (0x80 &* ones)
         let codes = characters ^ high
-        let upper = within(0x41, 0x5A, codes)
-        let lower = within(0x61, 0x7A, codes)
-        let digit = within(0x30, 0x39, codes)
+        let upper = markBytes(from: 0x41, through: 0x5A, in: codes)
+        let lower = markBytes(from: 0x61, through: 0x7A, in: codes)
+        let digit = markBytes(from: 0x30, through: 0x39, in: codes)
         let values: UInt64
         let known: UInt64
         switch alphabet {
         case .standard, .unpadded:
-            let plus = within(0x2B, 0x2B, codes)
-            let slash = within(0x2F, 0x2F, codes)
+            let plus = markBytes(from: 0x2B, through: 0x2B, in: codes)
+            let slash = markBytes(from: 0x2F, through: 0x2F, in: codes)
             known = upper | lower | digit | plus | slash
             values = codes &+ 19 &* plus &+ 16 &* slash
         case .urlSafe:
-            let minus = within(0x2D, 0x2D, codes)
-            let line = within(0x5F, 0x5F, codes)
+            let minus = markBytes(from: 0x2D, through: 0x2D, in: codes)
+            let line = markBytes(from: 0x5F, through: 0x5F, in: codes)
             known = upper | lower | digit | minus | line
             values = codes &+ 17 &* minus &- 32 &* line
         }
-        wrong |= high | known ^ ones
+        invalidBits |= high | known ^ ones
         var bits = values &+ 4 &* digit &- 65 &* upper &- 71 &* lower
         bits = (bits & 0x3F00_3F00_3F00_3F00) >> 2 | bits & 0x003F_003F_003F_003F
         bits = (bits & 0x0FFF_0000_0FFF_0000) >> 4 | bits & 0x0000_0FFF_0000_0FFF

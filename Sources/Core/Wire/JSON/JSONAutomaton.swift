@@ -17,15 +17,15 @@ enum JSONAutomaton {
 
     /// Skips one value and the white space before it.
     static func skipValue(in bytes: RawSpan, from start: Int, depthMax: Int) -> Stop {
-        run(bytes, from: start, in: JSONGrammar.beforeValue, depthMax: depthMax)
+        runUntilStop(bytes, from: start, in: JSONGrammar.beforeValue, depthMax: depthMax)
     }
 
     /// Skips the rest of a string. `start` must be the beginning of a character or an escape.
     static func skipRestOfString(in bytes: RawSpan, from start: Int) -> Stop {
-        run(bytes, from: start, in: JSONGrammar.inValueString, depthMax: 0)
+        runUntilStop(bytes, from: start, in: JSONGrammar.inValueString, depthMax: 0)
     }
 
-    private static func run(
+    private static func runUntilStop(
         _ bytes: RawSpan, from start: Int, in first: JSONGrammar.State, depthMax: Int
     ) -> Stop {
         let table = grammar.moves
@@ -40,7 +40,7 @@ enum JSONAutomaton {
         scanning: while at < bytes.count {
             let block = bytes.extracting(droppingFirst: at).extracting(first: 16)
             let isText = state == JSONGrammar.inValueString || state == JSONGrammar.inNameString
-            if block.count == 16, block.lanes(0).stringStops.isUnmarked, isText {
+            if block.count == 16, block.simd16(at: 0).stringStops.isUnmarked, isText {
                 at += 16
                 continue
             }

@@ -32,7 +32,7 @@ struct JSONCursor: ~Escapable {
     }
 
     /// The state of a copy of the cursor, after it has skipped something.
-    private typealias Rest = (at: Int, fault: JSONFault, sawEscape: Bool, isValid: Bool)
+    private typealias SkipResult = (at: Int, fault: JSONFault, sawEscape: Bool, isValid: Bool)
 
     /// The current byte, or nil at the end.
     @inline(__always)
@@ -44,7 +44,7 @@ struct JSONCursor: ~Escapable {
     }
 
     @inline(__always)
-    private func lanes(_ offset: Int) -> SIMD16<UInt8> {
+    private func simd16(at offset: Int) -> SIMD16<UInt8> {
         unsafe bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: offset, as: SIMD16<UInt8>.self)
     }
 
@@ -58,28 +58,29 @@ struct JSONCursor: ~Escapable {
     // MARK: Tokens
 
     @inline(__always)
-    mutating func skipSpace() {
-        if at < end && self[at] <= 0x20 { at = spaceEnd(from: at) }
+    mutating func skipWhitespace() {
+        if at < end && self[at] <= 0x20 { at = whitespaceEnd(from: at) }
     }
 
     /// Skips white space and returns the byte after it, or nil at the end.
     @inline(__always)
-    private mutating func byteAfterSpace() -> UInt8? {
+    private mutating func peekAfterWhitespace() -> UInt8? {
         guard at < end else { return nil }
         if _fastPath(self[at] > 0x20) { return self[at] }
-        at = spaceEnd(from: at)
+        at = whitespaceEnd(from: at)
         return byte
     }
 
     /// Pretty-printed text has a line feed and then a run of blanks: one or two blocks.
     @inline(never)
-    private func spaceEnd(from start: Int) -> Int {
+    private func whitespaceEnd(from start: Int) -> Int {
         var i = start
         while i &+ 16 <= end {
-            let block = lanes(i)
+            let block = simd16(at: i)
             let blanks =
-                block.marking(0x20) | block.marking(0x0A) | block.marking(0x0D)
-                | block.marking(0x09)
+                block.marking(equalTo: 0x20) | block.marking(equalTo: 0x0A)
+                | block.marking(equalTo: 0x0D)
+                | block.marking(equalTo: 0x09)
             let others = ~blanks
             if !others.isUnmarked { return i &+ others.firstMarked }
             i = i &+ 16
@@ -96,7 +97,7 @@ struct JSONCursor: ~Escapable {
     /// Skips `wanted` and the white space before it.
     @inline(__always)
     mutating func skip(_ wanted: UInt8, else reason: JSONFault) -> Bool {
-        guard byteAfterSpace() == wanted else { return fail(reason, at: at) }
+        guard peekAfterWhitespace() == wanted else { return fail(reason, at: at) }
         at &+= 1
         return true
     }
@@ -105,30 +106,31 @@ struct JSONCursor: ~Escapable {
     @inline(always)
     mutating func skipString() -> Bool {
         sawEscape = false
-        let i = stringStop(from: at &+ 1)
+        let i = plainTextEnd(from: at &+ 1)
         if _fastPath(i < end && self[i] == 0x22) {
             at = i &+ 1
             return true
         }
-        let rest = afterString(from: i)
-        at = rest.at
-        fault = rest.fault
-        sawEscape = rest.sawEscape
-        return rest.isValid
+        let result = scanString(from: i)
+        at = result.at
+        fault = result.fault
+        sawEscape = result.sawEscape
+        return result.isValid
     }
 
     @inline(never)
-    private func afterString(from start: Int) -> Rest {
-        if end &- start >= JSONAutomaton.textBytesMin { return afterStringInLongText(from: start) }
+    private func scanString(from start: Int) -> SkipResult {
+        if end &- start >= JSONAutomaton.textBytesMin { return scanStringInLongText(from: start) }
         var cursor = self
         let isValid = cursor.skipString(from: start)
         return (cursor.at, cursor.fault, cursor.sawEscape, isValid)
     }
 
     @inline(never)
-    private func afterStringInLongText(from start: Int) -> Rest {
+    private func scanStringInLongText(from start: Int) -> SkipResult {
         let stop = JSONAutomaton.skipRestOfString(in: bytes, from: start)
-        let backslash = ByteScan.first(of: 0x5C, or: 0x5C, in: bytes, from: start, to: stop.offset)
+        let backslash = ByteScan.firstIndex(
+            of: 0x5C, or: 0x5C, in: bytes, from: start, to: stop.offset)
         return (stop.offset, stop.fault ?? fault, backslash < stop.offset, stop.fault == nil)
     }
 
@@ -157,23 +159,23 @@ struct JSONCursor: ~Escapable {
                     i = i &+ length
                 } while i < end && self[i] >= 0x80
             }
-            i = stringStop(from: i)
+            i = plainTextEnd(from: i)
         }
     }
 
     /// The next byte that is not plain ASCII text: a quote, a backslash, a control character, or
     /// part of a longer sequence.
     @inline(always)
-    private func stringStop(from start: Int) -> Int {
+    private func plainTextEnd(from start: Int) -> Int {
         var i = start
         while i &+ 16 <= end {
-            let stops = lanes(i).stringStops
+            let stops = simd16(at: i).stringStops
             if !stops.isUnmarked { return i &+ stops.firstMarked }
             i = i &+ 16
         }
         if end >= 16, i < end {
-            let last = lanes(end &- 16)
-            return i &+ last.stringStops.firstMarked(inLast: end &- i)
+            let last = simd16(at: end &- 16)
+            return i &+ last.stringStops.firstMarkedLane(inLast: end &- i)
         }
         while i < end {
             let byte = self[i]
@@ -195,7 +197,7 @@ struct JSONCursor: ~Escapable {
         default:
             return fail(.badEscape, at: at + 1)
         }
-        guard let unit = fourHex(at + 2) else { return false }
+        guard let unit = parseFourHexDigits(at: at + 2) else { return false }
         if unit & 0xF800 != 0xD800 {
             at += 6
             return true
@@ -206,14 +208,14 @@ struct JSONCursor: ~Escapable {
         guard self[at + 6] == 0x5C else { return fail(.loneSurrogate, at: first) }
         guard at + 7 < end else { return fail(.unexpectedEnd, at: end) }
         guard self[at + 7] == 0x75 else { return fail(.loneSurrogate, at: first) }
-        guard let second = fourHex(at + 8) else { return false }
+        guard let second = parseFourHexDigits(at: at + 8) else { return false }
         guard second & 0xFC00 == 0xDC00 else { return fail(.loneSurrogate, at: first) }
         at += 12
         return true
     }
 
     /// The value of four hexadecimal digits. If they are invalid, sets `fault` and returns nil.
-    mutating func fourHex(_ start: Int) -> UInt32? {
+    mutating func parseFourHexDigits(at start: Int) -> UInt32? {
         var unit: UInt32 = 0
         for i in start..<(start + 4) {
             guard i < end else {
@@ -245,18 +247,18 @@ struct JSONCursor: ~Escapable {
             i = i &+ 1
             if i < end, isDigit(self[i]) { return fail(.badNumber, at: i) }
         } else {
-            i = skipDigits(i)
+            i = digitsEnd(from: i)
         }
         if i < end, self[i] == 0x2E {
             i = i &+ 1
             guard i < end, isDigit(self[i]) else { return fail(.badNumber, at: i) }
-            i = skipDigits(i)
+            i = digitsEnd(from: i)
         }
         if i < end, self[i] | 0x20 == 0x65 {
             i = i &+ 1
             if i < end, self[i] == 0x2B || self[i] == 0x2D { i = i &+ 1 }
             guard i < end, isDigit(self[i]) else { return fail(.badNumber, at: i) }
-            i = skipDigits(i)
+            i = digitsEnd(from: i)
         }
         at = i
         return true
@@ -266,7 +268,7 @@ struct JSONCursor: ~Escapable {
     private func isDigit(_ byte: UInt8) -> Bool { byte &- 0x30 < 10 }
 
     @inline(__always)
-    private func skipDigits(_ start: Int) -> Int {
+    private func digitsEnd(from start: Int) -> Int {
         var i = start
         while i < end, isDigit(self[i]) { i = i &+ 1 }
         return i
@@ -300,22 +302,22 @@ struct JSONCursor: ~Escapable {
     /// no stack.
     @inline(__always)
     mutating func skipValue(depthMax: Int) -> Bool {
-        let rest = afterValue(depthMax: depthMax)
-        at = rest.at
-        fault = rest.fault
-        sawEscape = rest.sawEscape
-        return rest.isValid
+        let result = scanValue(depthMax: depthMax)
+        at = result.at
+        fault = result.fault
+        sawEscape = result.sawEscape
+        return result.isValid
     }
 
     @inline(never)
-    private func afterValue(depthMax: Int) -> Rest {
+    private func scanValue(depthMax: Int) -> SkipResult {
         var cursor = self
-        let isValid = cursor.passValue(depthMax: depthMax)
+        let isValid = cursor.skipValueInline(depthMax: depthMax)
         return (cursor.at, cursor.fault, cursor.sawEscape, isValid)
     }
 
     @inline(always)
-    private mutating func passValueInLongText(depthMax: Int) -> Bool {
+    private mutating func skipValueInLongText(depthMax: Int) -> Bool {
         let stop = JSONAutomaton.skipValue(in: bytes, from: at, depthMax: depthMax)
         at = stop.offset
         fault = stop.fault ?? fault
@@ -323,12 +325,12 @@ struct JSONCursor: ~Escapable {
     }
 
     @inline(always)
-    private mutating func passValue(depthMax: Int) -> Bool {
+    private mutating func skipValueInline(depthMax: Int) -> Bool {
         var kinds: UInt128 = 0
         var depth = 0
         var wantsName = false
         while true {
-            guard let byte = byteAfterSpace() else { return fail(.unexpectedEnd, at: end) }
+            guard let byte = peekAfterWhitespace() else { return fail(.unexpectedEnd, at: end) }
             if byte == 0x22 {
                 guard skipString() else { return false }
                 if wantsName {
@@ -340,12 +342,12 @@ struct JSONCursor: ~Escapable {
                 return fail(.missingName, at: at)
             } else if byte == 0x7B || byte == 0x5B {
                 if depth == 0, end &- at >= JSONAutomaton.textBytesMin {
-                    return passValueInLongText(depthMax: depthMax)
+                    return skipValueInLongText(depthMax: depthMax)
                 }
                 guard depth < depthMax else { return fail(.tooDeep, at: at) }
                 at &+= 1
                 // In ASCII, each closing bracket is its opening bracket plus two.
-                if byteAfterSpace() == byte &+ 2 {
+                if peekAfterWhitespace() == byte &+ 2 {
                     at &+= 1
                 } else {
                     depth &+= 1
@@ -366,7 +368,7 @@ struct JSONCursor: ~Escapable {
             }
             while true {
                 if depth == 0 { return true }
-                guard let next = byteAfterSpace() else { return fail(.unexpectedEnd, at: end) }
+                guard let next = peekAfterWhitespace() else { return fail(.unexpectedEnd, at: end) }
                 let isObject = kinds & 1 == 1
                 if next == 0x2C {
                     at &+= 1

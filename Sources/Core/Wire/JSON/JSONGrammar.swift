@@ -47,14 +47,14 @@ struct JSONGrammar: Sendable {
     private var finalStates: UInt64 = 0
 
     init() {
-        addString(Self.inValueString, then: Self.afterValue)
-        addString(Self.inNameString, then: Self.afterName)
-        addNumbers()
-        addLiteral("true")
-        addLiteral("false")
-        addLiteral("null")
-        addEnd(of: Self.afterValue)
-        addContainers()
+        addStringStates(Self.inValueString, then: Self.afterValue)
+        addStringStates(Self.inNameString, then: Self.afterName)
+        addNumberStates()
+        addLiteralStates("true")
+        addLiteralStates("false")
+        addLiteralStates("null")
+        addValueEndTransitions(in: Self.afterValue)
+        addContainerStates()
     }
 
     /// Why a run has stopped at `byte`, which is nil at the end of the text. Nil: the value is whole.
@@ -78,12 +78,12 @@ struct JSONGrammar: Sendable {
     private static let hexDigits = "0123456789abcdefABCDEF".utf8
 
     /// Call it last: it copies the moves that begin a value.
-    private mutating func addContainers() {
+    private mutating func addContainerStates() {
         let afterBracket = addState(.unexpectedByte)
         let afterBrace = addState(.missingName)
-        allow("\"".utf8, from: Self.beforeValue, to: Self.inValueString)
-        allow("[".utf8, from: Self.beforeValue, to: afterBracket, opening: .array)
-        allow("{".utf8, from: Self.beforeValue, to: afterBrace, opening: .object)
+        addTransition("\"".utf8, from: Self.beforeValue, to: Self.inValueString)
+        addTransition("[".utf8, from: Self.beforeValue, to: afterBracket, opening: .array)
+        addTransition("{".utf8, from: Self.beforeValue, to: afterBrace, opening: .object)
         for byte in UInt8.min...UInt8.max {
             var move = self[byte, in: Self.beforeValue]
             self[byte, in: afterBracket] = move
@@ -91,36 +91,36 @@ struct JSONGrammar: Sendable {
             self[byte, in: Self.afterComma] = move
         }
         for state in [Self.beforeValue, Self.afterComma, Self.afterName, afterBracket, afterBrace] {
-            allow(Self.blanks, from: state, to: state)
+            addTransition(Self.blanks, from: state, to: state)
         }
-        allow("\"".utf8, from: Self.afterComma, to: Self.inNameString)
-        allow("\"".utf8, from: afterBrace, to: Self.inNameString)
-        allow(":".utf8, from: Self.afterName, to: Self.beforeValue, inside: .object)
-        allow(",".utf8, from: Self.afterName, to: Self.afterComma, inside: .array)
-        allowClosing(.array, from: Self.afterName)
-        allowClosing(.array, from: afterBracket)
-        allowClosing(.object, from: afterBrace)
+        addTransition("\"".utf8, from: Self.afterComma, to: Self.inNameString)
+        addTransition("\"".utf8, from: afterBrace, to: Self.inNameString)
+        addTransition(":".utf8, from: Self.afterName, to: Self.beforeValue, inside: .object)
+        addTransition(",".utf8, from: Self.afterName, to: Self.afterComma, inside: .array)
+        addClosingTransition(.array, from: Self.afterName)
+        addClosingTransition(.array, from: afterBracket)
+        addClosingTransition(.object, from: afterBrace)
     }
 
     /// Adds what may follow a whole value.
-    private mutating func addEnd(of state: State) {
+    private mutating func addValueEndTransitions(in state: State) {
         finalStates |= 1 << UInt64(state)
-        allow(Self.blanks, from: state, to: Self.afterValue, inside: [.array, .object])
-        allow(",".utf8, from: state, to: Self.afterComma, inside: [.array, .object])
-        allowClosing(.array, from: state)
-        allowClosing(.object, from: state)
+        addTransition(Self.blanks, from: state, to: Self.afterValue, inside: [.array, .object])
+        addTransition(",".utf8, from: state, to: Self.afterComma, inside: [.array, .object])
+        addClosingTransition(.array, from: state)
+        addClosingTransition(.object, from: state)
     }
 
-    private mutating func addLiteral(_ literal: String) {
+    private mutating func addLiteralStates(_ literal: String) {
         var state = Self.afterValue
         for byte in literal.utf8.dropFirst().reversed() {
             state = addState(.badLiteral, reading: [byte], then: state)
         }
-        allow(literal.utf8.prefix(1), from: Self.beforeValue, to: state)
+        addTransition(literal.utf8.prefix(1), from: Self.beforeValue, to: state)
     }
 
     /// RFC 8259 §6.
-    private mutating func addNumbers() {
+    private mutating func addNumberStates() {
         let integer = addState(.missingComma)
         let fraction = addState(.missingComma)
         let exponent = addState(.missingComma)
@@ -128,46 +128,56 @@ struct JSONGrammar: Sendable {
         let afterPoint = addState(.badNumber, reading: Self.digits, then: fraction)
         let afterE = addState(.badNumber, reading: Self.digits, then: exponent)
         let afterSign = addState(.badNumber, reading: Self.digits, then: exponent)
-        allow("-".utf8, from: Self.beforeValue, to: afterMinus)
-        allow("+-".utf8, from: afterE, to: afterSign)
+        addTransition("-".utf8, from: Self.beforeValue, to: afterMinus)
+        addTransition("+-".utf8, from: afterE, to: afterSign)
         for state in [Self.beforeValue, afterMinus] {
-            allow(Self.digits, from: state, to: integer)
-            allow("0".utf8, from: state, to: Self.afterZero)
+            addTransition(Self.digits, from: state, to: integer)
+            addTransition("0".utf8, from: state, to: Self.afterZero)
         }
-        for state in [integer, fraction, exponent] { allow(Self.digits, from: state, to: state) }
-        for state in [Self.afterZero, integer] { allow(".".utf8, from: state, to: afterPoint) }
+        for state in [integer, fraction, exponent] {
+            addTransition(Self.digits, from: state, to: state)
+        }
+        for state in [Self.afterZero, integer] {
+            addTransition(".".utf8, from: state, to: afterPoint)
+        }
         for state in [Self.afterZero, integer, fraction] {
-            allow("eE".utf8, from: state, to: afterE)
+            addTransition("eE".utf8, from: state, to: afterE)
         }
-        for state in [Self.afterZero, integer, fraction, exponent] { addEnd(of: state) }
+        for state in [Self.afterZero, integer, fraction, exponent] {
+            addValueEndTransitions(in: state)
+        }
     }
 
-    private mutating func addString(_ text: State, then after: State) {
-        allow(0x20...0x7F, from: text, to: text)
-        allow("\"".utf8, from: text, to: after)
-        addEscapes(in: text)
+    private mutating func addStringStates(_ text: State, then after: State) {
+        addTransition(0x20...0x7F, from: text, to: text)
+        addTransition("\"".utf8, from: text, to: after)
+        addEscapeStates(in: text)
         // The table of RFC 3629 §4.
         let oneLeft = addState(.badUTF8, reading: 0x80...0xBF, then: text)
         let twoLeft = addState(.badUTF8, reading: 0x80...0xBF, then: oneLeft)
         let threeLeft = addState(.badUTF8, reading: 0x80...0xBF, then: twoLeft)
-        allow(0xC2...0xDF, from: text, to: oneLeft)
-        allow(0xE1...0xEF, from: text, to: twoLeft)
-        allow(0xF1...0xF3, from: text, to: threeLeft)
-        allow([0xE0], from: text, to: addState(.badUTF8, reading: 0xA0...0xBF, then: oneLeft))
-        allow([0xED], from: text, to: addState(.badUTF8, reading: 0x80...0x9F, then: oneLeft))
-        allow([0xF0], from: text, to: addState(.badUTF8, reading: 0x90...0xBF, then: twoLeft))
-        allow([0xF4], from: text, to: addState(.badUTF8, reading: 0x80...0x8F, then: twoLeft))
+        addTransition(0xC2...0xDF, from: text, to: oneLeft)
+        addTransition(0xE1...0xEF, from: text, to: twoLeft)
+        addTransition(0xF1...0xF3, from: text, to: threeLeft)
+        addTransition(
+            [0xE0], from: text, to: addState(.badUTF8, reading: 0xA0...0xBF, then: oneLeft))
+        addTransition(
+            [0xED], from: text, to: addState(.badUTF8, reading: 0x80...0x9F, then: oneLeft))
+        addTransition(
+            [0xF0], from: text, to: addState(.badUTF8, reading: 0x90...0xBF, then: twoLeft))
+        addTransition(
+            [0xF4], from: text, to: addState(.badUTF8, reading: 0x80...0x8F, then: twoLeft))
     }
 
     /// RFC 8259 §7. A unit from D800 to DBFF must be followed by one from DC00 to DFFF.
-    private mutating func addEscapes(in text: State) {
+    private mutating func addEscapeStates(in text: State) {
         let oneLeft = addState(.badEscape, reading: Self.hexDigits, then: text)
         let twoLeft = addState(.badEscape, reading: Self.hexDigits, then: oneLeft)
         let threeLeft = addState(.badEscape, reading: Self.hexDigits, then: twoLeft)
         let afterU = addState(.badEscape, reading: Self.hexDigits, then: threeLeft)
         let afterBackslash = addState(.badEscape, reading: "\"\\/bfnrt".utf8, then: text)
-        allow("\\".utf8, from: text, to: afterBackslash)
-        allow("u".utf8, from: afterBackslash, to: afterU)
+        addTransition("\\".utf8, from: text, to: afterBackslash)
+        addTransition("u".utf8, from: afterBackslash, to: afterU)
         // The rest of a surrogate pair, from its end backwards.
         var pair = twoLeft
         for bytes in ["cdefCDEF", "dD", "u", "\\"] {
@@ -175,8 +185,8 @@ struct JSONGrammar: Sendable {
         }
         for _ in 0..<2 { pair = addState(.badEscape, reading: Self.hexDigits, then: pair) }
         let afterD = addState(.loneSurrogate, reading: "01234567".utf8, then: twoLeft)
-        allow("89abAB".utf8, from: afterD, to: pair)
-        allow("dD".utf8, from: afterU, to: afterD)
+        addTransition("89abAB".utf8, from: afterD, to: pair)
+        addTransition("dD".utf8, from: afterU, to: afterD)
     }
 
     // MARK: Filling the table
@@ -192,12 +202,12 @@ struct JSONGrammar: Sendable {
         let state = faults.count
         faults.append(fault)
         invariant(faults.count <= Self.statesMax, "more states than the table has room for")
-        allow(bytes, from: state, to: next)
+        addTransition(bytes, from: state, to: next)
         return state
     }
 
     /// A later rule for the same byte and state replaces an earlier one.
-    private mutating func allow(
+    private mutating func addTransition(
         _ bytes: some Sequence<UInt8>, from state: State, to next: State,
         inside containers: Container = .any, opening opened: Container = []
     ) {
@@ -207,9 +217,9 @@ struct JSONGrammar: Sendable {
         for byte in bytes { self[byte, in: state] = move }
     }
 
-    private mutating func allowClosing(_ container: Container, from state: State) {
+    private mutating func addClosingTransition(_ container: Container, from state: State) {
         let bracket = UInt8(ascii: container == .array ? "]" : "}")
-        allow([bracket], from: state, to: Self.afterValue, inside: container)
+        addTransition([bracket], from: state, to: Self.afterValue, inside: container)
         self[bracket, in: state].depthChange = -1
     }
 }

@@ -2,10 +2,10 @@ public import Safety
 
 /// JSON merge patch, RFC 7396: what PATCH does to a stored value.
 ///
-/// No tree is built for the target. One walk notes where its members are and which of them the patch
-/// names, and the result is copied together from these notes. So each text is parsed once. Members
-/// that the patch does not name keep their bytes and their order. Replaced members keep their
-/// position, and new ones come last in the patch's order.
+/// No tree is built for the target. One walk records where its members are and which of them the
+/// patch names, and the result is copied together from these records. So each text is parsed once.
+/// Members that the patch does not name keep their bytes and their order. Replaced members keep
+/// their position, and new ones come last in the patch's order.
 ///
 /// The RFC does not define repeated names. As in most parsers, the last occurrence wins, in the
 /// patch and in the target. If the patch has that name, the result drops the other occurrences.
@@ -26,7 +26,7 @@ public enum JSONMergePatch {
     public enum Outcome: Equatable, Sendable {
         /// How many bytes of the output are the result.
         case merged(count: Int)
-        /// The output is too small. `countMax` bytes are always enough.
+        /// The output is too small. `resultBytesMax` bytes are always enough.
         case tooLarge
         /// See `patchMembersMax`.
         case tooManyMembers
@@ -40,7 +40,7 @@ public enum JSONMergePatch {
 
     /// An upper bound for the result: each of its bytes comes from the patch or the target.
     @inlinable
-    public static func countMax(
+    public static func resultBytesMax(
         patch: RawSpan, target: RawSpan
     ) -> Int { patch.count + target.count }
 
@@ -57,20 +57,20 @@ public enum JSONMergePatch {
         var writer = unsafe JSONMergeWriter(ByteWriter(over: output))
         guard JSONKind(of: patch) == .object else {
             var cursor = JSONCursor(patch)
-            cursor.skipSpace()
+            cursor.skipWhitespace()
             let start = cursor.at
-            var passed = cursor.skipValue(depthMax: JSONValidator.depthMax)
+            var isValid = cursor.skipValue(depthMax: JSONValidator.depthMax)
             let value = start..<cursor.at
-            cursor.skipSpace()
-            if passed, cursor.at < cursor.end {
-                passed = cursor.fail(.trailingBytes, at: cursor.at)
+            cursor.skipWhitespace()
+            if isValid, cursor.at < cursor.end {
+                isValid = cursor.fail(.trailingBytes, at: cursor.at)
             }
-            guard passed else { return .invalidPatch(offset: cursor.at, reason: cursor.fault) }
-            writer.put(patch, Range(narrowing: value))
+            guard isValid else { return .invalidPatch(offset: cursor.at, reason: cursor.fault) }
+            writer.write(patch, Range(narrowing: value))
             return writer.outcome
         }
         var table = JSONPatchTable()
-        switch table.read(patch, hash: hash) {
+        switch table.parse(patch, hash: hash) {
         case .read: break
         case .tooManyMembers: return .tooManyMembers
         case .tooManyEscapes: return .tooManyEscapes
@@ -79,12 +79,12 @@ public enum JSONMergePatch {
         }
         if JSONKind(of: target) == .object {
             var parts: [Part] = []
-            if let refusal = findParts(of: target, &table, hash: hash, into: &parts) {
+            if let refusal = splitIntoParts(target, table: &table, hash: hash, into: &parts) {
                 return refusal
             }
-            write(parts, of: target, patch, table, &writer)
+            writeMerged(parts, of: target, patch: patch, table: table, into: &writer)
         } else {
-            writeFresh(JSONPatchTable.none, patch, table, &writer)
+            writePatchObject(JSONPatchTable.none, patch: patch, table: table, into: &writer)
         }
         return writer.outcome
     }
@@ -95,10 +95,10 @@ public enum JSONMergePatch {
     private enum Part {
         /// Members that the patch does not name, with only a comma between them.
         case kept(Range<Int32>)
-        /// The patch has this member. `place` is the offset of its value.
-        case named(member: Int32, name: Range<Int32>, place: Int32)
+        /// The patch has this member. The last field is the offset of its value in the target.
+        case named(member: Int32, name: Range<Int32>, valueOffset: Int32)
         /// The same, and both values are objects. Its parts follow, up to an `end`.
-        case entered(member: Int32, name: Range<Int32>, place: Int32)
+        case entered(member: Int32, name: Range<Int32>, valueOffset: Int32)
         case end
     }
 
@@ -106,9 +106,9 @@ public enum JSONMergePatch {
     /// last member with that name. Validates the whole target. Returns nil, or why it gave up.
     ///
     /// If the target repeats a name, members inside an earlier occurrence record offsets too.
-    /// `writeNew` recognises these offsets because they are smaller than their parent's.
-    private static func findParts(
-        of target: RawSpan, _ table: inout JSONPatchTable, hash: Hash, into parts: inout [Part]
+    /// `writeAddedMembers` recognises these offsets because they are smaller than their parent's.
+    private static func splitIntoParts(
+        _ target: RawSpan, table: inout JSONPatchTable, hash: Hash, into parts: inout [Part]
     ) -> Outcome? {
         var cursor = JSONCursor(target)
         var parent = JSONPatchTable.none
@@ -117,7 +117,7 @@ public enum JSONMergePatch {
         guard cursor.skip(0x7B, else: .notAnObject) else { return invalidTarget(cursor) }
         var isFirst = true
         while true {
-            cursor.skipSpace()
+            cursor.skipWhitespace()
             if isFirst ? cursor.byte == 0x7D : cursor.byte != 0x2C {
                 guard cursor.skip(0x7D, else: .missingComma) else { return invalidTarget(cursor) }
                 parts.append(.end)
@@ -131,7 +131,7 @@ public enum JSONMergePatch {
             isFirst = false
             memberCount += 1
             guard memberCount <= targetMembersMax else { return .tooManyTargetMembers }
-            cursor.skipSpace()
+            cursor.skipWhitespace()
             guard cursor.byte == 0x22 else {
                 _ = cursor.fail(.missingName, at: cursor.at)
                 return invalidTarget(cursor)
@@ -139,17 +139,18 @@ public enum JSONMergePatch {
             let nameStart = cursor.at
             guard cursor.skipString() else { return invalidTarget(cursor) }
             let name = Range(narrowing: nameStart..<cursor.at)
-            let found = table.find(
+            let found = table.findMember(
                 target.extracting(nameStart..<cursor.at), hasEscapes: cursor.sawEscape, in: parent,
                 hash: hash)
             guard !table.hasTooManyEscapes else { return .tooManyEscapes }
             guard cursor.skip(0x3A, else: .missingColon) else { return invalidTarget(cursor) }
-            cursor.skipSpace()
+            cursor.skipWhitespace()
             if found != JSONPatchTable.none {
-                table.note(place: cursor.at, of: found)
-                let place = Int32(cursor.at)
+                table.setTargetOffset(cursor.at, of: found)
+                let valueOffset = Int32(cursor.at)
                 if table.members[found].kind == .object, cursor.byte == 0x7B {
-                    parts.append(.entered(member: Int32(found), name: name, place: place))
+                    parts.append(
+                        .entered(member: Int32(found), name: name, valueOffset: valueOffset))
                     // The depth never exceeds that of the patch, which is bounded.
                     cursor.at += 1
                     parent = found
@@ -157,19 +158,21 @@ public enum JSONMergePatch {
                     isFirst = true
                     continue
                 }
-                parts.append(.named(member: Int32(found), name: name, place: place))
+                parts.append(.named(member: Int32(found), name: name, valueOffset: valueOffset))
             }
             guard cursor.skipValue(depthMax: JSONValidator.depthMax - depth) else {
                 return invalidTarget(cursor)
             }
-            if found == JSONPatchTable.none { keep(name.lowerBound..<Int32(cursor.at), in: &parts) }
+            if found == JSONPatchTable.none {
+                appendKept(name.lowerBound..<Int32(cursor.at), to: &parts)
+            }
         }
-        cursor.skipSpace()
+        cursor.skipWhitespace()
         if cursor.at == cursor.end { return nil }
         return .invalidTarget(offset: cursor.at, reason: .trailingBytes)
     }
 
-    private static func keep(_ member: Range<Int32>, in parts: inout [Part]) {
+    private static func appendKept(_ member: Range<Int32>, to parts: inout [Part]) {
         if case .kept(let before) = parts.last, before.upperBound + 1 == member.lowerBound {
             parts[parts.count - 1] = .kept(before.lowerBound..<member.upperBound)
         } else {
@@ -184,83 +187,85 @@ public enum JSONMergePatch {
     // MARK: Writing the result
 
     /// Writes the target with the patch's members merged in.
-    private static func write(
-        _ parts: [Part], of target: RawSpan, _ patch: RawSpan, _ table: borrowing JSONPatchTable,
-        _ writer: inout JSONMergeWriter
+    private static func writeMerged(
+        _ parts: [Part], of target: RawSpan, patch: RawSpan, table: borrowing JSONPatchTable,
+        into writer: inout JSONMergeWriter
     ) {
         var parent = JSONPatchTable.none
         // How many of the open objects are left out, because a later member has the same name.
         var droppedDepth = 0
-        writer.put(0x7B)
+        writer.write(0x7B)
         for part in parts {
             switch part {
-            case .entered(let member, let name, let place):
-                guard droppedDepth == 0, table.members[Int(member)].place == place else {
+            case .entered(let member, let name, let valueOffset):
+                guard droppedDepth == 0, table.members[Int(member)].targetOffset == valueOffset
+                else {
                     droppedDepth += 1
                     continue
                 }
-                writer.putName(target, name)
-                writer.put(0x7B)
+                writer.writeName(target, name)
+                writer.write(0x7B)
                 parent = Int(member)
             case .end where droppedDepth > 0: droppedDepth -= 1
             case _ where droppedDepth > 0: continue
             case .end:
-                writeNew(in: parent, patch, table, &writer)
-                writer.put(0x7D)
+                writeAddedMembers(of: parent, patch: patch, table: table, into: &writer)
+                writer.write(0x7D)
                 if parent != JSONPatchTable.none { parent = Int(table.members[parent].parent) }
             case .kept(let members):
-                writer.putComma()
-                writer.put(target, members)
-            case .named(let member, let name, let place):
+                writer.writeCommaIfNeeded()
+                writer.write(target, members)
+            case .named(let member, let name, let valueOffset):
                 let index = Int(member)
-                guard table.members[index].place == place, table.members[index].kind != .null
+                guard table.members[index].targetOffset == valueOffset,
+                    table.members[index].kind != .null
                 else { continue }
-                writer.putName(target, name)
-                writeValue(index, patch, table, &writer)
+                writer.writeName(target, name)
+                writeValue(ofMember: index, patch: patch, table: table, into: &writer)
             }
         }
     }
 
     /// Appends those members of the patch's `parent` that the target's object of that name lacks.
-    private static func writeNew(
-        in parent: Int, _ patch: RawSpan, _ table: borrowing JSONPatchTable,
-        _ writer: inout JSONMergeWriter
+    private static func writeAddedMembers(
+        of parent: Int, patch: RawSpan, table: borrowing JSONPatchTable,
+        into writer: inout JSONMergeWriter
     ) {
-        let parentPlace = parent == JSONPatchTable.none ? 0 : table.members[parent].place
+        let parentOffset = parent == JSONPatchTable.none ? 0 : table.members[parent].targetOffset
         var index = table.firstChild(of: parent)
         while index != JSONPatchTable.none {
-            let isNew = table.members[index].place <= parentPlace
+            let isNew = table.members[index].targetOffset <= parentOffset
             if isNew, table.members[index].kind != .null, !table.members[index].isOverridden {
-                writer.putName(patch, table.members[index].name)
-                writeValue(index, patch, table, &writer)
+                writer.writeName(patch, table.members[index].name)
+                writeValue(ofMember: index, patch: patch, table: table, into: &writer)
             }
             index = Int(table.members[index].nextSibling)
         }
     }
 
     private static func writeValue(
-        _ index: Int, _ patch: RawSpan, _ table: borrowing JSONPatchTable,
-        _ writer: inout JSONMergeWriter
+        ofMember index: Int, patch: RawSpan, table: borrowing JSONPatchTable,
+        into writer: inout JSONMergeWriter
     ) {
         if table.members[index].kind == .object {
-            writeFresh(index, patch, table, &writer)
+            writePatchObject(index, patch: patch, table: table, into: &writer)
         } else {
-            writer.put(patch, table.members[index].value)
+            writer.write(patch, table.members[index].value)
         }
     }
 
     /// Writes a patch object that has no counterpart in the target. Omits null members at every
     /// level.
-    private static func writeFresh(
-        _ top: Int, _ patch: RawSpan, _ table: borrowing JSONPatchTable,
-        _ writer: inout JSONMergeWriter
+    private static func writePatchObject(
+        _ top: Int, patch: RawSpan, table: borrowing JSONPatchTable,
+        into writer: inout JSONMergeWriter
     ) {
         var parent = top
         var index = table.firstChild(of: top)
-        writer.put(0x7B)
+        writer.write(0x7B)
         while !writer.isFull {
             if index == JSONPatchTable.none {
-                writer.put(0x7D)
+                writer.write(0x7D)
                 if parent == top { return }
                 index = Int(table.members[parent].nextSibling)
                 parent = Int(table.members[parent].parent)
@@ -271,13 +276,13 @@ public enum JSONMergePatch {
                 index = next
                 continue
             }
-            writer.putName(patch, table.members[index].name)
+            writer.writeName(patch, table.members[index].name)
             if table.members[index].kind == .object {
-                writer.put(0x7B)
+                writer.write(0x7B)
                 parent = index
                 index = table.firstChild(of: index)
             } else {
-                writer.put(patch, table.members[index].value)
+                writer.write(patch, table.members[index].value)
                 index = next
             }
         }
@@ -296,16 +301,16 @@ private struct JSONMergeWriter: ~Escapable {
 
     var outcome: JSONMergePatch.Outcome { isFull ? .tooLarge : .merged(count: output.count) }
 
-    mutating func put(_ byte: UInt8) {
-        guard output.hasRoom(1) else {
+    mutating func write(_ byte: UInt8) {
+        guard output.hasCapacity(1) else {
             isFull = true
             return
         }
         output.write(byte: byte)
     }
 
-    mutating func put(_ text: RawSpan, _ range: Range<Int32>) {
-        guard output.hasRoom(range.count) else {
+    mutating func write(_ text: RawSpan, _ range: Range<Int32>) {
+        guard output.hasCapacity(range.count) else {
             isFull = true
             return
         }
@@ -314,13 +319,13 @@ private struct JSONMergeWriter: ~Escapable {
 
     /// Writes a comma, unless the next member is the first of its object. Checking the last byte is
     /// enough, because no value ends in an opening brace.
-    mutating func putComma() {
-        if let last = output.bytes().last, last != 0x7B { put(0x2C) }
+    mutating func writeCommaIfNeeded() {
+        if let last = output.bytes().last, last != 0x7B { write(0x2C) }
     }
 
-    mutating func putName(_ text: RawSpan, _ name: Range<Int32>) {
-        putComma()
-        put(text, name)
-        put(0x3A)
+    mutating func writeName(_ text: RawSpan, _ name: Range<Int32>) {
+        writeCommaIfNeeded()
+        write(text, name)
+        write(0x3A)
     }
 }

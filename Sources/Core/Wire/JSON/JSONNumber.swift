@@ -12,7 +12,7 @@ public enum JSONNumber {
     }
 
     /// Reads the whole of `raw`, which may have no white space around it. `-0` is 0.
-    public static func integer(_ raw: RawSpan) -> Integer {
+    public static func parseInteger(_ raw: RawSpan) -> Integer {
         var at = 0
         let isNegative = raw.first == 0x2D
         if isNegative { at = 1 }

@@ -22,7 +22,7 @@ struct JSONPatchTable: ~Copyable {
         var nextSibling: Int32 = -1
         var nextInBucket: Int32 = -1
         /// The value offset of the target's last member with this name; 0 if none was found yet.
-        var place: Int32 = 0
+        var targetOffset: Int32 = 0
         var kind: JSONKind
         /// A later member of the patch has the same name and overrides this one.
         var isOverridden = false
@@ -37,18 +37,18 @@ struct JSONPatchTable: ~Copyable {
     /// The escapes in all names that were read or looked up.
     private var escapeCount = 0
 
-    enum Reading: Equatable {
+    enum ReadResult: Equatable {
         case read
         case tooManyMembers
         case tooManyEscapes
         case invalid(offset: Int, reason: JSONFault)
     }
 
-    /// Once this is true, `find` finds nothing.
+    /// Once this is true, `findMember` finds nothing.
     var hasTooManyEscapes: Bool { escapeCount > JSONString.escapesMax }
 
     /// Reads the patch, which must be an object. Call it once, before any other method.
-    mutating func read(_ patch: RawSpan, hash: JSONMergePatch.Hash) -> Reading {
+    mutating func parse(_ patch: RawSpan, hash: JSONMergePatch.Hash) -> ReadResult {
         // The shortest member has five bytes, with its comma.
         members.reserveCapacity(min(patch.count / 5, JSONMergePatch.patchMembersMax))
         var cursor = JSONCursor(patch)
@@ -58,7 +58,7 @@ struct JSONPatchTable: ~Copyable {
         var depth = 1
         var isFirst = true
         while true {
-            cursor.skipSpace()
+            cursor.skipWhitespace()
             if cursor.byte == 0x7D {
                 cursor.at += 1
                 depth -= 1
@@ -70,7 +70,7 @@ struct JSONPatchTable: ~Copyable {
             }
             if !isFirst {
                 guard cursor.skip(0x2C, else: .missingComma) else { return Self.invalid(cursor) }
-                cursor.skipSpace()
+                cursor.skipWhitespace()
             }
             guard members.count < JSONMergePatch.patchMembersMax else { return .tooManyMembers }
             guard let member = readMember(&cursor, parent: parent, depth: depth, hash: hash) else {
@@ -96,7 +96,7 @@ struct JSONPatchTable: ~Copyable {
                 isFirst = false
             }
         }
-        cursor.skipSpace()
+        cursor.skipWhitespace()
         guard cursor.at == cursor.end else {
             _ = cursor.fail(.trailingBytes, at: cursor.at)
             return Self.invalid(cursor)
@@ -118,7 +118,7 @@ struct JSONPatchTable: ~Copyable {
         let name = nameStart..<cursor.at
         let nameHasEscapes = cursor.sawEscape
         guard cursor.skip(0x3A, else: .missingColon) else { return nil }
-        cursor.skipSpace()
+        cursor.skipWhitespace()
         let valueStart = cursor.at
         guard let kind = cursor.kind else {
             _ = cursor.fail(.unexpectedByte, at: cursor.at)
@@ -135,8 +135,8 @@ struct JSONPatchTable: ~Copyable {
         }
         let start = names.count
         let quoted = cursor.bytes.extracting(name)
-        if nameHasEscapes { escapeCount += JSONString.escapeCount(quoted) }
-        Self.withText(of: quoted, hasEscapes: nameHasEscapes) { names.append(bytes: $0) }
+        if nameHasEscapes { escapeCount += JSONString.backslashCount(quoted) }
+        Self.withDecodedName(of: quoted, hasEscapes: nameHasEscapes) { names.append(bytes: $0) }
         let text = start..<names.count
         let code = hash(UInt32(parent + 1), names.bytes.extracting(text))
         return Member(
@@ -145,7 +145,7 @@ struct JSONPatchTable: ~Copyable {
             hash: UInt32(truncatingIfNeeded: code), parent: Int32(parent), kind: kind)
     }
 
-    private static func invalid(_ cursor: JSONCursor) -> Reading {
+    private static func invalid(_ cursor: JSONCursor) -> ReadResult {
         .invalid(offset: cursor.at, reason: cursor.fault)
     }
 
@@ -156,22 +156,22 @@ struct JSONPatchTable: ~Copyable {
     }
 
     /// The member of `parent` with this name. If the patch repeats the name, the last one.
-    mutating func find(
+    mutating func findMember(
         _ quoted: RawSpan, hasEscapes: Bool, in parent: Int, hash: JSONMergePatch.Hash
     ) -> Int {
-        if hasEscapes { escapeCount += JSONString.escapeCount(quoted) }
+        if hasEscapes { escapeCount += JSONString.backslashCount(quoted) }
         guard !hasTooManyEscapes else { return Self.none }
-        return Self.withText(of: quoted, hasEscapes: hasEscapes) { name in
+        return Self.withDecodedName(of: quoted, hasEscapes: hasEscapes) { name in
             let code = hash(UInt32(parent + 1), name)
-            return find(name, hash: UInt32(truncatingIfNeeded: code), in: parent)
+            return findMember(name, hash: UInt32(truncatingIfNeeded: code), in: parent)
         }
     }
 
-    mutating func note(place: Int, of member: Int) {
-        members[member].place = Int32(place)
+    mutating func setTargetOffset(_ offset: Int, of member: Int) {
+        members[member].targetOffset = Int32(offset)
     }
 
-    private func find(_ name: RawSpan, hash: UInt32, in parent: Int) -> Int {
+    private func findMember(_ name: RawSpan, hash: UInt32, in parent: Int) -> Int {
         var index = Int(buckets[Int(hash) & (buckets.count - 1)])
         while index != Self.none {
             let member = members[index]
@@ -194,7 +194,7 @@ struct JSONPatchTable: ~Copyable {
         for index in members.indices.reversed() {
             let member = members[index]
             let name = names.bytes.extracting(Range(widening: member.text))
-            guard find(name, hash: member.hash, in: Int(member.parent)) == Self.none else {
+            guard findMember(name, hash: member.hash, in: Int(member.parent)) == Self.none else {
                 members[index].isOverridden = true
                 continue
             }
@@ -205,7 +205,7 @@ struct JSONPatchTable: ~Copyable {
     }
 
     /// Lends the decoded form of a valid name in quotes.
-    private static func withText<Result>(
+    private static func withDecodedName<Result>(
         of quoted: RawSpan, hasEscapes: Bool, _ body: (RawSpan) -> Result
     ) -> Result {
         guard hasEscapes else { return body(quoted.extracting(1..<quoted.count - 1)) }
@@ -225,7 +225,7 @@ extension Range<Int> {
 }
 
 extension JSONCursor {
-    /// The kind of the value at the cursor, judged by its first byte.
+    /// The kind of the value at the cursor, determined by its first byte.
     var kind: JSONKind? {
         JSONKind(of: bytes.extracting(droppingFirst: at).extracting(first: 1))
     }

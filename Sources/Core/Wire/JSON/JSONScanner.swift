@@ -11,11 +11,11 @@ public enum JSONScanner {
     ///
     /// A repeated `name` returns `.repeated`. Parsers disagree on which duplicate counts, so one
     /// could check a different value than another uses. Other names are not checked for duplicates.
-    public static func find(_ name: StaticString, in bytes: RawSpan) -> JSONFound {
-        find(in: bytes) { $0.isNamed(name, in: bytes) }
+    public static func findMember(_ name: StaticString, in bytes: RawSpan) -> JSONFound {
+        findMember(in: bytes) { $0.isNamed(name, in: bytes) }
     }
 
-    static func find(in bytes: RawSpan, where isWanted: (JSONMember) -> Bool) -> JSONFound {
+    static func findMember(in bytes: RawSpan, where isWanted: (JSONMember) -> Bool) -> JSONFound {
         var members = JSONMembers(bytes)
         var found: Range<Int>?
         var repeated = false
@@ -66,7 +66,7 @@ public struct JSONMember: Equatable, Sendable {
 /// The members of an object, in the order they were sent.
 public struct JSONMembers: ~Escapable {
     private var cursor: JSONCursor
-    private var place: Place
+    private var progress: JSONProgress
 
     @frozen
     public enum Step: Equatable, Sendable {
@@ -79,38 +79,38 @@ public struct JSONMembers: ~Escapable {
     public init(_ bytes: RawSpan, from position: JSONPosition = JSONPosition()) {
         cursor = JSONCursor(bytes, at: position.at)
         cursor.fault = position.fault
-        place = position.place
+        progress = position.progress
     }
 
-    public var position: JSONPosition { JSONPosition(cursor, place) }
+    public var position: JSONPosition { JSONPosition(cursor, progress) }
 
     /// After `.end` or `.invalid`, further calls return the same result.
     public mutating func next() -> Step {
-        switch cursor.open(&place, 0x7B, else: .notAnObject) {
-        case .over: return .end
+        switch cursor.advanceToNextItem(&progress, bracket: 0x7B, else: .notAnObject) {
+        case .finished: return .end
         case .failed: return .invalid(offset: cursor.at, reason: cursor.fault)
         case .ready: break
         }
-        cursor.skipSpace()
+        cursor.skipWhitespace()
         guard cursor.byte == 0x22 else {
             _ = cursor.fail(.missingName, at: cursor.at)
-            return failed()
+            return fail()
         }
         let nameStart = cursor.at
-        guard cursor.skipString() else { return failed() }
+        guard cursor.skipString() else { return fail() }
         let name = nameStart..<cursor.at
         let nameHasEscapes = cursor.sawEscape
-        guard cursor.skip(0x3A, else: .missingColon) else { return failed() }
-        cursor.skipSpace()
+        guard cursor.skip(0x3A, else: .missingColon) else { return fail() }
+        cursor.skipWhitespace()
         let valueStart = cursor.at
-        guard cursor.skipValue(depthMax: JSONValidator.depthMax) else { return failed() }
+        guard cursor.skipValue(depthMax: JSONValidator.depthMax) else { return fail() }
         return .member(
             JSONMember(
                 name: name, value: valueStart..<cursor.at, nameHasEscapes: nameHasEscapes))
     }
 
-    private mutating func failed() -> Step {
-        place = .failed
+    private mutating func fail() -> Step {
+        progress = .failed
         return .invalid(offset: cursor.at, reason: cursor.fault)
     }
 }
@@ -118,7 +118,7 @@ public struct JSONMembers: ~Escapable {
 /// The elements of an array, in order.
 public struct JSONElements: ~Escapable {
     private var cursor: JSONCursor
-    private var place: Place
+    private var progress: JSONProgress
 
     @frozen
     public enum Step: Equatable, Sendable {
@@ -132,22 +132,22 @@ public struct JSONElements: ~Escapable {
     public init(_ bytes: RawSpan, from position: JSONPosition = JSONPosition()) {
         cursor = JSONCursor(bytes, at: position.at)
         cursor.fault = position.fault
-        place = position.place
+        progress = position.progress
     }
 
-    public var position: JSONPosition { JSONPosition(cursor, place) }
+    public var position: JSONPosition { JSONPosition(cursor, progress) }
 
     /// After `.end` or `.invalid`, further calls return the same result.
     public mutating func next() -> Step {
-        switch cursor.open(&place, 0x5B, else: .notAnArray) {
-        case .over: return .end
+        switch cursor.advanceToNextItem(&progress, bracket: 0x5B, else: .notAnArray) {
+        case .finished: return .end
         case .failed: return .invalid(offset: cursor.at, reason: cursor.fault)
         case .ready: break
         }
-        cursor.skipSpace()
+        cursor.skipWhitespace()
         let start = cursor.at
         guard cursor.skipValue(depthMax: JSONValidator.depthMax) else {
-            place = .failed
+            progress = .failed
             return .invalid(offset: cursor.at, reason: cursor.fault)
         }
         return .element(start..<cursor.at)
@@ -158,60 +158,60 @@ public struct JSONElements: ~Escapable {
 public struct JSONPosition: Sendable {
     fileprivate var at = 0
     fileprivate var fault = JSONFault.unexpectedEnd
-    fileprivate var place = Place.start
+    fileprivate var progress = JSONProgress.start
 
     public init() {}
 
-    fileprivate init(_ cursor: JSONCursor, _ place: Place) {
+    fileprivate init(_ cursor: JSONCursor, _ progress: JSONProgress) {
         at = cursor.at
         fault = cursor.fault
-        self.place = place
+        self.progress = progress
     }
 }
 
 /// The progress of an iteration over an array or an object.
-private enum Place { case start, inside, over, failed }
+private enum JSONProgress { case start, inside, finished, failed }
 
-private enum Opening { case ready, over, failed }
+private enum JSONAdvanceResult { case ready, finished, failed }
 
 extension JSONCursor {
     /// Moves past the opening bracket or the next comma, to the start of the next element or
     /// member. After the last one, moves past the closing bracket to the end of the text.
     @inline(always)
-    fileprivate mutating func open(
-        _ place: inout Place, _ bracket: UInt8, else reason: JSONFault
-    ) -> Opening {
-        switch place {
-        case .over: return .over
+    fileprivate mutating func advanceToNextItem(
+        _ progress: inout JSONProgress, bracket: UInt8, else reason: JSONFault
+    ) -> JSONAdvanceResult {
+        switch progress {
+        case .finished: return .finished
         case .failed: return .failed
         case .start:
             guard skip(bracket, else: reason) else {
-                place = .failed
+                progress = .failed
                 return .failed
             }
-            place = .inside
-            skipSpace()
+            progress = .inside
+            skipWhitespace()
             guard byte == bracket &+ 2 else { return .ready }
         case .inside:
-            skipSpace()
+            skipWhitespace()
             if byte == 0x2C {
                 at += 1
                 return .ready
             }
             guard byte == bracket &+ 2 else {
                 _ = fail(.missingComma, at: at)
-                place = .failed
+                progress = .failed
                 return .failed
             }
         }
         at += 1
-        skipSpace()
+        skipWhitespace()
         guard at == end else {
             _ = fail(.trailingBytes, at: at)
-            place = .failed
+            progress = .failed
             return .failed
         }
-        place = .over
-        return .over
+        progress = .finished
+        return .finished
     }
 }

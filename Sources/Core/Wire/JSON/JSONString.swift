@@ -15,7 +15,7 @@ public enum JSONString {
     public static let escapesMax = 250_000
 
     /// How many backslashes the text has, which is what `escapesMax` limits.
-    public static func escapeCount(_ raw: RawSpan) -> Int {
+    public static func backslashCount(_ raw: RawSpan) -> Int {
         var count = 0
         for index in 0..<raw.count { count &+= raw[index] == 0x5C ? 1 : 0 }
         return count
@@ -33,14 +33,15 @@ public enum JSONString {
     public static func decoded(_ raw: RawSpan) -> [UInt8]? {
         guard raw.first == 0x22 else { return nil }
         var isWhole = false
-        let room = decodedCountMax(raw)
-        let text = [UInt8](capacity: room) {
-            isWhole = writeDecoded(raw, bytesMax: room, into: &$0)
+        let capacity = decodedCountMax(raw)
+        let text = [UInt8](capacity: capacity) {
+            isWhole = writeDecoded(raw, bytesMax: capacity, into: &$0)
         }
         return isWhole ? text : nil
     }
 
-    /// The same into a writer with room for `bytesMax` bytes. After a failure, nothing counts as written.
+    /// The same into a writer with space for `bytesMax` bytes. After a failure, nothing counts as
+    /// written.
     public static func writeDecoded(_ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter)
         -> Bool
     {
@@ -77,11 +78,11 @@ public enum JSONString {
         var count = text.count + 2
         var at = 0
         while true {
-            at = nextEscaped(in: text, from: at)
+            at = nextByteToEscape(in: text, from: at)
             guard at < text.count else { return count }
             // Escapes come in crowds, and a search for each of them costs more than this loop.
             let end = min(at + 16, text.count)
-            for place in at..<end { count &+= extraCount(text[place]) }
+            for index in at..<end { count &+= escapeOverhead(of: text[index]) }
             at = end
         }
     }
@@ -94,24 +95,24 @@ public enum JSONString {
         return writeIfItFits(text, into: &writer) ? writer.count : nil
     }
 
-    /// The same into a writer with room for `encodedCount` bytes.
+    /// The same into a writer with space for `encodedCount` bytes.
     public static func write(_ text: RawSpan, into writer: inout ByteWriter) {
         let fits = writeIfItFits(text, into: &writer)
         invariant(fits, "a string longer than its reserved room")
     }
 
     private static func writeIfItFits(_ text: RawSpan, into writer: inout ByteWriter) -> Bool {
-        guard writer.hasRoom(text.count + 2) else { return false }
+        guard writer.hasCapacity(text.count + 2) else { return false }
         writer.write(byte: 0x22)
         var at = 0
         while true {
-            let stop = nextEscaped(in: text, from: at)
-            // Each check leaves room for the closing quote.
+            let stop = nextByteToEscape(in: text, from: at)
+            // Each check leaves space for the closing quote.
             guard stop - at < writer.remaining else { return false }
             if stop > at { writer.write(text.extracting(at..<stop)) }
             guard stop < text.count else { break }
             let byte = text[stop]
-            let short = shortEscape(byte)
+            let short = shortEscapeLetter(for: byte)
             guard (short == 0 ? 6 : 2) < writer.remaining else { return false }
             if short != 0 {
                 writer.write(byte: 0x5C)
@@ -129,10 +130,10 @@ public enum JSONString {
     // MARK: Escapes
 
     /// The index of the next byte that needs escaping, or the end if there is none.
-    static func nextEscaped(in text: RawSpan, from start: Int) -> Int {
+    static func nextByteToEscape(in text: RawSpan, from start: Int) -> Int {
         var at = start
         while at + 16 <= text.count {
-            let block = text.lanes(at)
+            let block = text.simd16(at: at)
             let stops = block.stringStops & ~block
             if !stops.isUnmarked { return at + stops.firstMarked }
             at += 16
@@ -147,7 +148,7 @@ public enum JSONString {
 
     /// How many bytes longer than one the encoded byte is. It has no branches to mispredict.
     @inline(__always)
-    private static func extraCount(_ byte: UInt8) -> Int {
+    private static func escapeOverhead(of byte: UInt8) -> Int {
         // One bit for each of \b, \t, \n, \f and \r.
         let isShort = Int(UInt32(0x3700) &>> UInt32(byte) & 1)
         let control = (byte < 0x20 ? 1 : 0) &* (5 &- 4 &* isShort)
@@ -155,7 +156,7 @@ public enum JSONString {
     }
 
     /// The letter after the backslash of the two-character form; 0 where there is none.
-    private static func shortEscape(_ byte: UInt8) -> UInt8 {
+    private static func shortEscapeLetter(for byte: UInt8) -> UInt8 {
         switch byte {
         case 0x22, 0x5C: byte
         case 0x08: 0x62
@@ -200,9 +201,9 @@ struct JSONStringPieces: ~Escapable {
 
     mutating func next() -> Piece? {
         guard let byte = cursor.byte else { return nil }
-        if byte == 0x5C { return escape() }
+        if byte == 0x5C { return decodeEscape() }
         let start = cursor.at
-        cursor.at = JSONString.nextEscaped(in: cursor.bytes, from: start)
+        cursor.at = JSONString.nextByteToEscape(in: cursor.bytes, from: start)
         if cursor.at == start {
             // The closing quote, or a bare control character, which no JSON string has.
             isWhole = byte == 0x22 && start + 1 == cursor.end
@@ -211,31 +212,31 @@ struct JSONStringPieces: ~Escapable {
         return Piece(start: start, count: cursor.at - start, packed: 0)
     }
 
-    private mutating func escape() -> Piece? {
+    private mutating func decodeEscape() -> Piece? {
         let start = cursor.at
         guard cursor.skipEscape() else { return nil }
         switch cursor.bytes[start + 1] {
-        case 0x62: return one(0x08)
-        case 0x66: return one(0x0C)
-        case 0x6E: return one(0x0A)
-        case 0x72: return one(0x0D)
-        case 0x74: return one(0x09)
+        case 0x62: return piece(byte: 0x08)
+        case 0x66: return piece(byte: 0x0C)
+        case 0x6E: return piece(byte: 0x0A)
+        case 0x72: return piece(byte: 0x0D)
+        case 0x74: return piece(byte: 0x09)
         case 0x75: break
-        case let same: return one(same)
+        case let same: return piece(byte: same)
         }
-        guard var scalar = cursor.fourHex(start + 2) else { return nil }
+        guard var scalar = cursor.parseFourHexDigits(at: start + 2) else { return nil }
         if cursor.at - start == 12 {
-            guard let second = cursor.fourHex(start + 8) else { return nil }
+            guard let second = cursor.parseFourHexDigits(at: start + 8) else { return nil }
             scalar = 0x10000 + (scalar & 0x3FF) << 10 + second & 0x3FF
         }
-        return utf8(scalar)
+        return piece(scalar: scalar)
     }
 
-    private func one(_ byte: UInt8) -> Piece {
+    private func piece(byte: UInt8) -> Piece {
         Piece(start: nil, count: 1, packed: UInt32(byte))
     }
 
-    private func utf8(_ scalar: UInt32) -> Piece {
+    private func piece(scalar: UInt32) -> Piece {
         let last = 0x80 | scalar & 0x3F
         if scalar < 0x80 { return Piece(start: nil, count: 1, packed: scalar) }
         if scalar < 0x800 {

@@ -42,7 +42,7 @@ public struct JSONText: Equatable, Sendable, CustomStringConvertible {
         bytes = Array(text.drop { $0 <= 0x20 })
     }
 
-    public init(string: some Sequence<UInt8>) { bytes = LooseText.quoted(Array(string)) }
+    public init(string: some Sequence<UInt8>) { bytes = LossyJSONString.quoted(Array(string)) }
 
     /// Nil becomes `null`.
     public init(value: (any JSONWritable)?) {
@@ -56,7 +56,7 @@ public struct JSONText: Equatable, Sendable, CustomStringConvertible {
         var text: [UInt8] = [0x7B]
         for field in fields {
             if text.count > 1 { text.append(0x2C) }
-            text += LooseText.quoted(field.name)
+            text += LossyJSONString.quoted(field.name)
             text.append(0x3A)
             text += field.value.bytes
         }
@@ -81,7 +81,7 @@ public struct JSONText: Equatable, Sendable, CustomStringConvertible {
     }
 
     /// This object with the fields of another one behind its own. Neither may have blanks.
-    public func adding(_ object: JSONText?) -> JSONText {
+    public func addingFields(of object: JSONText?) -> JSONText {
         guard let object, object != .emptyObject else { return self }
         guard self != .emptyObject else { return object }
         var text = bytes
@@ -101,7 +101,7 @@ public struct JSONText: Equatable, Sendable, CustomStringConvertible {
             return member.map { JSONText(unchecked: Array(text[$0.value])) }
         }
         let found = name.withBytes { name in
-            JSONScanner.find(in: text.bytes) {
+            JSONScanner.findMember(in: text.bytes) {
                 JSONString.decodes(text.bytes.extracting($0.name), to: name)
             }
         }
@@ -111,15 +111,15 @@ public struct JSONText: Equatable, Sendable, CustomStringConvertible {
 
     /// The same for a text that may be nested more deeply than a value, or may not be JSON.
     public static func field(_ name: StaticString, of text: [UInt8]) -> JSONText? {
-        let found = JSONScanner.find(name, in: text.bytes)
+        let found = JSONScanner.findMember(name, in: text.bytes)
         guard case .found(let range) = found else { return nil }
         return JSONText(unchecked: Array(text[range]))
     }
 
-    public func has(_ name: String) -> Bool { self[name] != nil }
+    public func hasField(_ name: String) -> Bool { self[name] != nil }
 
     /// The characters of a field, if it is a string.
-    public func text(_ name: String) -> [UInt8]? { self[name]?.string }
+    public func string(forField name: String) -> [UInt8]? { self[name]?.string }
 
     /// The fields of an object in their order, as far as the text is valid.
     public var fields: [(name: JSONText, value: JSONText)] {

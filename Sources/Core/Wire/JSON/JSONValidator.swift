@@ -15,7 +15,7 @@ public enum JSONValidator {
         guard cursor.skipValue(depthMax: depthMax) else {
             return .invalid(offset: cursor.at, reason: cursor.fault)
         }
-        cursor.skipSpace()
+        cursor.skipWhitespace()
         if cursor.at < cursor.end { return .invalid(offset: cursor.at, reason: .trailingBytes) }
         return .valid
     }
@@ -77,7 +77,7 @@ public enum JSONKind: UInt8, Equatable, Sendable {
     /// checked.
     public init?(of bytes: RawSpan) {
         var cursor = JSONCursor(bytes)
-        cursor.skipSpace()
+        cursor.skipWhitespace()
         switch cursor.byte {
         case 0x7B: self = .object
         case 0x5B: self = .array

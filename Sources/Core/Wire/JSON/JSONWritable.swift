@@ -11,7 +11,9 @@ extension JSONText: JSONWritable {
 }
 
 extension String: JSONWritable {
-    public func appendJSON(to output: inout [UInt8]) { output += LooseText.quoted(Array(utf8)) }
+    public func appendJSON(to output: inout [UInt8]) {
+        output += LossyJSONString.quoted(Array(utf8))
+    }
 }
 
 extension StaticString: JSONWritable {

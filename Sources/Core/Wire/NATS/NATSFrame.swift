@@ -1,6 +1,6 @@
 /// One frame from a NATS server, as ranges of the received bytes.
 ///
-/// A frame is a line of words. MSG and HMSG lines give the length of a payload that follows.
+/// A frame is a line of tokens. MSG and HMSG lines give the length of a payload that follows.
 /// Parsing restarts at the first unread byte whenever more bytes arrive, so only a short line is
 /// read twice.
 @frozen
@@ -30,23 +30,27 @@ public enum NATSFrame: Equatable, Sendable {
 
     public static func parse(_ bytes: RawSpan) -> Parsed {
         let end = min(bytes.byteCount, lineBytesMax)
-        let lineEnd = ByteScan.first(of: 0x0A, or: 0x0A, in: bytes, from: 0, to: end)
+        let lineEnd = ByteScan.firstIndex(of: 0x0A, or: 0x0A, in: bytes, from: 0, to: end)
         guard lineEnd < end else {
             return end == lineBytesMax ? .violation(.lineTooLong) : .needMore(end + 1)
         }
         let next = lineEnd + 1
         // The carriage return is optional, as in the server's own parser.
         let line = 0..<(lineEnd > 0 && bytes.byte(lineEnd - 1) == 0x0D ? lineEnd - 1 : lineEnd)
-        var words = NATSWords(bytes, line)
-        guard let verb = words.next() else { return .violation(.unknownVerb) }
-        if bytes.isVerb("MSG", at: verb) { return message(&words, after: next, hasHeaders: false) }
-        if bytes.isVerb("HMSG", at: verb) { return message(&words, after: next, hasHeaders: true) }
-        if bytes.isVerb("PING", at: verb) { return .frame(.ping, byteCount: next) }
-        if bytes.isVerb("PONG", at: verb) { return .frame(.pong, byteCount: next) }
-        if bytes.isVerb("+OK", at: verb) { return .frame(.ok, byteCount: next) }
-        if bytes.isVerb("INFO", at: verb) { return .frame(.info(words.rest), byteCount: next) }
-        if bytes.isVerb("-ERR", at: verb) {
-            var reason = words.rest
+        var tokens = NATSTokenizer(bytes, line)
+        guard let verb = tokens.next() else { return .violation(.unknownVerb) }
+        if bytes.matches("MSG", at: verb) {
+            return parseMessage(&tokens, after: next, hasHeaders: false)
+        }
+        if bytes.matches("HMSG", at: verb) {
+            return parseMessage(&tokens, after: next, hasHeaders: true)
+        }
+        if bytes.matches("PING", at: verb) { return .frame(.ping, byteCount: next) }
+        if bytes.matches("PONG", at: verb) { return .frame(.pong, byteCount: next) }
+        if bytes.matches("+OK", at: verb) { return .frame(.ok, byteCount: next) }
+        if bytes.matches("INFO", at: verb) { return .frame(.info(tokens.rest), byteCount: next) }
+        if bytes.matches("-ERR", at: verb) {
+            var reason = tokens.rest
             if reason.count >= 2, bytes.byte(reason.lowerBound) == 0x27,
                 bytes.byte(reason.upperBound - 1) == 0x27
             {
@@ -58,28 +62,29 @@ public enum NATSFrame: Equatable, Sendable {
     }
 
     /// Parses `MSG subject sid [reply-to] bytes`. `HMSG` has the header length before the total.
-    private static func message(
-        _ words: inout NATSWords, after line: Int, hasHeaders: Bool
+    private static func parseMessage(
+        _ tokens: inout NATSTokenizer, after line: Int, hasHeaders: Bool
     ) -> Parsed {
-        guard let subject = words.next(), let subscription = words.nextNumber(max: .max),
-            var last = words.next()
+        guard let subject = tokens.next(), let subscription = tokens.nextNumber(max: .max),
+            var last = tokens.next()
         else { return .violation(.badMessage) }
         var further: [Range<Int>] = []
-        while let word = words.next(), further.count < 3 { further.append(word) }
+        while let token = tokens.next(), further.count < 3 { further.append(token) }
         let counts = hasHeaders ? 2 : 1
         var replyTo: Range<Int>?
         if further.count == counts { (replyTo, last) = (last, further.removeFirst()) }
         guard further.count == counts - 1,
-            let first = words.number(last, max: messageBytesMax)
+            let first = tokens.parseNumber(last, max: messageBytesMax)
         else { return .violation(.badMessage) }
         var total = first
         if hasHeaders {
-            guard let both = words.number(further[0], max: messageBytesMax), both >= first else {
+            guard let both = tokens.parseNumber(further[0], max: messageBytesMax), both >= first
+            else {
                 return .violation(.badMessage)
             }
             total = both
         }
-        let bytes = words.bytes
+        let bytes = tokens.bytes
         let end = line + total
         guard bytes.byteCount >= end + 2 else { return .needMore(end + 2) }
         guard bytes.byte(end) == 0x0D, bytes.byte(end + 1) == 0x0A else {
@@ -116,25 +121,27 @@ public struct NATSMessage: Equatable, Sendable {
 /// The headers of a message: `NATS/1.0`, perhaps with a status, then lines as in HTTP.
 public enum NATSHeaders {
     /// The status in the first line, such as 404, 503 or 204; nil for an ordinary message.
-    public static func status(in bytes: RawSpan, _ headers: Range<Int>) -> Int? {
-        let end = lineEnd(bytes, headers.lowerBound, headers.upperBound)
-        var words = NATSWords(bytes, headers.lowerBound..<end)
-        guard let version = words.next(), bytes.isVerb("NATS/1.0", at: version) else { return nil }
-        return words.nextNumber(max: 999)
+    public static func status(in bytes: RawSpan, headers: Range<Int>) -> Int? {
+        let end = lineEnd(in: bytes, from: headers.lowerBound, to: headers.upperBound)
+        var tokens = NATSTokenizer(bytes, headers.lowerBound..<end)
+        guard let version = tokens.next(), bytes.matches("NATS/1.0", at: version) else {
+            return nil
+        }
+        return tokens.nextNumber(max: 999)
     }
 
     /// The first value of that name, without the white space around it. Names are compared as they
     /// are written.
     public static func value(
-        of name: StaticString, in bytes: RawSpan, _ headers: Range<Int>
+        of name: StaticString, in bytes: RawSpan, headers: Range<Int>
     ) -> Range<Int>? {
         var start = headers.lowerBound
         while start < headers.upperBound {
-            let end = lineEnd(bytes, start, headers.upperBound)
+            let end = lineEnd(in: bytes, from: start, to: headers.upperBound)
             let colon = start + name.utf8CodeUnitCount
-            if colon < end, bytes.byte(colon) == 0x3A, bytes.isVerb(name, at: start..<colon) {
-                let words = NATSWords(bytes, colon + 1..<end)
-                return words.rest
+            if colon < end, bytes.byte(colon) == 0x3A, bytes.matches(name, at: start..<colon) {
+                let tokens = NATSTokenizer(bytes, colon + 1..<end)
+                return tokens.rest
             }
             start = end + 1
         }
@@ -142,21 +149,21 @@ public enum NATSHeaders {
     }
 
     public static func number(
-        _ name: StaticString, in bytes: RawSpan, _ headers: Range<Int>
+        of name: StaticString, in bytes: RawSpan, headers: Range<Int>
     ) -> UInt64? {
-        guard let value = value(of: name, in: bytes, headers),
-            let number = NATSWords(bytes, value).number(value, max: .max)
+        guard let value = value(of: name, in: bytes, headers: headers),
+            let number = NATSTokenizer(bytes, value).parseNumber(value, max: .max)
         else { return nil }
         return UInt64(number)
     }
 
-    private static func lineEnd(_ bytes: RawSpan, _ start: Int, _ end: Int) -> Int {
-        ByteScan.first(of: 0x0A, or: 0x0A, in: bytes, from: start, to: end)
+    private static func lineEnd(in bytes: RawSpan, from start: Int, to end: Int) -> Int {
+        ByteScan.firstIndex(of: 0x0A, or: 0x0A, in: bytes, from: start, to: end)
     }
 }
 
-/// Splits a protocol line into words at white space.
-private struct NATSWords: ~Escapable {
+/// Splits a protocol line into tokens at white space.
+private struct NATSTokenizer: ~Escapable {
     let bytes: RawSpan
     private var at: Int
     private var end: Int
@@ -182,8 +189,8 @@ private struct NATSWords: ~Escapable {
 
     @_lifetime(self: copy self)
     mutating func nextNumber(max: Int) -> Int? {
-        guard let word = next() else { return nil }
-        return number(word, max: max)
+        guard let token = next() else { return nil }
+        return parseNumber(token, max: max)
     }
 
     /// Everything that follows, without the white space around it.
@@ -195,11 +202,11 @@ private struct NATSWords: ~Escapable {
         return start..<stop
     }
 
-    func number(_ word: Range<Int>, max: Int) -> Int? {
-        guard !word.isEmpty, word.count <= 19 else { return nil }
+    func parseNumber(_ token: Range<Int>, max: Int) -> Int? {
+        guard !token.isEmpty, token.count <= 19 else { return nil }
         var value = 0
-        for place in word {
-            let digit = bytes.byte(place) &- 0x30
+        for offset in token {
+            let digit = bytes.byte(offset) &- 0x30
             guard digit < 10 else { return nil }
             let (tens, overflows) = value.multipliedReportingOverflow(by: 10)
             let (sum, isTooMuch) = tens.addingReportingOverflow(Int(digit))
@@ -211,10 +218,10 @@ private struct NATSWords: ~Escapable {
 }
 
 extension RawSpan {
-    fileprivate func isVerb(_ text: StaticString, at word: Range<Int>) -> Bool {
-        guard word.count == text.utf8CodeUnitCount else { return false }
-        for place in 0..<word.count
-        where unsafe byte(word.lowerBound + place) != text.utf8Start[place] {
+    fileprivate func matches(_ text: StaticString, at token: Range<Int>) -> Bool {
+        guard token.count == text.utf8CodeUnitCount else { return false }
+        for offset in 0..<token.count
+        where unsafe byte(token.lowerBound + offset) != text.utf8Start[offset] {
             return false
         }
         return true

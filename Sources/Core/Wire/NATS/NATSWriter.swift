@@ -2,28 +2,30 @@
 public enum NATSWriter {
     /// The client's first command. With `no_responders`, a request that has no subscriber gets
     /// status 503 at once.
-    public static func connect(
+    public static func appendConnect(
         user: String, password: String, name: String, needsTLS: Bool, to output: inout [UInt8]
     ) {
         output += "CONNECT {\"verbose\":false,\"pedantic\":false,\"headers\":true,".utf8
         output += "\"no_responders\":true,\"protocol\":1,\"lang\":\"swift\",\"version\":\"1\",".utf8
         output += "\"echo\":false,\"tls_required\":\(needsTLS),\"name\":".utf8
-        appendJSON(name, to: &output)
+        appendJSONString(name, to: &output)
         if !user.isEmpty {
             output += ",\"user\":".utf8
-            appendJSON(user, to: &output)
+            appendJSONString(user, to: &output)
             output += ",\"pass\":".utf8
-            appendJSON(password, to: &output)
+            appendJSONString(password, to: &output)
         }
         output += "}\r\n".utf8
     }
 
-    public static func subscribe(_ subject: String, as number: Int, to output: inout [UInt8]) {
-        output += "SUB \(subject) \(number)\r\n".utf8
+    public static func appendSubscribe(
+        _ subject: String, as subscriptionID: Int, to output: inout [UInt8]
+    ) {
+        output += "SUB \(subject) \(subscriptionID)\r\n".utf8
     }
 
-    public static func publish(
-        _ subject: String, replyTo: String? = nil, _ payload: [UInt8], to output: inout [UInt8]
+    public static func appendPublish(
+        _ subject: String, replyTo: String? = nil, payload: [UInt8], to output: inout [UInt8]
     ) {
         output += "PUB \(subject) \(replyTo.map { $0 + " " } ?? "")\(payload.count)\r\n".utf8
         output += payload
@@ -31,9 +33,9 @@ public enum NATSWriter {
     }
 
     /// Publishes a message with one header.
-    public static func publish(
-        _ subject: String, replyTo: String, header name: String, _ value: UInt64,
-        _ payload: [UInt8], to output: inout [UInt8]
+    public static func appendPublish(
+        _ subject: String, replyTo: String, header name: String, value: UInt64,
+        payload: [UInt8], to output: inout [UInt8]
     ) {
         let header = "NATS/1.0\r\n\(name): \(value)\r\n\r\n"
         let count = header.utf8.count
@@ -43,10 +45,10 @@ public enum NATSWriter {
         output += [0x0D, 0x0A]
     }
 
-    public static func ping(to output: inout [UInt8]) { output += "PING\r\n".utf8 }
-    public static func pong(to output: inout [UInt8]) { output += "PONG\r\n".utf8 }
+    public static func appendPing(to output: inout [UInt8]) { output += "PING\r\n".utf8 }
+    public static func appendPong(to output: inout [UInt8]) { output += "PONG\r\n".utf8 }
 
-    private static func appendJSON(_ text: String, to output: inout [UInt8]) {
+    private static func appendJSONString(_ text: String, to output: inout [UInt8]) {
         output.append(0x22)
         for byte in text.utf8 {
             switch byte {

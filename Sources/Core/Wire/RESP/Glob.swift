@@ -15,55 +15,55 @@ public enum Glob {
         // Clients of Redis see the same: not even a star matches the empty name.
         if text.count == 0 { return pattern.count == 0 }
         if !ignoringCase, pattern.count * text.count > slidingWorkMax {
-            return matchesAtOnce(pattern, text)
+            return matchesByBitSet(pattern, text)
         }
-        return matchesBySliding(pattern, text, ignoringCase)
+        return matchesBySliding(pattern, text, ignoringCase: ignoringCase)
     }
 
     /// The length of the pattern's literal prefix. Every match begins with that prefix.
-    public static func plainCount(_ pattern: RawSpan) -> Int {
-        for place in 0..<pattern.count {
-            switch pattern[place] {
+    public static func literalPrefixLength(_ pattern: RawSpan) -> Int {
+        for index in 0..<pattern.count {
+            switch pattern[index] {
             case UInt8(ascii: "*"), UInt8(ascii: "?"), UInt8(ascii: "["), UInt8(ascii: "\\"):
-                return place
+                return index
             default: break
             }
         }
         return pattern.count
     }
 
-    /// Reads the element at `place` and moves past it. Calls `range` with the ends of each range of
+    /// Reads the element at `index` and moves past it. Calls `range` with the ends of each range of
     /// bytes that it names. Returns whether the element matches all other bytes instead.
     @inline(__always)
     private static func readElement(
-        _ pattern: RawSpan, _ place: inout Int, range: (UInt8, UInt8) -> Void
+        _ pattern: RawSpan, at index: inout Int, range: (UInt8, UInt8) -> Void
     ) -> Bool {
-        var first = pattern[place]
-        place += 1
+        var first = pattern[index]
+        index += 1
         if first == UInt8(ascii: "?") { return true }
         if first != UInt8(ascii: "[") {
-            if first == UInt8(ascii: "\\"), place < pattern.count {
-                first = pattern[place]
-                place += 1
+            if first == UInt8(ascii: "\\"), index < pattern.count {
+                first = pattern[index]
+                index += 1
             }
             range(first, first)
             return false
         }
-        let isNegated = place < pattern.count && pattern[place] == UInt8(ascii: "^")
-        if isNegated { place += 1 }
+        let isNegated = index < pattern.count && pattern[index] == UInt8(ascii: "^")
+        if isNegated { index += 1 }
         // The end of the pattern closes a bracket too.
-        while place < pattern.count {
-            var one = pattern[place]
+        while index < pattern.count {
+            var one = pattern[index]
             var other = one
-            place += 1
+            index += 1
             if one == UInt8(ascii: "]") { break }
-            if one == UInt8(ascii: "\\"), place < pattern.count {
-                one = pattern[place]
+            if one == UInt8(ascii: "\\"), index < pattern.count {
+                one = pattern[index]
                 other = one
-                place += 1
-            } else if place + 1 < pattern.count, pattern[place] == UInt8(ascii: "-") {
-                other = pattern[place + 1]
-                place += 2
+                index += 1
+            } else if index + 1 < pattern.count, pattern[index] == UInt8(ascii: "-") {
+                other = pattern[index + 1]
+                index += 2
             }
             range(min(one, other), max(one, other))
         }
@@ -75,28 +75,30 @@ public enum Glob {
     /// Stars cut a pattern into runs of elements. A run after a star slides along the text until it
     /// fits. The earliest fit leaves the most text for later runs, so no run is ever tried again.
     private static func matchesBySliding(
-        _ pattern: RawSpan, _ text: RawSpan, _ ignoringCase: Bool
+        _ pattern: RawSpan, _ text: RawSpan, ignoringCase: Bool
     ) -> Bool {
         var run = 0
         var start = 0
         while true {
-            var place = run
+            var index = run
             var at = start
             var fits = true
-            while fits, place < pattern.count, pattern[place] != star {
+            while fits, index < pattern.count, pattern[index] != star {
                 // Further to the right, the run would have even less text.
                 if at == text.count { return false }
                 let byte = text[at]
-                let twin = ignoringCase && (byte | 0x20) &- 0x61 < 26 ? byte ^ 0x20 : byte
+                let otherCase = ignoringCase && (byte | 0x20) &- 0x61 < 26 ? byte ^ 0x20 : byte
                 var isNamed = false
-                let isNegated = readElement(pattern, &place) { low, high in
-                    if low <= byte && byte <= high || low <= twin && twin <= high { isNamed = true }
+                let isNegated = readElement(pattern, at: &index) { low, high in
+                    if low <= byte && byte <= high || low <= otherCase && otherCase <= high {
+                        isNamed = true
+                    }
                 }
                 fits = isNamed != isNegated
                 at += 1
             }
-            if fits, place < pattern.count {
-                run = place + 1
+            if fits, index < pattern.count {
+                run = index + 1
                 start = at
                 if run == pattern.count { return true }
             } else if fits, at == text.count {
@@ -112,12 +114,12 @@ public enum Glob {
 
     /// The matcher for long patterns and texts. It reads the pattern once and keeps a bit for each
     /// text position that may come next.
-    private static func matchesAtOnce(_ pattern: RawSpan, _ text: RawSpan) -> Bool {
+    private static func matchesByBitSet(_ pattern: RawSpan, _ text: RawSpan) -> Bool {
         let width = text.count / 64 + 1
         // For each value from 0 to 256, a bit set of the positions that hold a smaller byte.
         var smaller = [UInt64](repeating: 0, count: 257 * width)
-        for place in 0..<text.count {
-            smaller[(Int(text[place]) + 1) * width + place / 64] |= 1 << UInt64(place % 64)
+        for index in 0..<text.count {
+            smaller[(Int(text[index]) + 1) * width + index / 64] |= 1 << UInt64(index % 64)
         }
         for at in width..<smaller.count { smaller[at] |= smaller[at - width] }
         var next = [UInt64](repeating: 0, count: width)
@@ -134,7 +136,7 @@ public enum Glob {
                 continue
             }
             for at in 0..<width { fitting[at] = 0 }
-            let isNegated = readElement(pattern, &p) { low, high in
+            let isNegated = readElement(pattern, at: &p) { low, high in
                 let from = Int(low) * width
                 let to = (Int(high) + 1) * width
                 for at in 0..<width { fitting[at] |= smaller[to + at] & ~smaller[from + at] }

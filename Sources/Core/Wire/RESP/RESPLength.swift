@@ -5,7 +5,7 @@ public import Safety
     /// Returns the number at `start` and the offset after its line. Returns nil if the number is
     /// too long, invalid or incomplete; the general parser then handles it.
     @inlinable @inline(always)
-    static func short(_ bytes: RawSpan, at start: Int) -> (value: Int, next: Int)? {
+    static func parseShort(_ bytes: RawSpan, at start: Int) -> (value: Int, next: Int)? {
         guard start &+ 4 < bytes.count else { return nil }
         let first = bytes[start] &- 0x30
         guard first < 10 else { return nil }
@@ -25,13 +25,13 @@ public enum RESPLookahead {
     /// Returns the first argument of the command at `start`, and the offset of the next command.
     /// Returns nil if the command has no argument, is incomplete or has an unusual form.
     @inlinable @inline(always)
-    public static func key(_ bytes: RawSpan, at start: Int) -> (key: Range<Int>, next: Int)? {
-        guard let (key, following) = firstArgument(bytes, at: start) else { return nil }
+    public static func peekKey(_ bytes: RawSpan, at start: Int) -> (key: Range<Int>, next: Int)? {
+        guard let (key, following) = peekFirstArgument(bytes, at: start) else { return nil }
         var at = key.upperBound &+ 2
         var left = following
         while left > 0 {
-            guard let word = word(bytes, at: at) else { return nil }
-            at = word.upperBound &+ 2
+            guard let argument = peekBulk(bytes, at: at) else { return nil }
+            at = argument.upperBound &+ 2
             left = left &- 1
         }
         return (key, at)
@@ -39,21 +39,21 @@ public enum RESPLookahead {
 
     /// Returns the first argument, and how many follow it. Those need not have arrived.
     @inlinable @inline(always)
-    public static func firstArgument(
+    public static func peekFirstArgument(
         _ bytes: RawSpan, at start: Int
     ) -> (key: Range<Int>, following: Int)? {
         guard start < bytes.count, bytes[start] == UInt8(ascii: "*"),
-            let (count, first) = RESPLength.short(bytes, at: start &+ 1), count > 1,
-            let name = word(bytes, at: first),
-            let key = word(bytes, at: name.upperBound &+ 2)
+            let (count, first) = RESPLength.parseShort(bytes, at: start &+ 1), count > 1,
+            let name = peekBulk(bytes, at: first),
+            let key = peekBulk(bytes, at: name.upperBound &+ 2)
         else { return nil }
         return (key, count &- 2)
     }
 
     @inlinable @inline(always)
-    static func word(_ bytes: RawSpan, at: Int) -> Range<Int>? {
+    static func peekBulk(_ bytes: RawSpan, at: Int) -> Range<Int>? {
         guard at < bytes.count, bytes[at] == UInt8(ascii: "$"),
-            let (length, next) = RESPLength.short(bytes, at: at &+ 1),
+            let (length, next) = RESPLength.parseShort(bytes, at: at &+ 1),
             next &+ length &+ 2 <= bytes.count
         else { return nil }
         return unsafe Range(uncheckedBounds: (next, next &+ length))

@@ -9,10 +9,10 @@ public struct RESPLimits: Sendable, BitwiseCopyable {
     public var bulkBytesMax = 512 << 20
     /// All arguments of one command together.
     public var requestBytesMax = 512 << 20
-    /// Whether inline commands (lines of words) are accepted on this connection.
+    /// Whether inline commands (lines of plain text) are accepted on this connection.
     public var allowsInline = false
     /// Whether these are the limits before login, which have their own error messages.
-    public var isStrangers = false
+    public var isUnauthenticated = false
 
     /// The longest length line or inline command (Redis: 64 KiB).
     public static let lineBytesMax = 64 * 1024
@@ -20,12 +20,12 @@ public struct RESPLimits: Sendable, BitwiseCopyable {
     public init() {}
 
     /// The limits before login, on a node that requires authentication.
-    public static var stranger: RESPLimits {
+    public static var unauthenticated: RESPLimits {
         var limits = RESPLimits()
         limits.argumentsMax = 10
         limits.bulkBytesMax = 16 * 1024
         limits.requestBytesMax = 32 * 1024
-        limits.isStrangers = true
+        limits.isUnauthenticated = true
         return limits
     }
 }

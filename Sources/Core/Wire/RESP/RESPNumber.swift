@@ -4,7 +4,7 @@ import Safety
 /// Numbers as Redis reads and writes them.
 public enum RESPNumber {
     /// Parses a 64-bit integer in Redis' canonical form: no plus sign, no leading zero, no space.
-    public static func integer(_ text: RawSpan) -> Int64? {
+    public static func parseInteger(_ text: RawSpan) -> Int64? {
         let count = text.count
         guard count > 0, count <= 20 else { return nil }
         var at = 0
@@ -33,17 +33,17 @@ public enum RESPNumber {
     }
 
     /// Parses the whole text as C's `strtod` does: `1e3`, `inf`, `0x1p4`. Refuses NaN.
-    public static func double(_ text: RawSpan) -> Double? {
-        if let whole = shortDigits(text) { return Double(whole) }
+    public static func parseDouble(_ text: RawSpan) -> Double? {
+        if let whole = parseShortDigits(text) { return Double(whole) }
         return unsafe parse(text) { unsafe strtod($0, &$1) }
     }
 
     /// Up to fifteen digits, which a double holds exactly. Most scores need no `strtod`.
-    private static func shortDigits(_ text: RawSpan) -> Int? {
+    private static func parseShortDigits(_ text: RawSpan) -> Int? {
         guard text.count > 0, text.count <= 15 else { return nil }
         var value = 0
-        for place in 0..<text.count {
-            let digit = text[place] &- 0x30
+        for index in 0..<text.count {
+            let digit = text[index] &- 0x30
             guard digit < 10 else { return nil }
             value = value &* 10 &+ Int(digit)
         }
@@ -52,21 +52,22 @@ public enum RESPNumber {
 
     /// A double as Redis 7 writes it: a whole number plainly, others with seventeen digits, `inf`
     /// and `-inf`.
-    public static func text(_ value: Double, _ body: (RawSpan) -> Void) {
+    public static func withText(of value: Double, _ body: (RawSpan) -> Void) {
         if value.isInfinite {
-            let word: StaticString = value < 0 ? "-inf" : "inf"
-            return body(word.bytes)
+            let name: StaticString = value < 0 ? "-inf" : "inf"
+            return body(name.bytes)
         }
         // Most scores are whole, and printf would take longer than all the rest of a ZRANGE.
         if abs(value) < 0x1p53, Double(Int(value)).bitPattern == value.bitPattern {
-            return text(decimal: Int64(value), body)
+            return withText(decimal: Int64(value), body)
         }
-        printed("%.17g", [value], roomFor: 64, body)
+        withFormatted("%.17g", values: [value], capacity: 64, body)
     }
 
     /// Lends the digits of a whole number to `body`.
     @inline(__always)
-    public static func text<Result>(decimal value: Int64, _ body: (RawSpan) -> Result) -> Result {
+    public static func withText<Result>(decimal value: Int64, _ body: (RawSpan) -> Result) -> Result
+    {
         ByteWriter.withScratch(capacity: 32) { writer in
             writer.write(decimal: Int(value))
             return body(writer.bytes())
@@ -84,7 +85,7 @@ public enum RESPNumber {
     /// Redis does not accept a longer text as a number.
     private static let longTextBytesMax = 5 * 1024
 
-    public static func long(_ text: RawSpan) -> Long? {
+    public static func parseLongDouble(_ text: RawSpan) -> Long? {
         guard text.count < longTextBytesMax else { return nil }
         #if arch(x86_64)
         return unsafe parse(text) { unsafe strtold($0, &$1) }
@@ -94,13 +95,13 @@ public enum RESPNumber {
     }
 
     /// Formats the sum with seventeen decimals and removes trailing zeros.
-    public static func text(_ value: Long, _ body: (RawSpan) -> Void) {
+    public static func withText(of value: Long, _ body: (RawSpan) -> Void) {
         #if arch(x86_64)
         let format = "%.17Lf"
         #else
         let format = "%.17f"
         #endif
-        printed(format, [value], roomFor: longTextBytesMax) { text in
+        withFormatted(format, values: [value], capacity: longTextBytesMax) { text in
             var count = text.count
             if text.contains(UInt8(ascii: ".")) {
                 while text[count - 1] == UInt8(ascii: "0") { count -= 1 }
@@ -125,7 +126,7 @@ public enum RESPNumber {
             return nil
         }
         var copy = [CChar](repeating: 0, count: text.count + 1)
-        for place in 0..<text.count { copy[place] = CChar(truncatingIfNeeded: text[place]) }
+        for index in 0..<text.count { copy[index] = CChar(truncatingIfNeeded: text[index]) }
         return unsafe copy.withUnsafeMutableBufferPointer { copy in
             var end: UnsafeMutablePointer<CChar>? = nil
             errno = 0
@@ -138,16 +139,16 @@ public enum RESPNumber {
         }
     }
 
-    private static func printed(
-        _ format: String, _ values: [any CVarArg], roomFor bytes: Int, _ body: (RawSpan) -> Void
+    private static func withFormatted(
+        _ format: String, values: [any CVarArg], capacity: Int, _ body: (RawSpan) -> Void
     ) {
-        unsafe withUnsafeTemporaryAllocation(byteCount: bytes, alignment: 1) { room in
+        unsafe withUnsafeTemporaryAllocation(byteCount: capacity, alignment: 1) { buffer in
             let count = unsafe withVaList(values) { list in
                 unsafe vsnprintf(
-                    room.baseAddress?.assumingMemoryBound(to: CChar.self), bytes, format, list)
+                    buffer.baseAddress?.assumingMemoryBound(to: CChar.self), capacity, format, list)
             }
-            let shown = min(Int(count), bytes - 1)
-            unsafe body(room.bytes.extracting(..<shown))
+            let shown = min(Int(count), capacity - 1)
+            unsafe body(buffer.bytes.extracting(..<shown))
         }
     }
 }

@@ -1,6 +1,6 @@
 import Safety
 
-/// Reads commands as Redis clients send them: an array of bulk strings, or a line of words.
+/// Reads commands as Redis clients send them: an array of bulk strings, or an inline command.
 ///
 /// The parser is plain data. It records its progress as offsets from the command's first byte.
 /// Nearly all commands arrive whole and are read in one pass. If a command arrives in pieces, the
@@ -29,14 +29,14 @@ public struct RESPRequestParser: BitwiseCopyable {
     /// Continues to parse the command at the start of `bytes`. The list is emptied when a command
     /// begins and complete when it ends.
     public mutating func parse(
-        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArgumentRanges
     ) -> Step {
         if left < 0 {
             arguments.removeAll()
             guard bytes.first == UInt8(ascii: "*"),
-                let (count, next) = RESPLength.short(bytes, at: 1), count > 0,
+                let (count, next) = RESPLength.parseShort(bytes, at: 1), count > 0,
                 count <= limits.argumentsMax
-            else { return beginUnusual(bytes, limits, into: &arguments) }
+            else { return parseSlowPath(bytes, limits, into: &arguments) }
             at = next
             left = count
             readShortArguments(bytes, limits, into: &arguments)
@@ -47,23 +47,24 @@ public struct RESPRequestParser: BitwiseCopyable {
 
     /// Begins a command that does not start with the header of a short array.
     @inline(never)
-    private mutating func beginUnusual(
-        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
+    private mutating func parseSlowPath(
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArgumentRanges
     ) -> Step {
         guard bytes.count > 0 else { return .needMore(bytes: 1) }
         if bytes[0] != UInt8(ascii: "*") {
-            return line(bytes, limits, into: &arguments)
+            return parseInlineCommand(bytes, limits, into: &arguments)
         }
-        switch RESPRequestParser.lineEnd(bytes, from: 1) {
+        switch RESPRequestParser.findLineEnd(bytes, from: 1) {
         case .missing(let isTooLong):
             return isTooLong ? .violation(.longArrayLine) : .needMore(bytes: 1)
         case .at(let end):
             guard
-                let count = RESPNumber.integer(bytes.extracting(1..<end)),
+                let count = RESPNumber.parseInteger(bytes.extracting(1..<end)),
                 count <= 1024 * 1024
             else { return .violation(.arrayLength) }
             if count > limits.argumentsMax {
-                return .violation(limits.isStrangers ? .strangersArray : .arrayLength)
+                return .violation(
+                    limits.isUnauthenticated ? .unauthenticatedArrayLength : .arrayLength)
             }
             at = end + 2
             guard count > 0 else { return .command(bytes: at) }
@@ -75,16 +76,16 @@ public struct RESPRequestParser: BitwiseCopyable {
     /// Reads arguments as long as they are short, complete and within the limits.
     @inline(always)
     private mutating func readShortArguments(
-        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArgumentRanges
     ) {
         var at = at
         var left = left
         while left > 0, at < bytes.count, bytes[at] == UInt8(ascii: "$"),
-            let (length, next) = RESPLength.short(bytes, at: at &+ 1),
+            let (length, next) = RESPLength.parseShort(bytes, at: at &+ 1),
             length <= limits.bulkBytesMax, next &+ length <= limits.requestBytesMax,
             next &+ length &+ 2 <= bytes.count
         {
-            arguments.append(next, length)
+            arguments.append(start: next, length: length)
             at = next &+ length &+ 2
             left &-= 1
         }
@@ -94,7 +95,7 @@ public struct RESPRequestParser: BitwiseCopyable {
 
     @inline(never)
     private mutating func readArguments(
-        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArgumentRanges
     ) -> Step {
         while left > 0 {
             if bulk < 0 {
@@ -103,16 +104,17 @@ public struct RESPRequestParser: BitwiseCopyable {
                 guard at < bytes.count else { return .needMore(bytes: 1) }
                 let first = bytes[at]
                 guard first == UInt8(ascii: "$") else { return .violation(.notABulk(first)) }
-                switch RESPRequestParser.lineEnd(bytes, from: at + 1) {
+                switch RESPRequestParser.findLineEnd(bytes, from: at + 1) {
                 case .missing(let isTooLong):
                     return isTooLong ? .violation(.longBulkLine) : .needMore(bytes: 1)
                 case .at(let end):
                     guard
-                        let length = RESPNumber.integer(bytes.extracting(at + 1..<end)),
+                        let length = RESPNumber.parseInteger(bytes.extracting(at + 1..<end)),
                         length >= 0, length <= 512 << 20
                     else { return .violation(.bulkLength) }
                     if length > limits.bulkBytesMax || Int(length) + end > limits.requestBytesMax {
-                        return .violation(limits.isStrangers ? .strangersBulk : .bulkLength)
+                        return .violation(
+                            limits.isUnauthenticated ? .unauthenticatedBulkLength : .bulkLength)
                     }
                     at = end + 2
                     bulk = Int(length)
@@ -121,7 +123,7 @@ public struct RESPRequestParser: BitwiseCopyable {
             let end = at + bulk + 2
             guard end <= bytes.count else { return .needMore(bytes: end - bytes.count) }
             // Like Redis, skips the two closing bytes without checking them.
-            arguments.append(at, bulk)
+            arguments.append(start: at, length: bulk)
             at = end
             bulk = -1
             left -= 1
@@ -138,7 +140,7 @@ public struct RESPRequestParser: BitwiseCopyable {
 
     /// Finds the end of a length line: a carriage return with at least one byte after it.
     @inline(__always)
-    private static func lineEnd(_ bytes: RawSpan, from start: Int) -> LineEnd {
+    private static func findLineEnd(_ bytes: RawSpan, from start: Int) -> LineEnd {
         var end = start
         // A length has few digits, so only invalid input reaches the bound.
         let bound = min(bytes.count, start + RESPLimits.lineBytesMax)
@@ -148,8 +150,8 @@ public struct RESPRequestParser: BitwiseCopyable {
     }
 
     /// Parses an inline command. An empty line between commands is skipped on every port.
-    private mutating func line(
-        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
+    private mutating func parseInlineCommand(
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArgumentRanges
     ) -> Step {
         var end = 0
         let bound = min(bytes.count, RESPLimits.lineBytesMax + 1)
@@ -169,7 +171,7 @@ public struct RESPRequestParser: BitwiseCopyable {
         guard text.count == 0 || limits.allowsInline else {
             return .violation(.notAnArray(bytes[0]))
         }
-        guard RESPLine.split(text, into: &arguments) else {
+        guard RESPInlineCommand.split(text, into: &arguments) else {
             return .violation(.unbalancedQuotes)
         }
         return .command(bytes: end + 1)
@@ -179,7 +181,7 @@ public struct RESPRequestParser: BitwiseCopyable {
 /// A protocol error that ends the connection.
 public enum RESPViolation: Equatable, Sendable {
     case arrayLength, bulkLength
-    case strangersArray, strangersBulk
+    case unauthenticatedArrayLength, unauthenticatedBulkLength
     case longArrayLine, longBulkLine, longLine
     case unbalancedQuotes
     case notABulk(UInt8)
@@ -187,60 +189,60 @@ public enum RESPViolation: Equatable, Sendable {
 
     /// The whole reply.
     public func write(into out: inout RESPWriter) {
-        out.begin(error: "ERR Protocol error: ")
+        out.beginError("ERR Protocol error: ")
         switch self {
-        case .arrayLength: out.add("invalid multibulk length")
-        case .bulkLength: out.add("invalid bulk length")
-        case .strangersArray: out.add("unauthenticated multibulk length")
-        case .strangersBulk: out.add("unauthenticated bulk length")
-        case .longArrayLine: out.add("too big mbulk count string")
-        case .longBulkLine: out.add("too big bulk count string")
-        case .longLine: out.add("too big inline request")
-        case .unbalancedQuotes: out.add("unbalanced quotes in request")
+        case .arrayLength: out.writeRaw("invalid multibulk length")
+        case .bulkLength: out.writeRaw("invalid bulk length")
+        case .unauthenticatedArrayLength: out.writeRaw("unauthenticated multibulk length")
+        case .unauthenticatedBulkLength: out.writeRaw("unauthenticated bulk length")
+        case .longArrayLine: out.writeRaw("too big mbulk count string")
+        case .longBulkLine: out.writeRaw("too big bulk count string")
+        case .longLine: out.writeRaw("too big inline request")
+        case .unbalancedQuotes: out.writeRaw("unbalanced quotes in request")
         case .notABulk(let byte):
-            out.add("expected '$', got '")
-            out.addPrintable(byte)
-            out.add("'")
+            out.writeRaw("expected '$', got '")
+            out.writePrintable(byte)
+            out.writeRaw("'")
         case .notAnArray(let byte):
-            out.add("expected '*', got '")
-            out.addPrintable(byte)
-            out.add("'")
+            out.writeRaw("expected '*', got '")
+            out.writePrintable(byte)
+            out.writeRaw("'")
         }
         out.endLine()
     }
 }
 
-/// The arguments of one command, as ranges from the command's first byte. Words that had to be
+/// The arguments of one command, as ranges from the command's first byte. Arguments that had to be
 /// unquoted are stored in the list's own buffer instead.
 ///
 /// The list is reused for every command, so it does not allocate in steady state.
 ///
 /// It is safe because it owns its memory, and checks each index.
 @safe
-public struct RESPArguments: ~Copyable {
+public struct RESPArgumentRanges: ~Copyable {
     private var ranges: UnsafeMutablePointer<ByteRange>
     private var capacity = 16
     public private(set) var count = 0
-    /// Words of a line, unquoted.
-    private var words: UnsafeMutableRawPointer? = nil
-    private var wordsCount = 0
-    private var wordsCapacity = 0
+    /// The arguments of an inline command, unquoted.
+    private var inlineBytes: UnsafeMutableRawPointer? = nil
+    private var inlineCount = 0
+    private var inlineCapacity = 0
 
     public init() { unsafe ranges = .allocate(capacity: capacity) }
 
     deinit {
         unsafe ranges.deallocate()
-        unsafe words?.deallocate()
+        unsafe inlineBytes?.deallocate()
     }
 
     @inline(__always)
     public mutating func removeAll() {
         count = 0
-        wordsCount = 0
+        inlineCount = 0
     }
 
     @inline(__always)
-    public mutating func append(_ start: Int, _ length: Int) {
+    public mutating func append(start: Int, length: Int) {
         if _slowPath(count == capacity) { grow() }
         unsafe ranges[count] = ByteRange(
             start: UInt32(truncatingIfNeeded: start), count: UInt32(truncatingIfNeeded: length))
@@ -249,44 +251,45 @@ public struct RESPArguments: ~Copyable {
 
     /// An argument, when the command's first byte is at `base`.
     @inlinable @inline(__always)
-    public func bytes(_ number: Int, of base: UnsafeRawPointer) -> UnsafeRawBufferPointer {
-        let range = range(number)
-        let start = unsafe wordsBase ?? base
+    public func bytes(at index: Int, base: UnsafeRawPointer) -> UnsafeRawBufferPointer {
+        let range = range(at: index)
+        let start = unsafe inlineBase ?? base
         return unsafe UnsafeRawBufferPointer(
             start: start + Int(range.start), count: Int(range.count))
     }
 
     /// All arguments, when the command's first byte is at `base`. Valid until the list changes.
     @inline(__always) @_lifetime(immortal)
-    public func words(of base: UnsafeRawPointer) -> RESPWords {
-        unsafe RESPWords(ranges, wordsBase ?? base, count: count)
+    public func arguments(base: UnsafeRawPointer) -> RESPArguments {
+        unsafe RESPArguments(ranges, inlineBase ?? base, count: count)
     }
 
     @usableFromInline
-    func range(_ number: Int) -> ByteRange {
-        checkIndex(number, count: count)
-        return unsafe ranges[number]
+    func range(at index: Int) -> ByteRange {
+        checkIndex(index, count: count)
+        return unsafe ranges[index]
     }
 
     /// Non-nil if the arguments come from an inline command.
     @usableFromInline
-    var wordsBase: UnsafeRawPointer? {
-        wordsCount > 0 ? unsafe UnsafeRawPointer(words) : nil
+    var inlineBase: UnsafeRawPointer? {
+        inlineCount > 0 ? unsafe UnsafeRawPointer(inlineBytes) : nil
     }
 
-    /// Reserves room for the words of a line, plus one byte so that the buffer is never empty.
-    mutating func beginWords(_ bytes: Int) {
-        if bytes + 1 > wordsCapacity {
-            unsafe words?.deallocate()
-            wordsCapacity = max(bytes + 1, 256)
-            unsafe words = .allocate(byteCount: wordsCapacity, alignment: 8)
+    /// Reserves space for the arguments of an inline command, plus one byte so that the buffer is
+    /// never empty.
+    mutating func reserveInlineBytes(_ bytes: Int) {
+        if bytes + 1 > inlineCapacity {
+            unsafe inlineBytes?.deallocate()
+            inlineCapacity = max(bytes + 1, 256)
+            unsafe inlineBytes = .allocate(byteCount: inlineCapacity, alignment: 8)
         }
-        wordsCount = bytes + 1
+        inlineCount = bytes + 1
     }
 
-    mutating func setWordByte(_ byte: UInt8, at place: Int) {
-        checkIndex(place, count: wordsCount)
-        unsafe words!.storeBytes(of: byte, toByteOffset: place, as: UInt8.self)
+    mutating func setInlineByte(_ byte: UInt8, at offset: Int) {
+        checkIndex(offset, count: inlineCount)
+        unsafe inlineBytes!.storeBytes(of: byte, toByteOffset: offset, as: UInt8.self)
     }
 
     @inline(never)

@@ -28,18 +28,18 @@ public indirect enum RESPValue: Equatable, Sendable {
             (.push(let a), .push(let b)):
             a == b
         case (.null, .null): true
-        case (.map(let a), .map(let b)): same(a, b)
+        case (.map(let a), .map(let b)): areEqual(a, b)
         case (.double(let a, _), .double(let b, _)): a == b || (a.isNaN && b.isNaN)
         case (.boolean(let a), .boolean(let b)): a == b
         case (.verbatim(let kind, let a), .verbatim(let otherKind, let b)):
             kind == otherKind && a == b
         case (.attribute(let a, let of), .attribute(let b, let otherOf)):
-            same(a, b) && of == otherOf
+            areEqual(a, b) && of == otherOf
         default: false
         }
     }
 
-    private static func same(
+    private static func areEqual(
         _ one: [(RESPValue, RESPValue)], _ other: [(RESPValue, RESPValue)]
     ) -> Bool {
         one.count == other.count && zip(one, other).allSatisfy { $0 == $1 }

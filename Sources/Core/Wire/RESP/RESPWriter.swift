@@ -9,7 +9,7 @@ import Safety
 /// The writer counts the memory of long output itself, so no command has to. If it is refused
 /// memory, it is *full*: it ignores all writes until `dropReply`.
 ///
-/// It is safe because it owns its buffer, reserves room before each write, and checks each offset.
+/// It is safe because it owns its buffer, reserves space before each write, and checks each offset.
 @safe
 public struct RESPWriter: ~Copyable {
     /// 2 or 3: what the client asked for with HELLO.
@@ -19,7 +19,7 @@ public struct RESPWriter: ~Copyable {
     /// The capacity, or -1 while the writer is full.
     private var limit: Int
     private let budget: Budget?
-    /// The writer becomes full if its output would pass this length, or its budget has no room.
+    /// The writer becomes full if its output would pass this length, or its budget is used up.
     /// 0: it never does, and its memory is counted even beyond the budget.
     public var countMax = 0
     /// Whether it was `countMax` that last made the writer full.
@@ -35,8 +35,8 @@ public struct RESPWriter: ~Copyable {
     /// Only the excess is counted.
     public static var keptBytesMax: Int { 256 * 1024 }
 
-    /// Counts more bytes, or fewer if the number is negative. False: there is no room, and they are
-    /// not needed.
+    /// Counts more bytes, or fewer if the number is negative. False: the budget is used up, and
+    /// `isNeeded` is false.
     public typealias Budget = (_ bytes: Int, _ isNeeded: Bool) -> Bool
 
     /// A value to send after the first `at` written bytes. It is opaque to the writer.
@@ -123,7 +123,7 @@ public struct RESPWriter: ~Copyable {
 
     /// Appends a value by reference. Part of the same reply must be written first, so that `rewind`
     /// can tell which reply the value belongs to.
-    public mutating func insert(_ value: AnyObject, _ range: Range<Int>) {
+    public mutating func insertReference(to value: AnyObject, range: Range<Int>) {
         if isFull { return }
         inserts.append(Insert(at: count, value: value, range: range))
         isPlain = false
@@ -143,8 +143,8 @@ public struct RESPWriter: ~Copyable {
         count -= end - start
         guard !inserts.isEmpty else { return }
         inserts.removeAll { $0.at > start && $0.at <= end }
-        for place in inserts.indices where inserts[place].at > end {
-            inserts[place].at -= end - start
+        for index in inserts.indices where inserts[index].at > end {
+            inserts[index].at -= end - start
         }
     }
 
@@ -152,202 +152,208 @@ public struct RESPWriter: ~Copyable {
 
     /// `+text`
     @inline(__always)
-    public mutating func simple(_ text: StaticString) {
+    public mutating func writeSimpleString(_ text: StaticString) {
         let size = text.utf8CodeUnitCount
-        guard let room = unsafe reserve(size + 3) else { return }
-        unsafe room[0] = UInt8(ascii: "+")
-        unsafe memcpy(room + 1, text.utf8Start, size)
-        unsafe room[size + 1] = 0x0D
-        unsafe room[size + 2] = 0x0A
+        guard let destination = unsafe reserve(size + 3) else { return }
+        unsafe destination[0] = UInt8(ascii: "+")
+        unsafe memcpy(destination + 1, text.utf8Start, size)
+        unsafe destination[size + 1] = 0x0D
+        unsafe destination[size + 2] = 0x0A
     }
 
     @inline(__always)
-    public mutating func ok() { simple("OK") }
+    public mutating func writeOK() { writeSimpleString("OK") }
 
     /// `-text`; it begins with a word in capitals that says what kind of error it is.
-    public mutating func error(_ text: StaticString) {
-        begin(error: text)
+    public mutating func writeError(_ text: StaticString) {
+        beginError(text)
         endLine()
     }
 
     /// Begins an error that is written in parts. `endLine` ends it.
-    public mutating func begin(error text: StaticString) {
-        noteError()
-        add(byte: UInt8(ascii: "-"))
-        add(text)
+    public mutating func beginError(_ text: StaticString) {
+        markErrorStart()
+        writeRaw(byte: UInt8(ascii: "-"))
+        writeRaw(text)
     }
 
     /// Adds a complete reply, which may be an error.
     @inline(__always)
-    public mutating func add(reply: RawSpan) {
-        if reply.first == UInt8(ascii: "-") { noteError() }
-        add(reply)
+    public mutating func writeEncodedReply(_ reply: RawSpan) {
+        if reply.first == UInt8(ascii: "-") { markErrorStart() }
+        writeRaw(reply)
     }
 
     /// Adds a complete error, with its `-` and the end of its line.
-    public mutating func add(error: String) {
-        noteError()
-        add(error)
+    public mutating func writeEncodedError(_ error: String) {
+        markErrorStart()
+        writeRaw(error)
     }
 
     @inline(never)
-    private mutating func noteError() {
+    private mutating func markErrorStart() {
         if errorStart == nil { errorStart = count }
         isPlain = false
     }
 
-    public mutating func add(_ text: StaticString) {
+    public mutating func writeRaw(_ text: StaticString) {
         let size = text.utf8CodeUnitCount
-        guard let room = unsafe reserve(size) else { return }
-        unsafe memcpy(room, text.utf8Start, size)
+        guard let destination = unsafe reserve(size) else { return }
+        unsafe memcpy(destination, text.utf8Start, size)
     }
 
-    public mutating func add(_ bytes: RawSpan) {
+    public mutating func writeRaw(_ bytes: RawSpan) {
         guard let start = unsafe bytes.unsafeBuffer.baseAddress,
-            let room = unsafe reserve(bytes.count)
+            let destination = unsafe reserve(bytes.count)
         else { return }
-        unsafe memcpy(room, start, bytes.count)
+        unsafe memcpy(destination, start, bytes.count)
     }
 
-    public mutating func add(_ text: String) {
-        text.withBytes { add($0) }
+    public mutating func writeRaw(_ text: String) {
+        text.withBytes { writeRaw($0) }
     }
 
-    public mutating func add(_ bytes: [UInt8]) { add(bytes.bytes) }
+    public mutating func writeRaw(_ bytes: [UInt8]) { writeRaw(bytes.bytes) }
 
     /// For stored bytes, which no span lends.
     @inline(__always)
-    public mutating func add(_ stored: UnsafeRawBufferPointer) {
-        unsafe add(stored.bytes)
+    public mutating func writeRaw(_ stored: UnsafeRawBufferPointer) {
+        unsafe writeRaw(stored.bytes)
     }
 
-    public mutating func add(byte: UInt8) {
-        if let room = unsafe reserve(1) { unsafe room[0] = byte }
+    public mutating func writeRaw(byte: UInt8) {
+        if let destination = unsafe reserve(1) { unsafe destination[0] = byte }
     }
 
     /// Adds a byte from a client to the line. CR, LF and NUL are replaced by a space.
-    public mutating func addPrintable(_ byte: UInt8) {
-        add(byte: byte == 0x0D || byte == 0x0A || byte == 0 ? 0x20 : byte)
+    public mutating func writePrintable(_ byte: UInt8) {
+        writeRaw(byte: byte == 0x0D || byte == 0x0A || byte == 0 ? 0x20 : byte)
     }
 
-    public mutating func addPrintable(_ bytes: RawSpan) {
-        for place in 0..<bytes.count { addPrintable(bytes[place]) }
+    public mutating func writePrintable(_ bytes: RawSpan) {
+        for index in 0..<bytes.count { writePrintable(bytes[index]) }
     }
 
-    public mutating func add(decimal number: Int64) {
-        if number < 0 { add(byte: UInt8(ascii: "-")) }
+    public mutating func writeRaw(decimal number: Int64) {
+        if number < 0 { writeRaw(byte: UInt8(ascii: "-")) }
         let before = count
-        guard let room = unsafe reserve(Self.headBytesMax) else { return }
-        var writer = unsafe ByteWriter(room, capacity: Self.headBytesMax)
+        guard let destination = unsafe reserve(Self.headBytesMax) else { return }
+        var writer = unsafe ByteWriter(destination, capacity: Self.headBytesMax)
         writer.write(decimal: number.magnitude)
         count = before + writer.count
     }
 
     @inline(__always)
     public mutating func endLine() {
-        guard let room = unsafe reserve(2) else { return }
-        unsafe room[0] = 0x0D
-        unsafe room[1] = 0x0A
+        guard let destination = unsafe reserve(2) else { return }
+        unsafe destination[0] = 0x0D
+        unsafe destination[1] = 0x0A
     }
 
     /// `:number`
     @inline(__always)
-    public mutating func integer(_ number: Int64) { head(UInt8(ascii: ":"), number) }
+    public mutating func writeInteger(_ number: Int64) { writeHead(UInt8(ascii: ":"), number) }
 
     @inline(__always)
-    public mutating func integer(_ number: Int) { integer(Int64(number)) }
+    public mutating func writeInteger(_ number: Int) { writeInteger(Int64(number)) }
 
-    public mutating func boolean(_ value: Bool) { integer(value ? 1 : 0) }
+    public mutating func writeBoolean(_ value: Bool) { writeInteger(value ? 1 : 0) }
 
     /// `$length`, the bytes.
     @inline(__always)
-    public mutating func bulk(_ bytes: RawSpan) {
+    public mutating func writeBulk(_ bytes: RawSpan) {
         let size = bytes.count
         let before = count
-        guard let place = unsafe reserve(size + 2 + Self.headBytesMax) else { return }
-        let head = unsafe Self.writeHead(UInt8(ascii: "$"), UInt64(size), to: place)
-        let room = unsafe place + head
-        if let start = unsafe bytes.unsafeBuffer.baseAddress { unsafe memcpy(room, start, size) }
-        unsafe room[size] = 0x0D
-        unsafe room[size + 1] = 0x0A
+        guard let headStart = unsafe reserve(size + 2 + Self.headBytesMax) else { return }
+        let head = unsafe Self.encodeHead(UInt8(ascii: "$"), UInt64(size), to: headStart)
+        let destination = unsafe headStart + head
+        if let start = unsafe bytes.unsafeBuffer.baseAddress {
+            unsafe memcpy(destination, start, size)
+        }
+        unsafe destination[size] = 0x0D
+        unsafe destination[size + 1] = 0x0A
         count = before + head + size + 2
     }
 
-    public mutating func bulk(_ text: StaticString) {
-        bulk(text.bytes)
+    public mutating func writeBulk(_ text: StaticString) {
+        writeBulk(text.bytes)
     }
 
-    public mutating func bulk(_ text: String) {
-        text.withBytes { bulk($0) }
+    public mutating func writeBulk(_ text: String) {
+        text.withBytes { writeBulk($0) }
     }
 
-    public mutating func bulk(_ bytes: [UInt8]) { bulk(bytes.bytes) }
+    public mutating func writeBulk(_ bytes: [UInt8]) { writeBulk(bytes.bytes) }
 
     /// For stored bytes, which no span lends.
     @inline(__always)
-    public mutating func bulk(_ stored: UnsafeRawBufferPointer) {
-        unsafe bulk(stored.bytes)
+    public mutating func writeBulk(_ stored: UnsafeRawBufferPointer) {
+        unsafe writeBulk(stored.bytes)
     }
 
     /// A whole number as a string.
-    public mutating func bulk(decimal number: Int64) {
-        let digits = ByteWriter.decimalDigits(of: number.magnitude) + (number < 0 ? 1 : 0)
-        head(UInt8(ascii: "$"), Int64(digits))
-        add(decimal: number)
+    public mutating func writeBulk(decimal number: Int64) {
+        let digits = ByteWriter.decimalDigitCount(of: number.magnitude) + (number < 0 ? 1 : 0)
+        writeHead(UInt8(ascii: "$"), Int64(digits))
+        writeRaw(decimal: number)
         endLine()
     }
 
-    /// The head of a bulk string. Write exactly `size` bytes next, with `room`.
-    public mutating func beginBulk(_ size: Int) { head(UInt8(ascii: "$"), Int64(size)) }
+    /// The head of a bulk string. Write exactly `size` bytes next, with `appendUninitialized`.
+    public mutating func beginBulk(_ size: Int) { writeHead(UInt8(ascii: "$"), Int64(size)) }
 
     /// Appends `size` bytes, which the caller must fill at once. Nil: the writer is full.
     @unsafe
-    public mutating func room(_ size: Int) -> UnsafeMutableRawBufferPointer? {
-        guard let room = unsafe reserve(size) else { return nil }
-        return unsafe UnsafeMutableRawBufferPointer(start: room, count: size)
+    public mutating func appendUninitialized(_ size: Int) -> UnsafeMutableRawBufferPointer? {
+        guard let destination = unsafe reserve(size) else { return nil }
+        return unsafe UnsafeMutableRawBufferPointer(start: destination, count: size)
     }
 
     /// Writes a null: `_` in RESP3, a null bulk string in RESP2.
     @inline(__always)
-    public mutating func null() { add(version == 3 ? "_\r\n" : "$-1\r\n") }
+    public mutating func writeNull() { writeRaw(version == 3 ? "_\r\n" : "$-1\r\n") }
 
     /// Writes a null: `_` in RESP3, a null array in RESP2.
-    public mutating func nullArray() { add(version == 3 ? "_\r\n" : "*-1\r\n") }
+    public mutating func writeNullArray() { writeRaw(version == 3 ? "_\r\n" : "*-1\r\n") }
 
-    public mutating func array(_ count: Int) { head(UInt8(ascii: "*"), Int64(count)) }
+    public mutating func beginArray(_ count: Int) { writeHead(UInt8(ascii: "*"), Int64(count)) }
 
-    public mutating func map(_ pairs: Int) {
-        if version == 3 { head(UInt8(ascii: "%"), Int64(pairs)) } else { array(pairs * 2) }
+    public mutating func beginMap(_ pairs: Int) {
+        if version == 3 {
+            writeHead(UInt8(ascii: "%"), Int64(pairs))
+        } else {
+            beginArray(pairs * 2)
+        }
     }
 
-    public mutating func set(_ count: Int) {
-        if version == 3 { head(UInt8(ascii: "~"), Int64(count)) } else { array(count) }
+    public mutating func beginSet(_ count: Int) {
+        if version == 3 { writeHead(UInt8(ascii: "~"), Int64(count)) } else { beginArray(count) }
     }
 
-    public mutating func push(_ count: Int) {
-        if version == 3 { head(UInt8(ascii: ">"), Int64(count)) } else { array(count) }
+    public mutating func beginPush(_ count: Int) {
+        if version == 3 { writeHead(UInt8(ascii: ">"), Int64(count)) } else { beginArray(count) }
     }
 
-    public mutating func double(_ value: Double) {
+    public mutating func writeDouble(_ value: Double) {
         let version = version
-        RESPNumber.text(value) { text in
+        RESPNumber.withText(of: value) { text in
             if version == 3 {
-                add(byte: UInt8(ascii: ","))
-                add(text)
+                writeRaw(byte: UInt8(ascii: ","))
+                writeRaw(text)
                 endLine()
             } else {
-                bulk(text)
+                writeBulk(text)
             }
         }
     }
 
     /// A verbatim string. `kind` is `txt` or `mkd`.
-    public mutating func verbatim(_ kind: StaticString, _ text: String) {
-        guard version == 3 else { return bulk(text) }
-        head(UInt8(ascii: "="), Int64(text.utf8.count + 4))
-        add(kind)
-        add(byte: UInt8(ascii: ":"))
-        add(text)
+    public mutating func writeVerbatim(_ kind: StaticString, _ text: String) {
+        guard version == 3 else { return writeBulk(text) }
+        writeHead(UInt8(ascii: "="), Int64(text.utf8.count + 4))
+        writeRaw(kind)
+        writeRaw(byte: UInt8(ascii: ":"))
+        writeRaw(text)
         endLine()
     }
 
@@ -356,35 +362,35 @@ public struct RESPWriter: ~Copyable {
     /// Inserts the header of an array of `count` values at `start`.
     public mutating func insertArrayHead(_ count: Int, at start: Int) {
         let before = self.count
-        array(count)
+        beginArray(count)
         moveTail(from: before, to: start)
     }
 
     /// Inserts the header of a set of `count` values at `start`.
     public mutating func insertSetHead(_ count: Int, at start: Int) {
         let before = self.count
-        set(count)
+        beginSet(count)
         moveTail(from: before, to: start)
     }
 
     /// Inserts the header of a SCAN reply at `start`.
-    public mutating func insertScanHead(cursor: UInt64, _ count: Int, at start: Int) {
+    public mutating func insertScanHead(cursor: UInt64, count: Int, at start: Int) {
         let before = self.count
-        array(2)
-        let digits = ByteWriter.decimalDigits(of: cursor)
-        head(UInt8(ascii: "$"), Int64(digits))
-        guard let room = unsafe reserve(digits) else { return }
-        var writer = unsafe ByteWriter(room, capacity: digits)
+        beginArray(2)
+        let digits = ByteWriter.decimalDigitCount(of: cursor)
+        writeHead(UInt8(ascii: "$"), Int64(digits))
+        guard let destination = unsafe reserve(digits) else { return }
+        var writer = unsafe ByteWriter(destination, capacity: digits)
         writer.write(decimal: cursor)
         endLine()
-        array(count)
+        beginArray(count)
         moveTail(from: before, to: start)
     }
 
     /// Drops the reply that began at offset `start`, and writes an error instead.
-    public mutating func replace(from start: Int, withError text: StaticString) {
+    public mutating func replaceReply(from start: Int, withError text: StaticString) {
         rewind(to: start)
-        error(text)
+        writeError(text)
     }
 
     /// Moves the last few bytes, from offset `before` on, to offset `start`.
@@ -392,7 +398,7 @@ public struct RESPWriter: ~Copyable {
         let size = count - before
         guard before > start, size <= 128 else { return }
         invariant(start >= 0 && size >= 0, "a writer has not so many bytes")
-        for place in inserts.indices where inserts[place].at > start { inserts[place].at += size }
+        for index in inserts.indices where inserts[index].at > start { inserts[index].at += size }
         unsafe withUnsafeTemporaryAllocation(byteCount: 128, alignment: 1) { kept in
             unsafe memcpy(kept.baseAddress.unsafelyUnwrapped, base + before, size)
             unsafe memmove(base + start + size, base + start, before - start)
@@ -400,39 +406,39 @@ public struct RESPWriter: ~Copyable {
         }
     }
 
-    // MARK: Room
+    // MARK: Capacity
 
     @inline(__always)
-    private mutating func head(_ mark: UInt8, _ number: Int64) {
+    private mutating func writeHead(_ typeByte: UInt8, _ number: Int64) {
         if number >= 0, number < 10 {
-            guard let room = unsafe reserve(4) else { return }
-            unsafe room[0] = mark
-            unsafe room[1] = 0x30 &+ UInt8(truncatingIfNeeded: number)
-            unsafe room[2] = 0x0D
-            unsafe room[3] = 0x0A
+            guard let destination = unsafe reserve(4) else { return }
+            unsafe destination[0] = typeByte
+            unsafe destination[1] = 0x30 &+ UInt8(truncatingIfNeeded: number)
+            unsafe destination[2] = 0x0D
+            unsafe destination[3] = 0x0A
             return
         }
         guard number >= 0 else {
-            add(byte: mark)
-            add(decimal: number)
+            writeRaw(byte: typeByte)
+            writeRaw(decimal: number)
             return endLine()
         }
         let before = count
-        guard let room = unsafe reserve(Self.headBytesMax) else { return }
-        count = unsafe before + Self.writeHead(mark, UInt64(number), to: room)
+        guard let destination = unsafe reserve(Self.headBytesMax) else { return }
+        count = unsafe before + Self.encodeHead(typeByte, UInt64(number), to: destination)
     }
 
-    /// Room for the type byte, the digits and CRLF, plus the extra bytes that are stored together
+    /// Space for the type byte, the digits and CRLF, plus the extra bytes that are stored together
     /// with the last digit.
     private static let headBytesMax = 32
 
     /// Writes a header and returns its length.
     @inline(__always)
-    private static func writeHead(
-        _ mark: UInt8, _ number: UInt64, to room: UnsafeMutablePointer<UInt8>
+    private static func encodeHead(
+        _ typeByte: UInt8, _ number: UInt64, to destination: UnsafeMutablePointer<UInt8>
     ) -> Int {
-        var writer = unsafe ByteWriter(room, capacity: headBytesMax)
-        writer.write(byte: mark)
+        var writer = unsafe ByteWriter(destination, capacity: headBytesMax)
+        writer.write(byte: typeByte)
         writer.write(decimal: number)
         writer.write(byte: 0x0D)
         writer.write(byte: 0x0A)
@@ -442,25 +448,25 @@ public struct RESPWriter: ~Copyable {
     /// Nil: the writer is full.
     @inline(__always)
     private mutating func reserve(_ size: Int) -> UnsafeMutablePointer<UInt8>? {
-        if size > limit &- count, !grow(size) { return nil }
-        let room = unsafe base + count
+        if size > limit &- count, !grow(by: size) { return nil }
+        let destination = unsafe base + count
         count += size
-        return unsafe room
+        return unsafe destination
     }
 
     @inline(never)
-    private mutating func grow(_ size: Int) -> Bool {
+    private mutating func grow(by size: Int) -> Bool {
         if isFull { return false }
         // Spare capacity is counted too, so a large buffer grows in small steps.
         let step = capacity < Self.keptBytesMax ? capacity : capacity / 8
-        let wanted = max(capacity + step, count + size)
-        let more = max(0, wanted - Self.keptBytesMax) - countedBytes
+        let newCapacity = max(capacity + step, count + size)
+        let more = max(0, newCapacity - Self.keptBytesMax) - countedBytes
         isTooLong = countMax > 0 && count + size > countMax
         guard !isTooLong, more == 0 || budget?(more, countMax == 0) != false else {
             limit = -1
             return false
         }
-        resize(to: wanted)
+        resize(to: newCapacity)
         return true
     }
 
@@ -471,13 +477,13 @@ public struct RESPWriter: ~Copyable {
         _ = budget?(countedBytes - before, true)
     }
 
-    private mutating func resize(to wanted: Int) {
+    private mutating func resize(to newCapacity: Int) {
         // For a long reply, `realloc` remaps the pages instead of copying them.
-        guard let resized = unsafe realloc(base, wanted) else {
-            fatalError("no memory for a reply of \(wanted) bytes")
+        guard let resized = unsafe realloc(base, newCapacity) else {
+            fatalError("no memory for a reply of \(newCapacity) bytes")
         }
         unsafe base = resized.assumingMemoryBound(to: UInt8.self)
-        capacity = wanted
-        if !isFull { limit = wanted }
+        capacity = newCapacity
+        if !isFull { limit = newCapacity }
     }
 }

@@ -41,8 +41,8 @@ public enum EventID {
 
     /// Appends one position after the origin or the previous position.
     @inlinable
-    public static func write(
-        _ shard: Int, _ seq: UInt64, isFirst: Bool, into writer: inout ByteWriter
+    public static func writePosition(
+        shard: Int, seq: UInt64, isFirst: Bool, into writer: inout ByteWriter
     ) {
         writer.write(byte: isFirst ? 0x2D : 0x5F)
         writer.write(hex: UInt64(truncatingIfNeeded: shard))
@@ -52,7 +52,8 @@ public enum EventID {
 
     /// Parses an id in the format of `write`; nil for anything else.
     public static func parse(_ text: RawSpan) -> Parsed? {
-        guard text.byteCount > originDigits, let origin = hex(text, 0..<originDigits) else {
+        guard text.byteCount > originDigits, let origin = parseHex(text, in: 0..<originDigits)
+        else {
             return nil
         }
         var parsed = Parsed(origin: origin, positions: [])
@@ -60,14 +61,14 @@ public enum EventID {
         while at < text.byteCount {
             let mark: UInt8 = parsed.positions.isEmpty ? 0x2D : 0x5F
             guard text.byte(at) == mark, parsed.positions.count < shardsMax else { return nil }
-            let shardEnd = digitsEnd(text, at + 1)
+            let shardEnd = hexDigitsEnd(in: text, from: at + 1)
             guard shardEnd < text.byteCount, text.byte(shardEnd) == 0x2E,
                 shardEnd - at - 1 <= shardDigitsMax,
-                let shard = hex(text, at + 1..<shardEnd)
+                let shard = parseHex(text, in: at + 1..<shardEnd)
             else { return nil }
-            let seqEnd = digitsEnd(text, shardEnd + 1)
+            let seqEnd = hexDigitsEnd(in: text, from: shardEnd + 1)
             guard seqEnd - shardEnd - 1 <= seqDigitsMax,
-                let seq = hex(text, shardEnd + 1..<seqEnd)
+                let seq = parseHex(text, in: shardEnd + 1..<seqEnd)
             else { return nil }
             parsed.positions.append(Position(shard: Int(shard), seq: seq))
             at = seqEnd
@@ -75,22 +76,22 @@ public enum EventID {
         return parsed
     }
 
-    private static func digitsEnd(_ text: RawSpan, _ from: Int) -> Int {
+    private static func hexDigitsEnd(in text: RawSpan, from: Int) -> Int {
         var at = from
-        while at < text.byteCount, isDigit(text.byte(at)) { at += 1 }
+        while at < text.byteCount, isLowercaseHexDigit(text.byte(at)) { at += 1 }
         return at
     }
 
-    private static func isDigit(_ byte: UInt8) -> Bool {
+    private static func isLowercaseHexDigit(_ byte: UInt8) -> Bool {
         byte &- 0x30 < 10 || byte &- 0x61 < 6
     }
 
-    private static func hex(_ text: RawSpan, _ range: Range<Int>) -> UInt64? {
+    private static func parseHex(_ text: RawSpan, in range: Range<Int>) -> UInt64? {
         guard !range.isEmpty else { return nil }
         var value: UInt64 = 0
         for at in range {
             let byte = text.byte(at)
-            guard isDigit(byte) else { return nil }
+            guard isLowercaseHexDigit(byte) else { return nil }
             value = value << 4 | UInt64(ByteScan.hexValue(byte))
         }
         return value

@@ -27,7 +27,7 @@ enum SHA1 {
                 words[14] = UInt32(truncatingIfNeeded: bits >> 32)
                 words[15] = UInt32(truncatingIfNeeded: bits)
             }
-            absorb(&words, into: &state)
+            processBlock(&words, into: &state)
         }
         var digest = InlineArray<20, UInt8>(repeating: 0)
         for index in 0..<20 {
@@ -39,7 +39,7 @@ enum SHA1 {
 
     /// Hashes one block. Only the last sixteen words of the schedule are needed, so the schedule is
     /// computed in place.
-    private static func absorb(
+    private static func processBlock(
         _ words: inout InlineArray<16, UInt32>, into state: inout InlineArray<5, UInt32>
     ) {
         var a = state[0]
@@ -48,12 +48,12 @@ enum SHA1 {
         var d = state[3]
         var e = state[4]
         for round in 0..<80 {
-            let place = round & 15
+            let slot = round & 15
             if round >= 16 {
                 let mixed =
                     words[(round + 13) & 15] ^ words[(round + 8) & 15] ^ words[(round + 2) & 15]
-                    ^ words[place]
-                words[place] = rotate(mixed, by: 1)
+                    ^ words[slot]
+                words[slot] = rotateLeft(mixed, by: 1)
             }
             let choice: UInt32
             let constant: UInt32
@@ -71,10 +71,10 @@ enum SHA1 {
                 choice = b ^ c ^ d
                 constant = 0xCA62_C1D6
             }
-            let next = rotate(a, by: 5) &+ choice &+ e &+ constant &+ words[place]
+            let next = rotateLeft(a, by: 5) &+ choice &+ e &+ constant &+ words[slot]
             e = d
             d = c
-            c = rotate(b, by: 30)
+            c = rotateLeft(b, by: 30)
             b = a
             a = next
         }
@@ -85,7 +85,7 @@ enum SHA1 {
         state[4] &+= e
     }
 
-    private static func rotate(_ word: UInt32, by count: UInt32) -> UInt32 {
+    private static func rotateLeft(_ word: UInt32, by count: UInt32) -> UInt32 {
         word << count | word >> (32 - count)
     }
 }

@@ -18,12 +18,14 @@ public enum WebSocketFrame {
     public static let controlFrameBytesMax = 2 + WebSocketReader.controlBytesMax
 
     @inlinable
-    public static func headCount(_ payloadCount: Int) -> Int {
+    public static func headBytes(payloadCount: Int) -> Int {
         payloadCount < 126 ? 2 : payloadCount < 65536 ? 4 : 10
     }
 
     /// The frame header of an unfragmented message. `count` bytes of payload follow.
-    public static func head(_ kind: Kind, _ count: Int, into writer: inout ByteWriter) {
+    public static func writeHead(
+        _ kind: Kind, payloadCount count: Int, into writer: inout ByteWriter
+    ) {
         writer.write(byte: 0x80 | kind.rawValue)
         if count < 126 {
             writer.write(byte: UInt8(count))
@@ -40,20 +42,20 @@ public enum WebSocketFrame {
     }
 
     /// A control frame that echoes the payload of a received one.
-    public static func control(_ kind: Kind, _ payload: RawSpan, into writer: inout ByteWriter) {
+    public static func writeControl(_ kind: Kind, payload: RawSpan, into writer: inout ByteWriter) {
         invariant(payload.count <= WebSocketReader.controlBytesMax, "a control frame too long")
-        head(kind, payload.count, into: &writer)
+        writeHead(kind, payloadCount: payload.count, into: &writer)
         writer.write(payload)
     }
 
     /// A Close frame. Without a code it is empty, as the reply to an empty Close must be.
-    public static func close(
-        _ code: WebSocketCode?, _ reason: StaticString = "", into writer: inout ByteWriter
+    public static func writeClose(
+        _ code: WebSocketCode?, reason: StaticString = "", into writer: inout ByteWriter
     ) {
-        guard let code else { return head(.close, 0, into: &writer) }
+        guard let code else { return writeHead(.close, payloadCount: 0, into: &writer) }
         let count = reason.utf8CodeUnitCount
         invariant(count <= reasonBytesMax, "a reason too long for a close frame")
-        head(.close, 2 + count, into: &writer)
+        writeHead(.close, payloadCount: 2 + count, into: &writer)
         writer.write(byte: UInt8(truncatingIfNeeded: code.rawValue >> 8))
         writer.write(byte: UInt8(truncatingIfNeeded: code.rawValue))
         writer.write(reason)

@@ -18,26 +18,26 @@ public enum WebSocketHandshake {
 
     /// `head` was parsed from `bytes`. The reply declines all offered extensions and subprotocols
     /// by omitting them (RFC 6455 9.1 and 4.2.2).
-    public static func judge(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Verdict {
-        guard head.isUpgrade, namesProtocol(head, bytes) else { return .none }
+    public static func validate(_ head: HTTPRequestHead, in bytes: RawSpan) -> Verdict {
+        guard head.isUpgrade, requestsWebSocket(head, in: bytes) else { return .none }
         // RFC 6455 4.1: an opening is a GET. RFC 9110 7.8 lets any server disregard an upgrade.
         guard head.method == .get else { return .none }
         // With a body, two parsers could disagree on where the frames begin.
         if head.body != .none, head.body != .length(0) { return .refused(.hasBody) }
-        guard let version = head.range(.secWebSocketVersion),
+        guard let version = head.valueRange(of: .secWebSocketVersion),
             bytes.slice(version).equals(self.version)
         else { return .refused(.otherVersion) }
-        guard let key = head.range(.secWebSocketKey), isKey(bytes.slice(key)) else {
+        guard let key = head.valueRange(of: .secWebSocketKey), isValidKey(bytes.slice(key)) else {
             return .refused(.badKey)
         }
         return .open(key: key)
     }
 
     /// Writes the fields of the 101 reply, between the status line and the end of the head.
-    public static func writeAccept(key: RawSpan, into writer: inout ByteWriter) {
-        HTTPReplyHead.field("Upgrade", "websocket", into: &writer)
-        HTTPReplyHead.field("Connection", "Upgrade", into: &writer)
-        HTTPReplyHead.begin("Sec-WebSocket-Accept", into: &writer)
+    public static func writeAcceptFields(key: RawSpan, into writer: inout ByteWriter) {
+        HTTPReplyHead.writeField("Upgrade", "websocket", into: &writer)
+        HTTPReplyHead.writeField("Connection", "Upgrade", into: &writer)
+        HTTPReplyHead.writeFieldName("Sec-WebSocket-Accept", into: &writer)
         var message = InlineArray<60, UInt8>(repeating: 0)
         for index in 0..<keyCount { message[index] = key.byte(index) }
         let suffix: StaticString = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
@@ -54,7 +54,7 @@ public enum WebSocketHandshake {
 
     /// A key is sixteen bytes in base64: 22 characters and two `=`. The four unused bits of the
     /// last character are ignored, because not every client sets them to zero.
-    private static func isKey(_ key: RawSpan) -> Bool {
+    private static func isValidKey(_ key: RawSpan) -> Bool {
         guard key.byteCount == keyCount, key.byte(22) == 0x3D, key.byte(23) == 0x3D else {
             return false
         }
@@ -69,13 +69,15 @@ public enum WebSocketHandshake {
     }
 
     /// Whether one of the Upgrade lines names the protocol.
-    private static func namesProtocol(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Bool {
-        guard let range = head.range(.upgrade) else { return false }
-        guard head.isRepeated(.upgrade) else { return bytes.slice(range).lists("websocket") }
+    private static func requestsWebSocket(_ head: HTTPRequestHead, in bytes: RawSpan) -> Bool {
+        guard let range = head.valueRange(of: .upgrade) else { return false }
+        guard head.isRepeated(.upgrade) else {
+            return bytes.slice(range).containsListToken("websocket")
+        }
         var lines = head.fieldLines
         while let line = lines.next(in: bytes) {
             guard bytes.slice(line.name).equalsIgnoringCase("upgrade") else { continue }
-            if bytes.slice(line.value).lists("websocket") { return true }
+            if bytes.slice(line.value).containsListToken("websocket") { return true }
         }
         return false
     }

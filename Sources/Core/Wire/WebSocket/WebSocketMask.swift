@@ -7,7 +7,7 @@ public struct WebSocketMask: Equatable, Sendable, BitwiseCopyable {
 
     /// Unmasks `count` bytes in place, eight at a time. Then rotates the key for the next bytes of
     /// the payload.
-    public mutating func remove(from start: UnsafeMutableRawPointer, count: Int) {
+    public mutating func unmask(_ start: UnsafeMutableRawPointer, count: Int) {
         let wide = UInt64(key) << 32 | UInt64(key)
         var at = 0
         while at &+ 8 <= count {
@@ -21,7 +21,7 @@ public struct WebSocketMask: Equatable, Sendable, BitwiseCopyable {
             unsafe start.storeBytes(of: byte ^ mask, toByteOffset: at, as: UInt8.self)
             at &+= 1
         }
-        let turn = UInt32(8 &* (count & 3))
-        if turn > 0 { key = key &>> turn | key &<< (32 &- turn) }
+        let rotation = UInt32(8 &* (count & 3))
+        if rotation > 0 { key = key &>> rotation | key &<< (32 &- rotation) }
     }
 }

@@ -47,7 +47,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     /// The length of the current message so far, including all of its current frame.
     private var messageBytes: UInt64 = 0
     private var mask = WebSocketMask(key: 0)
-    private var text = UTF8Progress()
+    private var text = UTF8StreamValidator()
     private var message = Message.none
     private var isInFrame = false
     private var isLastFrame = false
@@ -63,7 +63,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         let bytes = unsafe RawSpan(unsafeBuffer: UnsafeRawBufferPointer(buffer))
         if isInFrame {
             if bytes.count == 0 { return .needMore }
-            return unsafe part(buffer, from: 0)
+            return unsafe readDataPart(buffer, from: 0)
         }
         guard bytes.count > 0 else { return .needMore }
         let first = bytes[0]
@@ -85,7 +85,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         let short = second & 0x7F
         if opcode >= 8 {
             if Int(short) > Self.controlBytesMax { return .violation(.longControl) }
-            return unsafe control(opcode, buffer, count: Int(short))
+            return unsafe readControlFrame(opcode: opcode, buffer, count: Int(short))
         }
         let lengthCount =
             switch short {
@@ -93,9 +93,12 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
             case 127: 8
             default: 0
             }
-        if let fault = longLengthFault(bytes, lengthCount) { return .violation(fault) }
+        if let fault = validateExtendedLength(in: bytes, count: lengthCount) {
+            return .violation(fault)
+        }
         guard bytes.count >= 2 + lengthCount else { return .needMore }
-        let length = lengthCount == 0 ? UInt64(short) : number(bytes, lengthCount)
+        let length =
+            lengthCount == 0 ? UInt64(short) : extendedLength(in: bytes, count: lengthCount)
         let before = opcode == 0 ? messageBytes : 0
         // Checks the announced length against the limit before the payload arrives.
         if length > UInt64(messageBytesMax) || before > UInt64(messageBytesMax) - length {
@@ -103,28 +106,28 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         }
         let headCount = 2 + lengthCount + 4
         guard bytes.count >= headCount else { return .needMore }
-        begin(opcode, isFinal, bytes, headCount)
+        beginDataFrame(opcode: opcode, isFinal: isFinal, bytes: bytes, headCount: headCount)
         frameBytes = length
         messageBytes = before + length
-        return unsafe part(buffer, from: headCount)
+        return unsafe readDataPart(buffer, from: headCount)
     }
 
     // MARK: Data
 
-    private mutating func begin(
-        _ opcode: UInt8, _ isFinal: Bool, _ bytes: RawSpan, _ headCount: Int
+    private mutating func beginDataFrame(
+        opcode: UInt8, isFinal: Bool, bytes: RawSpan, headCount: Int
     ) {
         mask = WebSocketMask(key: bytes.integer(at: headCount - 4))
         isInFrame = true
         isLastFrame = isFinal
         if opcode == 0 { return }
         message = opcode == 1 ? .text : .bytes
-        text = UTF8Progress()
+        text = UTF8StreamValidator()
         isFirstPart = true
     }
 
     /// Returns the available payload of the current frame, from `start` on.
-    private mutating func part(
+    private mutating func readDataPart(
         _ bytes: UnsafeMutableRawBufferPointer, from start: Int
     ) -> WebSocketStep {
         let here = min(bytes.count - start, Self.partBytesMax)
@@ -133,8 +136,8 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         if count > 0 {
             let payload = unsafe UnsafeMutableRawBufferPointer(
                 rebasing: bytes[start..<start + count])
-            unsafe mask.remove(from: payload.baseAddress.unsafelyUnwrapped, count: count)
-            if isText, unsafe !text.take(UnsafeRawBufferPointer(payload).bytes) {
+            unsafe mask.unmask(payload.baseAddress.unsafelyUnwrapped, count: count)
+            if isText, unsafe !text.validate(UnsafeRawBufferPointer(payload).bytes) {
                 return .violation(.badText)
             }
         }
@@ -157,8 +160,8 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
 
     // MARK: Control frames
 
-    private func control(
-        _ opcode: UInt8, _ bytes: UnsafeMutableRawBufferPointer, count: Int
+    private func readControlFrame(
+        opcode: UInt8, _ bytes: UnsafeMutableRawBufferPointer, count: Int
     ) -> WebSocketStep {
         if opcode == 8, count == 1 { return .violation(.halfCode) }
         let headCount = 2 + 4
@@ -167,7 +170,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         var mask = unsafe WebSocketMask(
             key: bytes.loadUnaligned(fromByteOffset: 2, as: UInt32.self))
         let start = unsafe bytes.baseAddress.unsafelyUnwrapped + headCount
-        unsafe mask.remove(from: start, count: count)
+        unsafe mask.unmask(start, count: count)
         let payload = ByteRange(headCount, upTo: end)
         switch opcode {
         case 9: return .ping(payload: payload, consumed: end)
@@ -186,15 +189,15 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     // MARK: Lengths
 
     /// Validates an extended length field of `count` bytes, as far as it has arrived.
-    private func longLengthFault(_ bytes: RawSpan, _ count: Int) -> WebSocketViolation? {
+    private func validateExtendedLength(in bytes: RawSpan, count: Int) -> WebSocketViolation? {
         guard count > 0, bytes.count > 2 else { return nil }
         if count == 8, bytes[2] & 0x80 != 0 { return .lengthTooLong }
         guard bytes.count >= 2 + count else { return nil }
-        let least: UInt64 = count == 2 ? 126 : 65536
-        return number(bytes, count) < least ? .lengthNotMinimal : nil
+        let minimum: UInt64 = count == 2 ? 126 : 65536
+        return extendedLength(in: bytes, count: count) < minimum ? .lengthNotMinimal : nil
     }
 
-    private func number(_ bytes: RawSpan, _ count: Int) -> UInt64 {
+    private func extendedLength(in bytes: RawSpan, count: Int) -> UInt64 {
         var number: UInt64 = 0
         for index in 0..<count { number = number << 8 | UInt64(bytes[2 + index]) }
         return number

@@ -134,7 +134,7 @@ enum APIKeyRoutes {
             }
             shard.deliverAfterReceipts(ticket) { shard, connection, shape in
                 var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
-                HTTPReplyHead.finish(into: &writer)
+                HTTPReplyHead.writeEnd(into: &writer)
                 shard.commit(connection, writer)
             }
         }

@@ -133,7 +133,8 @@ enum HookRoutes {
                 limit = WholeNumber.parse(all.slice(item.value))
             } else if QueryName.isNamed(all.slice(item.name), "owner") {
                 var name = shard.requestScratch
-                guard Percent.decode(all.slice(item.value), as: .query, into: &name) != nil else {
+                guard PercentEncoding.decode(all.slice(item.value), as: .query, into: &name) != nil
+                else {
                     throw RequestRefusal(status: .badRequest, message: .badEscape)
                 }
                 owner = Array(name.bytes())
@@ -158,7 +159,7 @@ enum HookRoutes {
                 return connection.replyBody(shape, answer.status, extras, answer.body, on: &shard)
             }
             var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
-            HTTPReplyHead.finish(into: &writer)
+            HTTPReplyHead.writeEnd(into: &writer)
             shard.commit(connection, writer)
         }
     }

@@ -77,21 +77,21 @@ final class BackupResponse: ResponseProducer {
         if shard.transport.isSecure(connection) { return true }
         if request.isForwarded { return false }
         let fd = shard.transport.fd(of: connection)
-        return PeerAddress.of(fd).isLoopback || SocketAddress.hasEqualEnds(fd)
+        return PeerAddress.of(fd).isLoopback || SocketAddress.hasSameHostAtBothEnds(fd)
     }
 
     static func writeHead(
         _ connection: Connection, _ shape: ReplyShape, bytes: Int?, lost: Int, on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
-        HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
+        HTTPReplyHead.writeField("Content-Type", "application/octet-stream", into: &writer)
+        HTTPReplyHead.writeField("Cache-Control", "no-store", into: &writer)
         if lost > 0 {
             let count = Array("\(lost)".utf8)
-            HTTPReplyHead.field("Lost-Files", count.bytes, into: &writer)
+            HTTPReplyHead.writeField("Lost-Files", count.bytes, into: &writer)
         }
-        if let bytes { HTTPReplyHead.framing(.length(UInt64(bytes)), into: &writer) }
-        HTTPReplyHead.finish(into: &writer)
+        if let bytes { HTTPReplyHead.writeFramingField(.length(UInt64(bytes)), into: &writer) }
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
     }
 }

@@ -43,7 +43,7 @@ enum RestoreRoute {
         }
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         let options = shard.configuration
-        let rules = RestoredOptions.required.map { $0.rule(options[$0]) }
+        let rules = RestoredOptions.required.map { $0.rule(forValue: options[$0]) }
         shard.runOnAllShards(SingleStep { $0.store.keyspace.count(of: ReservedTable.accounts) }) {
             shard, accounts in
             shard.findAnyRecord { shard, result in

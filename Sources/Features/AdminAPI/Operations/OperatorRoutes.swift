@@ -69,11 +69,11 @@ enum OperatorRoutes {
         var text = text
         if connection.refuseBody(shape, bytes: text.utf8.count, on: &shard) { return }
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", contentType, into: &writer)
-        HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
-        if varies { HTTPReplyHead.field("Vary", "Accept", into: &writer) }
-        HTTPReplyHead.framing(.length(UInt64(text.utf8.count)), into: &writer)
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeField("Content-Type", contentType, into: &writer)
+        HTTPReplyHead.writeField("Cache-Control", "no-store", into: &writer)
+        if varies { HTTPReplyHead.writeField("Vary", "Accept", into: &writer) }
+        HTTPReplyHead.writeFramingField(.length(UInt64(text.utf8.count)), into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
         if shape.contains(.headOnly) { return }
         let isWhole = text.withUTF8 {
@@ -98,7 +98,7 @@ enum OperatorRoutes {
         let others = shard.clusterNodes.filter { !$0.isMe }
         let finish = { (shard: inout Shard, answers: [Origin: ConnectionRows]) in
             let node = shard.ownAddress
-            var rows = Array(Problems.rows(shard.currentProblems, node: node).utf8)
+            var rows = Array(Problems.jsonRows(shard.currentProblems, node: node).utf8)
             for other in others { rows += answers[other.origin]?.text ?? [] }
             let body = JSONText(["problems": array(of: rows.dropLast())]).bytes
             shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
@@ -130,7 +130,7 @@ enum OperatorRoutes {
         let prefix = "/admin/connections/".utf8.count
         let name = request.path.extracting(min(prefix, request.path.byteCount)...)
         var writer = scratch
-        guard Percent.decode(name, as: .path, into: &writer) != nil else {
+        guard PercentEncoding.decode(name, as: .path, into: &writer) != nil else {
             return connection.replyError(shape, .badRequest, .badEscape, on: &shard)
         }
         let address = String(decoding: writer.bytes())
@@ -195,7 +195,9 @@ enum OperatorRoutes {
             shard.answer(question) { shard, own in
                 let rows = others.compactMap { answers[$0.origin] }.reduce(own, +)
                 let silent = others.filter { answers[$0.origin] == nil }
-                let body = fields(rows).adding(JSONText(["silent": silent.map(\.address)])).bytes
+                let body = fields(rows).addingFields(
+                    of: JSONText(["silent": silent.map(\.address)])
+                ).bytes
                 shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
             }
         }

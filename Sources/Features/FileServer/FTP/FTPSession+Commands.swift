@@ -18,10 +18,11 @@ extension FTPSession {
         case .feat: reply(.features(hasTLS: shard.transport.hasTLS), on: &shard)
         case .help: reply(.help, on: &shard)
         case .syst: reply(215, "UNIX Type: L8", on: &shard)
-        case .pwd: reply(.folder(folder.absolute, "is the current folder"), on: &shard)
-        case .opts where command.word.hasPrefix("mlst"):
+        case .pwd: reply(.folder(folder.absolute, message: "is the current folder"), on: &shard)
+        case .opts where command.keyword.hasPrefix("mlst"):
             reply(200, "MLST OPTS type;size;modify;", on: &shard)
-        case .opts where command.word == "utf8 on": reply(200, "Names are always UTF-8", on: &shard)
+        case .opts where command.keyword == "utf8 on":
+            reply(200, "Names are always UTF-8", on: &shard)
         case .opts: reply(501, "No such option", on: &shard)
         // Listings need type A. Files are never converted, so SIZE and REST mean the same in both.
         case .type: accept(command, of: ["i", "a", "a n", "l 8"], on: &shard)
@@ -44,7 +45,7 @@ extension FTPSession {
             }
             guard let path = resolve(name, for: .mfmt, on: &shard) else { return }
             let text = String(
-                decoding: "Modify=".utf8 + FTPTime.text(timeMs) + "; ".utf8 + name, as: UTF8.self)
+                decoding: "Modify=".utf8 + FTPTime.format(timeMs) + "; ".utf8 + name, as: UTF8.self)
             FileTree.setFileTime(
                 path, toMs: timeMs, as: credential, on: &shard, then: answer(FTPReply(213, text)))
         case .retr, .stor, .appe, .list, .nlst, .mlsd: beginTransfer(command, on: &shard)
@@ -63,7 +64,8 @@ extension FTPSession {
         switch verb {
         case .mkd:
             FileTree.makeFolder(
-                path, as: who, on: &shard, then: answer(.folder(path.absolute, "is created")))
+                path, as: who, on: &shard,
+                then: answer(.folder(path.absolute, message: "is created")))
         case .rmd:
             FileTree.removeFolder(path, as: who, on: &shard, then: answer(FTPReply(250, "Removed")))
         case .dele:
@@ -120,7 +122,7 @@ extension FTPSession {
     }
 
     private func accept(_ command: FTPCommand, of words: [String], on shard: inout Shard) {
-        if words.contains(command.word) { return reply(200, "OK", on: &shard) }
+        if words.contains(command.keyword) { return reply(200, "OK", on: &shard) }
         reply(504, "Not implemented for this parameter", on: &shard)
     }
 
@@ -170,7 +172,7 @@ extension FTPSession {
             return FTPReply(350, "Send RNTO")
         case .size: return entry.isFolder ? FTPReply(.isFolder) : FTPReply(213, "\(entry.size)")
         case .mdtm:
-            return FTPReply(213, String(decoding: FTPTime.text(entry.timeMs), as: UTF8.self))
+            return FTPReply(213, String(decoding: FTPTime.format(entry.timeMs), as: UTF8.self))
         case .mlst: return FTPReply(250, "Facts", lines: line(.facts))
         default:
             if entry.isFolder { return FTPReply(504, "List a folder with LIST or MLSD") }

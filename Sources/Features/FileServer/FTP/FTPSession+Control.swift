@@ -22,7 +22,7 @@ extension FTPSession {
 
     static func begin(_ connection: Connection, settings: FTPSettings, on shard: inout Shard) {
         let fd = shard.transport.fd(of: connection)
-        Machine.Listener.keepUrgentByte(of: fd)
+        Machine.Listener.enableInlineUrgentData(on: fd)
         let session = FTPSession(
             control: connection.number, peer: PeerAddress.of(fd),
             loginDueMs: shard.turn.nowMs + loginTimeouts * shard.settings.headerTimeoutMs,
@@ -65,7 +65,7 @@ extension FTPSession {
             }
             connection.deadlineMeaning = .idle
             let caller = credential.caller(atMs: shard.turn.wallMs)
-            let start = Clock.ticks()
+            let start = Clock.cycleCount()
             if !command.verb.isPublic, !caller.isSignedIn {
                 reply(530, "Log in with USER and PASS", on: &shard)
             } else if !command.verb.isPublic, command.verb != .abor, shard.refusesForMemory(caller)
@@ -167,7 +167,7 @@ extension FTPSession {
         guard shard.transport.hasTLS else {
             return reply(534, "This node has no certificate: start it with --tls-cert", on: &shard)
         }
-        guard ["tls", "tls-c", "ssl"].contains(command.word) else {
+        guard ["tls", "tls-c", "ssl"].contains(command.keyword) else {
             return reply(504, "Use AUTH TLS", on: &shard)
         }
         guard !shard.transport.isSecure(connection), !credential.hasSignedIn else {
@@ -199,10 +199,11 @@ extension FTPSession {
             return reply(503, "Send AUTH TLS first", on: &shard)
         }
         if command.verb == .pbsz { return reply(200, "PBSZ=0", on: &shard) }
-        guard command.word == "p" || command.word == "c" && !shard.transport.requiresTLS else {
-            return reply(command.word == "c" ? 534 : 536, "Use PROT P", on: &shard)
+        guard command.keyword == "p" || command.keyword == "c" && !shard.transport.requiresTLS
+        else {
+            return reply(command.keyword == "c" ? 534 : 536, "Use PROT P", on: &shard)
         }
-        let protects = command.word == "p"
+        let protects = command.keyword == "p"
         if protects != protectsData, data != nil { closeData(on: &shard) }
         protectsData = protects
         reply(200, protects ? "Data is encrypted" : "Data is not encrypted", on: &shard)

@@ -17,7 +17,7 @@ extension FTPSession {
     /// PASV, EPSV, PORT and EPRT.
     func prepareData(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
         closeData(on: &shard)
-        if command.verb == .epsv, command.word == "all" {
+        if command.verb == .epsv, command.keyword == "all" {
             usesOnlyEPSV = true
             return reply(200, "Only EPSV from now on", on: &shard)
         }
@@ -44,18 +44,18 @@ extension FTPSession {
         }
         let family = peer.isV4 ? "1" : "2"
         if command.verb == .pasv, !peer.isV4 { return reply(425, "Use EPSV with IPv6", on: &shard) }
-        if command.verb == .epsv, !command.argument.isEmpty, command.word != family {
+        if command.verb == .epsv, !command.argument.isEmpty, command.keyword != family {
             return reply(522, "Network protocol not supported, use (\(family))", on: &shard)
         }
         let ports = settings.portsToTry(random: .random(in: 0..<1 << 30))
-        guard let (fd, port) = Machine.Listener.listenBriefly(on: local, ports: ports) else {
+        guard let (fd, port) = Machine.Listener.listenForOneClient(on: local, ports: ports) else {
             return reply(
                 425, "No passive port is free: try again, or widen --ftp-passive", on: &shard)
         }
         guard let listener = adopt(fd, on: &shard) else {
             return reply(425, "Too many connections: try again later", on: &shard)
         }
-        guard settings.ports.withLock({ $0.take(1, for: payer) }) else {
+        guard settings.ports.withLock({ $0.tryAcquire(1, for: payer) }) else {
             shard.close(listener)
             return reply(425, "You have reached your limit of passive ports: try again", on: &shard)
         }
@@ -70,7 +70,7 @@ extension FTPSession {
     @discardableResult
     func forgetPassive(on shard: inout Shard) -> UInt32? {
         if passive != nil {
-            settings.ports.withLock { $0.give(1, from: payer) }
+            settings.ports.withLock { $0.release(1, from: payer) }
         }
         return passive.take()
     }
@@ -85,7 +85,7 @@ extension FTPSession {
 
     /// A client waits at the passive port. A stranger is closed, and the port stays open.
     private func acceptData(_ listener: Connection, on shard: inout Shard) {
-        for _ in 0...Machine.Listener.briefBacklog {
+        for _ in 0...Machine.Listener.oneClientBacklog {
             guard let fd = Machine.Listener.accept(from: shard.transport.fd(of: listener)) else {
                 break
             }
@@ -105,7 +105,7 @@ extension FTPSession {
         let control = shard.transport.fd(of: shard.transport.connection(self.control))
         let source = SocketAddress.local(of: control)?.with(port: 0)
         guard
-            let fd = try? SocketAddress.peer(of: control)?.with(port: port).beginConnection(
+            let fd = try? SocketAddress.peer(of: control)?.with(port: port).startConnecting(
                 from: source)
         else { return endTransfer(.noDataConnection, on: &shard) }
         beginData(with: fd, connectingSinceMs: shard.turn.nowMs, on: &shard)

@@ -55,7 +55,7 @@ final class FTPSession {
     }
 
     /// Who has taken a port gives it back, also after the token has expired.
-    var payer: Payer { Payer(credential.caller(atMs: .min), network: peer.network) }
+    var payer: Tenant { Tenant(credential.caller(atMs: .min), network: peer.network) }
     var hasWayForData: Bool { passive != nil || activePort != nil || data != nil }
     var isBusy: Bool { isAsking || transfer != nil }
 }
@@ -103,7 +103,7 @@ final class FTPListingRun {
         self.next = next
         for entry in entries where matches(entry.name) {
             let name = form == .names ? prefix + entry.name : entry.name
-            text += FTPListing.line(form.text(of: entry, name: name, nowMs: nowMs))
+            text += FTPListing.sanitizedLine(form.text(of: entry, name: name, nowMs: nowMs))
         }
     }
 
@@ -115,7 +115,7 @@ final class FTPListingRun {
 
 extension FTPListing {
     func text(of entry: FileEntry, name: [UInt8], nowMs: Int64) -> [UInt8] {
-        text(
+        formatEntry(
             name: name, size: entry.isFolder ? nil : entry.size, timeMs: entry.timeMs, nowMs: nowMs)
     }
 }

@@ -23,11 +23,11 @@ struct FileCall<Value: Sendable> {
 /// The client of a transfer, whose login may end while the bytes move.
 struct TransferClient {
     var who: Credential
-    let payer: Payer
+    let payer: Tenant
     /// How many revocations are known not to concern `who`.
     private var endsSeen: Int
 
-    init(_ who: Credential, _ payer: Payer, on shard: inout Shard) {
+    init(_ who: Credential, _ payer: Tenant, on shard: inout Shard) {
         self.who = who
         self.payer = payer
         endsSeen = shard.accounts.authenticator.endsSoFar

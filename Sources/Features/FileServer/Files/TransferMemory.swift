@@ -4,7 +4,7 @@ import Pools
 import ShardRuntime
 
 /// The client memory of one upload, download or listing. It is reserved when the transfer is
-/// admitted, within its payer's share, and stays so until the last piece has left the output.
+/// admitted, within its tenant's share, and stays so until the last piece has left the output.
 /// Pieces grow with the bytes that have moved: a fast transfer needs few system calls, and a stalled
 /// one holds little.
 final class TransferMemory {
@@ -16,7 +16,7 @@ final class TransferMemory {
     /// Reserved bytes that have become pieces. `SharedBytes` counts those itself.
     private var madeBytes = 0
 
-    private init(size: Int?, for payer: Payer, in memory: ClientMemory) {
+    private init(size: Int?, for payer: Tenant, in memory: ClientMemory) {
         self.memory = memory
         pieceBytes = max(1, min(size ?? .max, 64 << 10))
         own = HeldBytes(countedIn: memory, keptBy: payer)
@@ -53,7 +53,7 @@ final class TransferMemory {
 
     /// Reserves two pieces, and `extra` bytes for the path and other state. nil: `then` will be told why not.
     static func make<Value>(
-        of size: Int?, extra: Int = 4096, for payer: Payer, _ then: @escaping FileReply<Value>,
+        of size: Int?, extra: Int = 4096, for payer: Tenant, _ then: @escaping FileReply<Value>,
         on shard: inout Shard
     ) -> TransferMemory? {
         let memory = TransferMemory(size: size, for: payer, in: shard.clientMemory)

@@ -147,9 +147,9 @@ final class FileExchange: UploadReceiver {
         length: Int?, on shard: inout Shard
     ) {
         var writer = unsafe startHead(connection, status, fields, on: &shard)
-        if let length { HTTPReplyHead.framing(.length(UInt64(length)), into: &writer) }
+        if let length { HTTPReplyHead.writeFramingField(.length(UInt64(length)), into: &writer) }
         if shape.contains(.withToken) { KeyRoute.writeToken(shape, into: &writer, on: &shard) }
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
     }
 
@@ -164,7 +164,7 @@ final class FileExchange: UploadReceiver {
         var writer = unsafe connection.beginReply(shape, status, on: &shard)
         for (name, value) in fields + self.fields {
             let bytes = Array(value.utf8)
-            HTTPReplyHead.field(name, bytes.bytes, into: &writer)
+            HTTPReplyHead.writeField(name, bytes.bytes, into: &writer)
         }
         return writer
     }

@@ -44,7 +44,7 @@ enum FileRoutes {
             address = shard.client(of: request, on: connection)
         }
         let client = TransferClient(
-            who, Payer(who.caller(atMs: shard.turn.wallMs), network: address.network), on: &shard)
+            who, Tenant(who.caller(atMs: shard.turn.wallMs), network: address.network), on: &shard)
         switch (request.method, target.isFolder) {
         case (.put, false): putFile(path, target, request, for: client, exchange, on: &shard)
         case (.put, true):
@@ -93,7 +93,7 @@ enum FileRoutes {
             var writer = shard.requestScratch
             Cursor.write(next.bytes, into: &writer)
             let cursor = String(decoding: writer.bytes())
-            listing = listing.adding(JSONText(["cursor": cursor]))
+            listing = listing.addingFields(of: JSONText(["cursor": cursor]))
             fields.append(("Link", "<?limit=\(limit)&cursor=\(cursor)>; rel=\"next\""))
         }
         let json = listing.bytes

@@ -65,7 +65,7 @@ final class PusherConnection: StreamTranslator {
     }
 
     func receive(_ message: RawSpan, on shard: inout Shard) {
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         let nowMs = shard.turn.nowMs
         step(on: &shard) { $0.receive(Array(message), at: nowMs) }
         shard.chargeIfLong("pusher", of: connection, since: start, to: .nobody, at: session.address)
@@ -117,7 +117,7 @@ final class PusherConnection: StreamTranslator {
         for action in actions where self.stream != nil { carryOut(action, stream, on: &shard) }
     }
 
-    /// Counts the client's state as client memory. False: that, or its payer's share, is used up.
+    /// Counts the client's state as client memory. False: that, or its tenant's share, is used up.
     private func countMemory(for stream: SubscriberID, on shard: inout Shard) -> Bool {
         let more = max(0, client.byteCount - Self.freeBytes) - (held?.count ?? 0)
         guard more > 0 else {

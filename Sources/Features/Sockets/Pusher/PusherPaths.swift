@@ -51,7 +51,7 @@ final class PusherPaths: PathHandler {
         }
         // 0 stands for no socket.
         let client = PusherClient(
-            app, socket: SocketID(rawValue: max(1, Randomness.word())),
+            app, socket: SocketID(rawValue: max(1, Randomness.uint64())),
             network: session.address.network, rosters: rosters)
         PusherConnection(session, client).begin(refusing: refusal, on: &shard)
         return true

@@ -72,17 +72,17 @@ enum SocketOpening {
             return nil
         }
         let address = shard.client(of: request, on: connection)
-        let payer = Payer(credential.caller(atMs: shard.turn.wallMs), network: address.network)
+        let payer = Tenant(credential.caller(atMs: shard.turn.wallMs), network: address.network)
         guard shard.mayListen(connection, as: payer) else {
             connection.replyFull(shape, on: &shard)
             return nil
         }
         var writer = unsafe shard.writer(connection)
         shard.counters.countAnswer(.switchingProtocols)
-        HTTPReplyHead.start(
+        HTTPReplyHead.writeStatusAndCommonFields(
             .switchingProtocols, keepAlive: true, date: shard.turn.date, into: &writer)
-        WebSocketHandshake.writeAccept(key: request.span.slice(key), into: &writer)
-        HTTPReplyHead.finish(into: &writer)
+        WebSocketHandshake.writeAcceptFields(key: request.span.slice(key), into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
 
         let session = WebSocketSession(
@@ -109,9 +109,10 @@ enum SocketOpening {
         var writer = unsafe connection.beginReply(shape, status, on: &shard)
         // RFC 9110 15.5.22 and RFC 6455 4.4 require these fields.
         if status == .upgradeRequired {
-            HTTPReplyHead.field("Upgrade", "websocket", into: &writer)
-            HTTPReplyHead.field("Connection", "Upgrade", into: &writer)
-            HTTPReplyHead.field("Sec-WebSocket-Version", WebSocketHandshake.version, into: &writer)
+            HTTPReplyHead.writeField("Upgrade", "websocket", into: &writer)
+            HTTPReplyHead.writeField("Connection", "Upgrade", into: &writer)
+            HTTPReplyHead.writeField(
+                "Sec-WebSocket-Version", WebSocketHandshake.version, into: &writer)
         }
         connection.finishError(shape, status, message, writer, on: &shard)
     }

@@ -19,10 +19,10 @@ extension WebSocketSession {
             shard.endNote(ofOperation: answer.id, on: connection, answer.status, error())
         }
         var writer = unsafe shard.writer(connection)
-        WebSocketFrame.head(.text, answer.byteCount, into: &writer)
+        WebSocketFrame.writeHead(.text, payloadCount: answer.byteCount, into: &writer)
         answer.writeHead(into: &writer)
         let rest = answer.rest
-        if writer.hasRoom(rest.count + 1) {
+        if writer.hasCapacity(rest.count + 1) {
             writer.write(rest)
             writer.write(SocketAnswer.tail)
             return shard.commit(connection, writer)
@@ -81,7 +81,7 @@ extension WebSocketSession {
             count += cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1
         }
         var writer = unsafe shard.writer(connection)
-        WebSocketFrame.head(.text, count, into: &writer)
+        WebSocketFrame.writeHead(.text, payloadCount: count, into: &writer)
         writer.write(head.bytes)
         shard.commit(connection, writer)
         guard shard.append(connection, keys.bytes) else { return shard.close(connection) }

@@ -23,7 +23,7 @@ extension WebSocketSession {
 
     func runOperation(_ message: RawSpan, on shard: inout Shard) {
         let caller = credential.caller(atMs: shard.turn.wallMs)
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         var operation: StaticString = "-"
         shard.beginServing(connection)
         switch SocketRequest.parse(message, scratch: shard.requestScratch) {
@@ -199,7 +199,7 @@ extension WebSocketSession {
         }
         let renewed = shard.credential(of: authentication)
         credential.renew(with: renewed)
-        nextPayer = Payer(authentication.caller)
+        nextPayer = Tenant(authentication.caller)
         takeNextPayer(on: &shard)
         if let stream = connection.subscriber {
             StreamTokens.renew(stream, with: credential, on: &shard)
@@ -213,7 +213,7 @@ extension WebSocketSession {
         shard.settle(connection)
     }
 
-    /// The operations of two payers could overtake each other, so none may be pending.
+    /// The operations of two tenants could overtake each other, so none may be pending.
     private func takeNextPayer(on shard: inout Shard) {
         guard pendingCount == 0, let payer = nextPayer.take() else { return }
         shard.setPayer(payer, of: connection)

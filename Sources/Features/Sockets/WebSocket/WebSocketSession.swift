@@ -41,14 +41,14 @@ final class WebSocketSession: StreamHandler {
     /// Operations whose answers are pending.
     var pendingCount: UInt32 = 0
     /// Who has signed in while some were pending.
-    var nextPayer: Payer?
+    var nextPayer: Tenant?
     /// It refers back to the session, so `didClose` clears it.
     var pusher: PusherConnection?
 
     private let purpose: Purpose
     private var isClosed = false
     private var reader = WebSocketReader()
-    private var ending = WebSocketEnding()
+    private var ending = WebSocketCloseState()
     /// When the next ping is due, or when the client's time to answer a Close ends.
     private var beatMs: UInt64
     /// Since when a frame or message has been incomplete; 0 when none is.
@@ -59,7 +59,7 @@ final class WebSocketSession: StreamHandler {
     private var message: [UInt8] = []
     /// How much of the body budget `message` has taken, and from whom.
     private var messageCapacity = 0
-    private var messagePayer = Payer.backend
+    private var messagePayer = Tenant.backend
 
     init(
         _ connection: Connection, for purpose: Purpose, as credential: Credential,
@@ -112,7 +112,7 @@ final class WebSocketSession: StreamHandler {
             return 0
         }
         shard.countRequest(of: connection)
-        ending.noteActivity()
+        ending.recordActivity()
         beatMs = shard.turn.nowMs + shard.settings.heartbeatMs
         let unmasked = unsafe RawSpan(unsafeBuffer: UnsafeRawBufferPointer(all))
         switch step {
@@ -124,13 +124,13 @@ final class WebSocketSession: StreamHandler {
             if !isEnding {
                 var writer = unsafe shard.writer(connection)
                 let echo = unmasked.slice(payload)
-                WebSocketFrame.control(.pong, echo, into: &writer)
+                WebSocketFrame.writeControl(.pong, payload: echo, into: &writer)
                 shard.commit(connection, writer)
             }
             return consumed
         case .pong(_, let consumed): return consumed
         case .close(let code, _, _):
-            if case .echo(let code) = ending.receivedClose(code) { sendClose(code, "", on: &shard) }
+            if case .echo(let code) = ending.handleClose(code) { sendClose(code, "", on: &shard) }
             connection.closeAfterReply()
             return count
         case .violation(let violation):
@@ -176,8 +176,8 @@ final class WebSocketSession: StreamHandler {
 
     private func echo(_ message: RawSpan, as kind: WebSocketFrame.Kind, on shard: inout Shard) {
         var writer = unsafe shard.writer(connection)
-        WebSocketFrame.head(kind, message.count, into: &writer)
-        let fits = writer.hasRoom(message.count)
+        WebSocketFrame.writeHead(kind, payloadCount: message.count, into: &writer)
+        let fits = writer.hasCapacity(message.count)
         if fits { writer.write(message) }
         shard.commit(connection, writer)
         if !fits, !shard.append(connection, message) { shard.close(connection) }
@@ -250,12 +250,12 @@ final class WebSocketSession: StreamHandler {
             incompleteBytes = 0
         }
         if nowMs >= beatMs {
-            guard ending.pingIsDue() else {
+            guard ending.tryStartPing() else {
                 shard.recordEnding(connection, because: "The client did not answer pings")
                 return shard.abort(connection)
             }
             var writer = unsafe shard.writer(connection)
-            WebSocketFrame.control(.ping, RawSpan(), into: &writer)
+            WebSocketFrame.writeControl(.ping, payload: RawSpan(), into: &writer)
             shard.commit(connection, writer)
             beatMs = nowMs + shard.settings.heartbeatMs
         }
@@ -266,7 +266,7 @@ final class WebSocketSession: StreamHandler {
 
     /// Sends Close and waits for the client's.
     func end(_ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard) {
-        guard ending.begin() else { return }
+        guard ending.startClosing() else { return }
         sendClose(code, reason, on: &shard)
         let waitMs = shard.acceptsNoMoreRequests ? ShardSettings.hurriedLingerMs : Self.closeMs
         beatMs = shard.turn.nowMs + waitMs
@@ -289,7 +289,7 @@ final class WebSocketSession: StreamHandler {
     /// when there is no memory for the input.
     private func fail(_ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard) {
         shard.recordEnding(connection, because: "\(reason)")
-        if ending.begin() { sendClose(code, reason, on: &shard) }
+        if ending.startClosing() { sendClose(code, reason, on: &shard) }
         connection.closeAfterReply()
     }
 
@@ -300,11 +300,11 @@ final class WebSocketSession: StreamHandler {
             return Streams.sendLast(
                 to: stream, capacity: WebSocketFrame.controlFrameBytesMax, on: &shard
             ) {
-                WebSocketFrame.close(code, reason, into: &$0)
+                WebSocketFrame.writeClose(code, reason: reason, into: &$0)
             }
         }
         var writer = unsafe shard.writer(connection)
-        WebSocketFrame.close(code, reason, into: &writer)
+        WebSocketFrame.writeClose(code, reason: reason, into: &writer)
         shard.commit(connection, writer)
     }
 

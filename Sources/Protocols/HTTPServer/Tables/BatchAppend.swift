@@ -15,7 +15,7 @@ import Wire
 ///
 /// It reads the keys, asks whether the client may write each, and then submits an ordinary append
 /// for each. So every log has the guarantees of a single append, wherever it lives. All of this runs
-/// in short steps, in the turn of the client's payer. If the client leaves, the batch stops.
+/// in short steps, in the turn of the client's tenant. If the client leaves, the batch stops.
 final class BatchAppend {
     private enum Phase { case readingKeys, checkingRights, appending }
 
@@ -242,7 +242,8 @@ final class BatchAppend {
         let answersWait =
             shard.store.isInCluster || shard.store.commitPoint.waitsForDisk
             || parameters.consistency == .strong || shard.store.consistency(of: table) == .strong
-        // Otherwise more would only queue on the other shards, ahead of the payer's other requests.
+        // Otherwise more would only queue on the other shards, ahead of the tenant's other
+        // requests.
         return answersWait ? Self.inFlightMax : Self.keysPerStep
     }
 

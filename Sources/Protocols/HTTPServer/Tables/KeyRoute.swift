@@ -224,7 +224,7 @@ public enum KeyRoute {
         let stamp =
             shard.peers.passing.replyToken
             ?? shard.newestWriteStamp(isAgreed: shape.contains(.agreed))
-        HTTPReplyHead.field("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
+        HTTPReplyHead.writeField("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
     }
 
     /// Adds a long body, compressed if `beginAnswer` has said so.
@@ -236,7 +236,7 @@ public enum KeyRoute {
             return shard.append(connection, LongPart(long))
         }
         return shard.append(
-            connection, LongPart(long, of: CodedReply(shape.coding), endsReply: true))
+            connection, LongPart(long, of: CompressedReply(shape.coding), endsReply: true))
     }
 
     @unsafe @_lifetime(immortal)
@@ -267,23 +267,25 @@ public enum KeyRoute {
         } else {
             writer = unsafe connection.beginReply(shape, status, on: &shard)
             if status.allowsBody {
-                HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
-                HTTPReplyHead.framing(
+                HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
+                HTTPReplyHead.writeFramingField(
                     isCoded ? .chunked : .length(UInt64(count)), into: &writer)
             }
             if isCoded {
-                HTTPReplyHead.field("Content-Encoding", shape.coding.name, into: &writer)
+                HTTPReplyHead.writeField("Content-Encoding", shape.coding.name, into: &writer)
             }
         }
-        if extras.isCompressible { HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer) }
+        if extras.isCompressible {
+            HTTPReplyHead.writeField("Vary", "Accept-Encoding", into: &writer)
+        }
         if let tag {
-            HTTPReplyHead.begin("ETag", into: &writer)
+            HTTPReplyHead.writeFieldName("ETag", into: &writer)
             EntityTag.write(
                 version: tag.version, stamp: tag.stamp,
                 isCoded ? shape.coding : extras.heldCoding, into: &writer)
         }
         if extras.retryAfterS > 0 {
-            HTTPReplyHead.field(
+            HTTPReplyHead.writeField(
                 "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
         }
         if shape.contains(.withToken) {
@@ -292,9 +294,11 @@ public enum KeyRoute {
         if extras.quotaOwner != 0 {
             QuotaFields.writeQuota(of: extras.quotaOwner, into: &writer, on: &shard)
         }
-        if extras.isReplayed { HTTPReplyHead.field("Idempotent-Replayed", "true", into: &writer) }
-        if extras.noStore { HTTPReplyHead.field("Cache-Control", "no-store", into: &writer) }
-        HTTPReplyHead.finish(into: &writer)
+        if extras.isReplayed {
+            HTTPReplyHead.writeField("Idempotent-Replayed", "true", into: &writer)
+        }
+        if extras.noStore { HTTPReplyHead.writeField("Cache-Control", "no-store", into: &writer) }
+        HTTPReplyHead.writeEnd(into: &writer)
         return writer
     }
 }

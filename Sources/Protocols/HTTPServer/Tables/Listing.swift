@@ -45,7 +45,7 @@ final class Listing {
     /// The whole listing is public, so it may be compressed.
     var isCompressible = false
     /// Set if a streamed reply is compressed. `gathered` is the text of the next part.
-    var coded: CodedReply? = nil
+    var coded: CompressedReply? = nil
     /// Set if a handler has asked: it gets the whole page, and writes the reply itself.
     var receiver: KeyPage.Receiver? = nil
 

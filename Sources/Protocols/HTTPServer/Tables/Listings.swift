@@ -40,7 +40,7 @@ public enum Listings {
         listing.freshness = freshness(of: table, consistency, hasToken: hasToken, on: &shard)
         listing.receiver = receiver
         listing.expectPages(count: shard.shardCount)
-        let id = shard[.http].listings.insertWithinLimit(listing)
+        let id = shard[.http].listings.insertAssumingCapacity(listing)
         if let handler = connection.handlerID {
             shard.handlers[handler].listing = id.rawValue
         } else {
@@ -337,10 +337,10 @@ public enum Listings {
         if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
         var writer = unsafe connection.beginReply(
             isFramed ? shape : shape.union(.closes), .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
-        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
+        HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
+        if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         beginCompression(listing, into: &writer, on: &shard)
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
         if shape.contains(.headOnly) {
             dropListing(connection, on: &shard)
@@ -355,7 +355,7 @@ public enum Listings {
         _ listing: Listing, into writer: inout ByteWriter, on shard: inout Shard
     ) {
         guard listing.isCompressible else { return }
-        HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer)
+        HTTPReplyHead.writeField("Vary", "Accept-Encoding", into: &writer)
         let coding = listing.shape.coding
         var hasMore = false
         var count = 0
@@ -367,14 +367,14 @@ public enum Listings {
         guard coding != .identity, hasMore || count >= ShardSettings.compressedListBytesMin,
             shard.replyMemory.reserve(2 * ListingPage.bytesMax)
         else { return }
-        HTTPReplyHead.field("Content-Encoding", coding.name, into: &writer)
+        HTTPReplyHead.writeField("Content-Encoding", coding.name, into: &writer)
         listing.heldBytes = ListingPage.bytesMax
-        listing.coded = CodedReply(coding)
+        listing.coded = CompressedReply(coding)
     }
 
     /// Sends the text that was collected for a compressed list.
     private static func sendCoded(
-        _ connection: Connection, _ listing: Listing, _ reply: CodedReply, endsReply: Bool,
+        _ connection: Connection, _ listing: Listing, _ reply: CompressedReply, endsReply: Bool,
         on shard: inout Shard
     ) -> Bool {
         let text = listing.gathered
@@ -401,7 +401,7 @@ public enum Listings {
         let isFramed = !connection.flags.contains(.unframed)
         if isFramed {
             var head = unsafe shard.writer(connection)
-            HTTPChunkWriter.head(bytes.count + (long?.count ?? 0), into: &head)
+            HTTPChunkWriter.writeChunkHead(bytes.count + (long?.count ?? 0), into: &head)
             shard.commit(connection, head)
         }
         guard shard.append(connection, bytes) else { return false }
@@ -431,7 +431,7 @@ public enum Listings {
             }
         } else if !connection.flags.contains(.unframed) {
             var writer = unsafe shard.writer(connection)
-            HTTPChunkWriter.last(into: &writer)
+            HTTPChunkWriter.writeLastChunk(into: &writer)
             shard.commit(connection, writer)
         }
         dropListing(connection, on: &shard)
@@ -452,24 +452,26 @@ public enum Listings {
             listing.isCompressible && shape.coding != .identity
             && count >= ShardSettings.compressedListBytesMin
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
-        HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
-        HTTPReplyHead.framing(isCoded ? .chunked : .length(UInt64(count)), into: &writer)
+        HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
+        HTTPReplyHead.writeFramingField(isCoded ? .chunked : .length(UInt64(count)), into: &writer)
         if listing.isCompressible {
-            HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer)
+            HTTPReplyHead.writeField("Vary", "Accept-Encoding", into: &writer)
         }
-        if isCoded { HTTPReplyHead.field("Content-Encoding", shape.coding.name, into: &writer) }
+        if isCoded {
+            HTTPReplyHead.writeField("Content-Encoding", shape.coding.name, into: &writer)
+        }
         if listing.nextSource != nil {
-            HTTPReplyHead.begin("Link", into: &writer)
+            HTTPReplyHead.writeFieldName("Link", into: &writer)
             shard.commit(connection, writer)
             guard appendLink(connection, listing, on: &shard) else { return false }
             writer = unsafe shard.writer(connection)
         }
-        HTTPReplyHead.finish(into: &writer)
+        HTTPReplyHead.writeEnd(into: &writer)
         shard.commit(connection, writer)
         if shape.contains(.headOnly) { return true }
         if isCoded {
             return sendCoded(
-                connection, listing, CodedReply(shape.coding), endsReply: true, on: &shard)
+                connection, listing, CompressedReply(shape.coding), endsReply: true, on: &shard)
         }
         return shard.append(connection, listing.gathered)
     }
@@ -562,7 +564,7 @@ public enum Listings {
         _ record: Record, of table: TableNumber, withRecords: Bool, to page: inout ListingPage,
         on shard: inout Shard
     ) -> Bool {
-        let keyCount = unsafe LooseText.byteCount(record.key.bytes)
+        let keyCount = unsafe LossyJSONString.encodedCount(record.key.bytes)
         let owner = unsafe shard.store.owners.name(of: record.owner.rawValue)
         var detail = RecordText.Detail.whole
         var textCount = keyCount + (withRecords ? 1 : 0)
@@ -582,7 +584,7 @@ public enum Listings {
             }
         }
         unsafe page.add(record.key.bytes, textCount: textCount, long) { [long, detail] writer in
-            unsafe LooseText.write(record.key.bytes, into: &writer)
+            unsafe LossyJSONString.write(record.key.bytes, into: &writer)
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
             if long == nil {
@@ -628,7 +630,7 @@ public enum Listings {
         var body = message.body(after: head)
         let prefix = body.take(head.prefixCount)
         let after = body.take(head.afterCount)
-        let ticks = Clock.ticks()
+        let ticks = Clock.cycleCount()
         defer {
             if shard.tookLong(since: ticks) {
                 shard.charge(head.caller, since: ticks, for: "a list")

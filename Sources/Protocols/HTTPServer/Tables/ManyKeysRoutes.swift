@@ -141,7 +141,7 @@ enum ManyKeysRoutes {
         pause(request, on: &shard) { checkManyKeys(request, memory: memory, on: &$0) }
     }
 
-    /// Goes on with `step` in the turn of the request's payer.
+    /// Goes on with `step` in the turn of the request's tenant.
     private static func pause(
         _ request: ManyKeysRequest, on shard: inout Shard,
         then step: @escaping (inout Shard) -> Void
@@ -279,7 +279,7 @@ enum ManyKeysRoutes {
         on shard: inout Shard
     ) -> UInt64 {
         request.inFlight += 1
-        let id = shard[.http].awaitedKeys.insertWithinLimit(request)
+        let id = shard[.http].awaitedKeys.insertAssumingCapacity(request)
         return shard.mail.pending.ticket(
             in: reservation, for: .part(request: id.rawValue, index: UInt32(slot)))
     }
@@ -297,7 +297,7 @@ enum ManyKeysRoutes {
     /// The `"key":` that precedes a record in the reply to a read. Empty for a store.
     private static func text(_ request: ManyKeysRequest, _ key: RawSpan) -> [UInt8] {
         guard request.kind == .read else { return [] }
-        return LooseText.quoted(Array(key)) + [UInt8(ascii: ":")]
+        return LossyJSONString.quoted(Array(key)) + [UInt8(ascii: ":")]
     }
 
     /// Another shard has answered the request for one key.

@@ -100,12 +100,12 @@ public enum OwnRecordRoutes {
         count: Int, on shard: inout Shard
     ) -> ByteWriter {
         var writer = unsafe connection.beginReply(shape, status, on: &shard)
-        HTTPReplyHead.begin("Content-Type", into: &writer)
+        HTTPReplyHead.writeFieldName("Content-Type", into: &writer)
         writer.write(shard.store.contentTypes.text(type))
-        HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
-        HTTPReplyHead.field(
+        HTTPReplyHead.writeField("X-Content-Type-Options", "nosniff", into: &writer)
+        HTTPReplyHead.writeField(
             "Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
-        HTTPReplyHead.framing(.length(UInt64(count)), into: &writer)
+        HTTPReplyHead.writeFramingField(.length(UInt64(count)), into: &writer)
         return writer
     }
 

@@ -65,10 +65,10 @@ enum PrefixRoutes {
             return unsafe connection.replyOutcome(shape, refusal, on: &shard)
         }
         let address = shard.client(of: request, on: connection)
-        let payer = Payer(caller, network: address.network)
+        let payer = Tenant(caller, network: address.network)
         guard caller.isSignedIn || shard.mail.prefixRequests.count < placesForStrangers(on: shard),
             let slot = shard.replySlots.reserve(for: .request),
-            shard.mail.prefixRequests.take(1, for: payer)
+            shard.mail.prefixRequests.tryAcquire(1, for: payer)
         else { return connection.replyError(shape, .serviceUnavailable, .tooBusy, on: &shard) }
         // Later requests of the connection must see the result.
         let ticket = shard.awaitAnswer(
@@ -77,7 +77,7 @@ enum PrefixRoutes {
             pauses: true
         )
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
-            shard.mail.prefixRequests.give(1, from: payer)
+            shard.mail.prefixRequests.release(1, from: payer)
             replyPrefixResult(
                 PrefixResult(result), as: deletes ? "deleted" : "count", ticket: ticket, on: &shard)
         }

@@ -15,7 +15,7 @@ extension Call {
         guard block.count > 0 else { return Members(none: kind) }
         let (value, _) = unsafe RecordBlock.read(block)
         guard value.kind == kind else {
-            out.error(RedisError.wrongType)
+            out.writeError(RedisError.wrongType)
             return nil
         }
         return unsafe Members(value.bytes)
@@ -79,17 +79,17 @@ extension Call {
         if count == 0 {
             let wasThere = isThere(key)
             if !wasThere || delete(key, event: .del) {
-                out.integer(0)
+                out.writeInteger(0)
             }
         } else if unsafe storesInSteps(walk, valueBytes: value.bytes.count) {
             let members = scratch.members.members
             switch unsafe storeNext(&walk, members, as: key, .never, event) {
             case .more: return false
             case .refused: break
-            case .done: out.integer(count)
+            case .done: out.writeInteger(count)
             }
         } else if unsafe write(command(.put, key, value: value), event: event) {
-            out.integer(count)
+            out.writeInteger(count)
         }
         return true
     }
@@ -105,7 +105,7 @@ extension Call {
     func beginGathering(_ walk: inout MembersWalk, _ kind: ValueKind) {
         guard !walk.hasBegun else { return }
         walk.hasBegun = true
-        scratch.members.begin(kind, seed: Randomness.word())
+        scratch.members.begin(kind, seed: Randomness.uint64())
     }
 
     private func parseSets() -> Operands? {
@@ -127,9 +127,9 @@ extension Call {
             let all = scratch.members.members
             if !walk.isWriting {
                 walk.isWriting = true
-                out.set(all.count)
+                out.beginSet(all.count)
             }
-            return unsafe walk.next(0..<all.count, of: all) { out.bulk($0.name) }
+            return unsafe walk.next(0..<all.count, of: all) { out.writeBulk($0.name) }
         }
         if !walk.hasBegun {
             walk.hasBegun = true
@@ -138,7 +138,7 @@ extension Call {
         var found = 0
         let isDone = unsafe combine(&walk, combination, sets) { name in
             found += 1
-            out.bulk(name)
+            out.writeBulk(name)
         }
         walk.found += found
         if isDone { out.insertSetHead(walk.found, at: walk.replyStart) }
@@ -200,19 +200,19 @@ extension Call {
         let isDone = unsafe combine(&walk, combination, sets) { _ in found += 1 }
         walk.found += found
         guard isDone || walk.found >= limit else { return false }
-        out.integer(min(walk.found, limit))
+        out.writeInteger(min(walk.found, limit))
         return true
     }
 
     private func parseCounted(_ kind: ValueKind) -> Operands? {
         let keys: Int64
         if kind == .set {
-            guard let number = RESPNumber.integer(words[1]), number > 0 else {
-                out.error("ERR numkeys should be greater than 0")
+            guard let number = RESPNumber.parseInteger(words[1]), number > 0 else {
+                out.writeError("ERR numkeys should be greater than 0")
                 return nil
             }
             guard number <= Int64(words.count - 2) else {
-                out.error("ERR Number of keys can't be greater than number of args")
+                out.writeError("ERR Number of keys can't be greater than number of args")
                 return nil
             }
             keys = number
@@ -230,12 +230,12 @@ extension Call {
         var limit = Int.max
         var place = 2 + Int(keys)
         while place < words.count {
-            guard words[place].isOption("limit"), place + 1 < words.count else {
-                out.error(RedisError.syntax)
+            guard words[place].equalsOption("limit"), place + 1 < words.count else {
+                out.writeError(RedisError.syntax)
                 return nil
             }
-            guard let number = RESPNumber.integer(words[place + 1]), number >= 0 else {
-                out.error("ERR LIMIT can't be negative")
+            guard let number = RESPNumber.parseInteger(words[place + 1]), number >= 0 else {
+                out.writeError("ERR LIMIT can't be negative")
                 return nil
             }
             limit = number == 0 ? Int.max : Int(number)
@@ -262,7 +262,7 @@ extension Call {
             return nil
         }
         guard number <= Int64(words.count - place - 1) else {
-            out.error(RedisError.syntax)
+            out.writeError(RedisError.syntax)
             return nil
         }
         return Int(number)
@@ -311,7 +311,7 @@ extension Call {
             return nil
         }
         if !isDifference, repeatsTooMuch(keys, sources) {
-            out.error("ERR a large key may be named at most 4 times: use WEIGHTS instead")
+            out.writeError("ERR a large key may be named at most 4 times: use WEIGHTS instead")
             return nil
         }
         guard let options = scoreOptions(after: keys) else {
@@ -330,32 +330,32 @@ extension Call {
         while place < words.count {
             let option = words[place]
             let left = words.count - place - 1
-            if isWeighted, left >= keys.count, option.isOption("weights") {
+            if isWeighted, left >= keys.count, option.equalsOption("weights") {
                 for number in 0..<keys.count {
-                    guard let weight = RESPNumber.double(words[place + 1 + number]) else {
-                        out.error("ERR weight value is not a float")
+                    guard let weight = RESPNumber.parseDouble(words[place + 1 + number]) else {
+                        out.writeError("ERR weight value is not a float")
                         return nil
                     }
                     options.weights[number] = weight
                 }
                 place += keys.count
-            } else if isWeighted, left >= 1, option.isOption("aggregate") {
+            } else if isWeighted, left >= 1, option.equalsOption("aggregate") {
                 let word = words[place + 1]
-                if word.isOption("sum") {
+                if word.equalsOption("sum") {
                     options.aggregate = .sum
-                } else if word.isOption("min") {
+                } else if word.equalsOption("min") {
                     options.aggregate = .min
-                } else if word.isOption("max") {
+                } else if word.equalsOption("max") {
                     options.aggregate = .max
                 } else {
-                    out.error(RedisError.syntax)
+                    out.writeError(RedisError.syntax)
                     return nil
                 }
                 place += 1
-            } else if !facts.storesResult, option.isOption("withscores") {
+            } else if !facts.storesResult, option.equalsOption("withscores") {
                 options.withScores = true
             } else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
             place += 1

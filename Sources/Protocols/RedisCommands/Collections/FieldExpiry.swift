@@ -57,7 +57,7 @@ extension Call {
         guard let fields = lookMembers(words[1], .hash),
             let time = integer(words[2])
         else { return }
-        guard time >= 0 else { return out.error("ERR invalid expire time, must be >= 0") }
+        guard time >= 0 else { return out.writeError("ERR invalid expire time, must be >= 0") }
         let unitMs: Int64 = facts.command == .hexpire || facts.command == .hexpireat ? 1000 : 1
         let fromMs = facts.command == .hexpire || facts.command == .hpexpire ? store.wallMs : 0
         guard time <= (Self.fieldEndMsMax - fromMs) / unitMs else {
@@ -65,10 +65,10 @@ extension Call {
         }
         let endMs = fromMs + time * unitMs
         let option = words[3]
-        let ifEndless = option.isOption("nx")
-        let ifEnding = option.isOption("xx")
-        let ifLater = option.isOption("gt")
-        let ifEarlier = option.isOption("lt")
+        let ifEndless = option.equalsOption("nx")
+        let ifEnding = option.equalsOption("xx")
+        let ifLater = option.equalsOption("gt")
+        let ifEarlier = option.equalsOption("lt")
         guard
             let places = fieldPlaces(
                 from: ifEndless || ifEnding || ifLater || ifEarlier ? 4 : 3,
@@ -99,12 +99,12 @@ extension Call {
         else { return }
         let unitMs: Int64 = facts.command == .httl || facts.command == .hexpiretime ? 1000 : 1
         let fromMs = facts.command == .httl || facts.command == .hpttl ? store.wallMs : 0
-        out.array(places.count)
+        out.beginArray(places.count)
         for place in places {
             switch unsafe fields.find(words[place])?.endMs {
-            case nil: out.integer(FieldReply.missing.rawValue)
-            case 0?: out.integer(FieldReply.endless.rawValue)
-            case let endMs?: out.integer((endMs - fromMs - 1) / unitMs + 1)
+            case nil: out.writeInteger(FieldReply.missing.rawValue)
+            case 0?: out.writeInteger(FieldReply.endless.rawValue)
+            case let endMs?: out.writeInteger((endMs - fromMs - 1) / unitMs + 1)
             }
         }
     }
@@ -113,16 +113,16 @@ extension Call {
     private func fieldPlaces(
         from place: Int, badCount: StaticString = "ERR Number of fields must be a positive integer"
     ) -> Range<Int>? {
-        guard words[place].isOption("fields") else {
-            out.error("ERR Mandatory argument FIELDS is missing or not at the right position")
+        guard words[place].equalsOption("fields") else {
+            out.writeError("ERR Mandatory argument FIELDS is missing or not at the right position")
             return nil
         }
-        guard let count = RESPNumber.integer(words[place + 1]), count > 0 else {
-            out.error(badCount)
+        guard let count = RESPNumber.parseInteger(words[place + 1]), count > 0 else {
+            out.writeError(badCount)
             return nil
         }
         guard count == words.count - place - 2 else {
-            out.error("ERR The `numfields` parameter must match the number of arguments")
+            out.writeError("ERR The `numfields` parameter must match the number of arguments")
             return nil
         }
         return (place + 2)..<words.count
@@ -133,7 +133,7 @@ extension Call {
     @unsafe private func changeExpiry(
         _ fields: Members, _ places: Range<Int>, to endMs: Int64?, _ decide: (Int64) -> FieldReply
     ) {
-        guard mayOverwrite(words[1]) else { return out.error(RedisError.noPermission) }
+        guard mayOverwrite(words[1]) else { return out.writeError(RedisError.noPermission) }
         var chosen: [(name: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer)] = unsafe []
         // Detects a field that is named twice. The second time, the field already has its new
         // expiry.
@@ -152,7 +152,7 @@ extension Call {
             return reply
         }
         guard bytes <= Self.rewrittenBytesMax else {
-            return out.error("ERR one command changes the expiry of at most 1 MiB of fields")
+            return out.writeError("ERR one command changes the expiry of at most 1 MiB of fields")
         }
         if unsafe !chosen.isEmpty {
             var edits = unsafe MemberEdits(in: editsRoom(bytes))
@@ -173,13 +173,13 @@ extension Call {
             guard edit(words[1], .hash, edits, event) != nil else { return }
             scratch.hasWorkedLong = true
         }
-        out.array(replies.count)
-        for reply in replies { out.integer(reply.rawValue) }
+        out.beginArray(replies.count)
+        for reply in replies { out.writeInteger(reply.rawValue) }
     }
 }
 
-extension CommandFacts {
+extension CommandMetadata {
     /// Whether all expired fields of a hash are removed before the command runs. HSCAN skips them
     /// itself.
-    public var waitsForFieldExpiry: Bool { flags.contains(.walks) && command != .hscan }
+    public var waitsForFieldExpiry: Bool { flags.contains(.scansValue) && command != .hscan }
 }

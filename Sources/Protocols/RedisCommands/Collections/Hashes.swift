@@ -10,22 +10,22 @@ extension Call {
         switch facts.command {
         case .hget:
             if let field = unsafe fields.find(words[2]) {
-                out.bulk(field.value)
+                out.writeBulk(field.value)
             } else {
-                out.null()
+                out.writeNull()
             }
         case .hmget:
-            out.array(words.count - 2)
+            out.beginArray(words.count - 2)
             for place in 2..<words.count {
                 if let field = unsafe fields.find(words[place]) {
-                    out.bulk(field.value)
+                    out.writeBulk(field.value)
                 } else {
-                    out.null()
+                    out.writeNull()
                 }
             }
-        case .hexists: out.boolean(unsafe fields.contains(words[2]))
-        case .hlen: out.integer(fields.count)
-        default: out.integer(unsafe fields.find(words[2])?.value.count ?? 0)
+        case .hexists: out.writeBoolean(unsafe fields.contains(words[2]))
+        case .hlen: out.writeInteger(fields.count)
+        default: out.writeInteger(unsafe fields.find(words[2])?.value.count ?? 0)
         }
     }
 
@@ -38,7 +38,7 @@ extension Call {
             edits.put(words[place], words[place + 1])
         }
         guard let after = edit(words[1], .hash, edits, .hset) else { return }
-        if facts.command == .hset { out.integer(after - before) } else { out.ok() }
+        if facts.command == .hset { out.writeInteger(after - before) } else { out.writeOK() }
     }
 
     func setNewField() {
@@ -49,7 +49,7 @@ extension Call {
         var edits = unsafe MemberEdits(in: editsRoom(from: 2))
         edits.put(words[2], words[3])
         if edit(words[1], .hash, edits, .hset) != nil {
-            out.integer(1)
+            out.writeInteger(1)
         }
     }
 
@@ -65,7 +65,7 @@ extension Call {
             return replyUnchanged(words[1])
         }
         guard let after = edit(words[1], kind, edits, event) else { return }
-        out.integer(before - after)
+        out.writeInteger(before - after)
     }
 
     func increaseField() {
@@ -76,15 +76,15 @@ extension Call {
         var endMs: Int64 = 0
         if let field = unsafe fields.find(words[2]) {
             endMs = field.endMs
-            guard let number = RESPNumber.integer(field.value) else {
-                return out.error("ERR hash value is not an integer")
+            guard let number = RESPNumber.parseInteger(field.value) else {
+                return out.writeError("ERR hash value is not an integer")
             }
             value = number
         }
         let (sum, isOver) = value.addingReportingOverflow(step)
-        if isOver { return out.error("ERR increment or decrement would overflow") }
-        let isStored = RESPNumber.text(decimal: sum) { setField($0, endMs: endMs, .hincrby) }
-        if isStored { out.integer(sum) }
+        if isOver { return out.writeError("ERR increment or decrement would overflow") }
+        let isStored = RESPNumber.withText(decimal: sum) { setField($0, endMs: endMs, .hincrby) }
+        if isStored { out.writeInteger(sum) }
     }
 
     /// Sets a field's value and its expiry.
@@ -96,27 +96,27 @@ extension Call {
     }
 
     func increaseFieldByFloat() {
-        guard let step = RESPNumber.long(words[3]) else {
-            return out.error(RedisError.notFloat)
+        guard let step = RESPNumber.parseLongDouble(words[3]) else {
+            return out.writeError(RedisError.notFloat)
         }
-        guard step.isFinite else { return out.error("ERR value is NaN or Infinity") }
+        guard step.isFinite else { return out.writeError("ERR value is NaN or Infinity") }
         guard let fields = lookMembers(words[1], .hash) else { return }
         var value: RESPNumber.Long = 0
         var endMs: Int64 = 0
         if let field = unsafe fields.find(words[2]) {
             endMs = field.endMs
-            guard let number = RESPNumber.long(field.value) else {
-                return out.error("ERR hash value is not a float")
+            guard let number = RESPNumber.parseLongDouble(field.value) else {
+                return out.writeError("ERR hash value is not a float")
             }
             value = number
         }
         value += step
         guard value.isFinite else {
-            return out.error("ERR increment would produce NaN or Infinity")
+            return out.writeError("ERR increment would produce NaN or Infinity")
         }
-        RESPNumber.text(value) { digits in
+        RESPNumber.withText(of: value) { digits in
             if setField(digits, endMs: endMs, .hincrbyfloat) {
-                out.bulk(digits)
+                out.writeBulk(digits)
             }
         }
     }

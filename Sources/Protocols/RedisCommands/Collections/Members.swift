@@ -17,7 +17,7 @@ extension Call {
         case .missing: return Members(none: kind)
         case .record(let record):
             guard unsafe record.kind == kind else {
-                out.error(RedisError.wrongType)
+                out.writeError(RedisError.wrongType)
                 return nil
             }
             return unsafe Members(record.value)
@@ -63,8 +63,8 @@ extension Call {
     /// The reply to a command that changes nothing. A client that may not change the key must learn
     /// nothing about its members from the reply.
     func replyUnchanged(_ key: RawSpan) {
-        guard mayOverwrite(key) else { return out.error(RedisError.noPermission) }
-        out.integer(0)
+        guard mayOverwrite(key) else { return out.writeError(RedisError.noPermission) }
+        out.writeInteger(0)
     }
 
     /// Applies edits to a key's collection and returns the new member count. nil: the edits were
@@ -111,12 +111,12 @@ extension Call {
     /// HSCAN, SSCAN and ZSCAN.
     func scanMembers(_ kind: ValueKind) {
         guard let cursor = ScanCursor.number(words[2]) else {
-            return out.error("ERR invalid cursor")
+            return out.writeError("ERR invalid cursor")
         }
         guard let members = lookMembers(words[1], kind) else { return }
         let start = out.count
         // Redis looks up the key first, and checks the options only if the key exists.
-        if members.isEmpty { return out.insertScanHead(cursor: 0, 0, at: start) }
+        if members.isEmpty { return out.insertScanHead(cursor: 0, count: 0, at: start) }
         guard var options = scanOptions(kind) else { return }
         var found = 0
         let nowMs = store.wallMs
@@ -134,7 +134,7 @@ extension Call {
                 if hasFailed || member.isExpired(at: nowMs) { return }
                 if let patternPlace = options.patternPlace {
                     if let refusal = Self.refusalToMatch(member, work: work) {
-                        out.replace(from: start, withError: refusal)
+                        out.replaceReply(from: start, withError: refusal)
                         hasFailed = true
                         return
                     }
@@ -142,17 +142,17 @@ extension Call {
                         return
                     }
                 }
-                out.bulk(member.name)
-                if options.hasValues, kind == .hash { out.bulk(member.value) }
+                out.writeBulk(member.name)
+                if options.hasValues, kind == .hash { out.writeBulk(member.value) }
                 if options.hasValues, kind == .sortedSet {
-                    RESPNumber.text(member.score) { out.bulk($0) }
+                    RESPNumber.withText(of: member.score) { out.writeBulk($0) }
                 }
                 found += options.hasValues ? 2 : 1
                 written += member.value.count
             }
         } while next != 0 && options.count > 0 && work + written < Self.scanWorkMax && !hasFailed
         if hasFailed { return }
-        out.insertScanHead(cursor: next, found, at: start)
+        out.insertScanHead(cursor: next, count: found, at: start)
     }
 
     /// Estimates how many microseconds one call of a scan takes.
@@ -163,9 +163,9 @@ extension Call {
         // A pattern may look like an option, so the most costly reading counts.
         for place in 3..<max(3, words.count - 1) {
             let value = words[place + 1]
-            if words[place].isOption("count") {
-                wanted = max(wanted, RESPNumber.integer(value) ?? 0)
-            } else if words[place].isOption("match") {
+            if words[place].equalsOption("count") {
+                wanted = max(wanted, RESPNumber.parseInteger(value) ?? 0)
+            } else if words[place].equalsOption("match") {
                 workPerByte = max(workPerByte, Self.matchWork(patternBytes: value.count))
             }
         }
@@ -186,13 +186,13 @@ extension Call {
     /// nil: the error has been written.
     private func scanOptions(_ kind: ValueKind) -> ScanOptions? {
         func refuse(_ text: StaticString) -> ScanOptions? {
-            out.error(text)
+            out.writeError(text)
             return nil
         }
         var options = ScanOptions(hasValues: kind != .set)
         var place = 3
         while place < words.count {
-            if words[place].isOption("novalues") {
+            if words[place].equalsOption("novalues") {
                 guard kind == .hash else {
                     return refuse("ERR NOVALUES option can only be used in HSCAN")
                 }
@@ -202,11 +202,11 @@ extension Call {
             }
             guard place + 1 < words.count else { return refuse(RedisError.syntax) }
             let value = words[place + 1]
-            if words[place].isOption("count") {
+            if words[place].equalsOption("count") {
                 guard let count = integer(value) else { return nil }
                 guard count >= 1 else { return refuse(RedisError.syntax) }
                 options.count = count
-            } else if words[place].isOption("match") {
+            } else if words[place].equalsOption("match") {
                 guard value.count <= Key.bytesMax else { return refuse(RedisError.longPattern) }
                 // A lone `*` must also match the empty name. The glob matcher would not match it,
                 // just as in Redis.
@@ -232,46 +232,49 @@ extension Call {
             guard let members = lookMembers(words[1], kind) else {
                 return
             }
-            guard !members.isEmpty else { return out.null() }
-            return unsafe out.bulk(members.member(at: Int.random(in: 0..<members.count)).name)
+            guard !members.isEmpty else { return out.writeNull() }
+            return unsafe out.writeBulk(members.member(at: Int.random(in: 0..<members.count)).name)
         }
         guard let count = integer(words[2]) else { return }
         guard count != .min else {
-            return out.error(
+            return out.writeError(
                 "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807"
             )
         }
         var withMore = false
         if words.count > 3 {
             let option: StaticString = kind == .hash ? "withvalues" : "withscores"
-            guard kind != .set, words.count == 4, words[3].isOption(option) else {
-                return out.error(RedisError.syntax)
+            guard kind != .set, words.count == 4, words[3].equalsOption(option) else {
+                return out.writeError(RedisError.syntax)
             }
             withMore = true
-            guard abs(count) <= Int64.max / 2 else { return out.error("ERR value is out of range") }
+            guard abs(count) <= Int64.max / 2 else {
+                return out.writeError("ERR value is out of range")
+            }
         }
         guard let members = lookMembers(words[1], kind) else { return }
-        guard !members.isEmpty, count != 0 else { return out.array(0) }
+        guard !members.isEmpty, count != 0 else { return out.beginArray(0) }
         let isPair = withMore && out.version == 3
         func write(_ member: Member) {
-            if isPair { out.array(2) }
-            out.bulk(member.name)
+            if isPair { out.beginArray(2) }
+            out.writeBulk(member.name)
             guard withMore else { return }
-            if kind == .hash { out.bulk(member.value) } else { out.double(member.score) }
+            if kind == .hash { out.writeBulk(member.value) } else { out.writeDouble(member.score) }
         }
         if count < 0 {
             // The same member may be drawn more than once.
             guard -count <= Self.drawsMax else {
-                return out.error("ERR value is out of range, at most 1048576 members are returned")
+                return out.writeError(
+                    "ERR value is out of range, at most 1048576 members are returned")
             }
-            out.array(Int(-count) * (withMore && !isPair ? 2 : 1))
+            out.beginArray(Int(-count) * (withMore && !isPair ? 2 : 1))
             for _ in 0..<Int(-count) {
                 unsafe write(members.member(at: Int.random(in: 0..<members.count)))
             }
             return
         }
         let wanted = Int(min(count, Int64(members.count)))
-        out.array(wanted * (withMore && !isPair ? 2 : 1))
+        out.beginArray(wanted * (withMore && !isPair ? 2 : 1))
         for rank in Self.randomRanks(wanted, of: members.count) {
             unsafe write(members.member(at: rank))
         }

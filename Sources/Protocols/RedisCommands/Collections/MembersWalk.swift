@@ -140,16 +140,16 @@ extension Call {
         if !walk.isWriting {
             walk.isWriting = true
             switch facts.command {
-            case .smembers: out.set(members.count)
-            case .hgetall: out.map(members.count)
-            default: out.array(members.count)
+            case .smembers: out.beginSet(members.count)
+            case .hgetall: out.beginMap(members.count)
+            default: out.beginArray(members.count)
             }
         }
         let hasNames = facts.command != .hvals
         let hasValues = facts.command == .hvals || facts.command == .hgetall
         return unsafe walk.next(0..<members.count, of: members) { member in
-            if hasNames { out.bulk(member.name) }
-            if hasValues { out.bulk(member.value) }
+            if hasNames { out.writeBulk(member.name) }
+            if hasValues { out.writeBulk(member.value) }
         }
     }
 }

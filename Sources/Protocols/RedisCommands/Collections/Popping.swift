@@ -26,16 +26,16 @@ extension Call {
 
     /// Parses a timeout in seconds and returns milliseconds. 0 means no timeout.
     func timeoutMs(_ word: RawSpan) -> UInt64? {
-        guard let seconds = RESPNumber.double(word) else {
-            out.error("ERR timeout is not a float or out of range")
+        guard let seconds = RESPNumber.parseDouble(word) else {
+            out.writeError("ERR timeout is not a float or out of range")
             return nil
         }
         guard seconds >= 0 else {
-            out.error("ERR timeout is negative")
+            out.writeError("ERR timeout is negative")
             return nil
         }
         guard seconds < 0x1p53 else {
-            out.error("ERR timeout is out of range")
+            out.writeError("ERR timeout is out of range")
             return nil
         }
         return UInt64((seconds * 1000).rounded(.up))
@@ -47,8 +47,8 @@ extension Call {
         for place in 1..<(words.count - 1) {
             guard let list = lookList(words[place]) else { return }
             if list.count == 0 { continue }
-            out.array(2)
-            out.bulk(words[place])
+            out.beginArray(2)
+            out.writeBulk(words[place])
             return unsafe popIntoReply(
                 1, from: list, words[place], fromFront: facts.command == .blpop)
         }
@@ -62,9 +62,9 @@ extension Call {
             guard let list = lookList(words[place]) else { return }
             if list.count == 0 { continue }
             let count = Int(min(asked.count, Int64(list.count)))
-            out.array(2)
-            out.bulk(words[place])
-            out.array(count)
+            out.beginArray(2)
+            out.writeBulk(words[place])
+            out.beginArray(count)
             return unsafe popIntoReply(count, from: list, words[place], fromFront: !asked.isSecond)
         }
         waitOrNothing(waitsMs, .list)
@@ -84,11 +84,11 @@ extension Call {
         for _ in 0..<count {
             if fromFront {
                 let (bytes, next) = unsafe list.element(at: place)
-                unsafe out.bulk(bytes)
+                unsafe out.writeBulk(bytes)
                 place = next
             } else {
                 place = unsafe list.place(before: place)
-                unsafe out.bulk(list.element(at: place).bytes)
+                unsafe out.writeBulk(list.element(at: place).bytes)
             }
         }
         let change = ListSplice(
@@ -104,11 +104,11 @@ extension Call {
             guard let members = lookMembers(words[place], .sortedSet) else { return }
             if members.isEmpty { continue }
             let rank = facts.command == .bzpopmin ? 0 : members.count - 1
-            out.array(3)
-            out.bulk(words[place])
+            out.beginArray(3)
+            out.writeBulk(words[place])
             let member = unsafe members.member(at: rank)
-            out.bulk(member.name)
-            out.double(member.score)
+            out.writeBulk(member.name)
+            out.writeDouble(member.score)
             let event: KeyEvent = facts.command == .bzpopmin ? .zpopmin : .zpopmax
             unsafe remove(rank..<(rank + 1), of: members, words[place], event)
             return
@@ -122,9 +122,9 @@ extension Call {
         if let waitsMs, scratch.mayWait {
             scratch.waits = (kind, waitsMs)
         } else if isArray {
-            out.nullArray()
+            out.writeNullArray()
         } else {
-            out.null()
+            out.writeNull()
         }
     }
 }

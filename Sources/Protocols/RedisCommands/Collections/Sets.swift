@@ -8,12 +8,12 @@ extension Call {
     func readSet() {
         guard let members = lookMembers(words[1], .set) else { return }
         switch facts.command {
-        case .scard: out.integer(members.count)
-        case .sismember: out.boolean(unsafe members.contains(words[2]))
+        case .scard: out.writeInteger(members.count)
+        case .sismember: out.writeBoolean(unsafe members.contains(words[2]))
         default:
-            out.array(words.count - 2)
+            out.beginArray(words.count - 2)
             for place in 2..<words.count {
-                out.boolean(unsafe members.contains(words[place]))
+                out.writeBoolean(unsafe members.contains(words[place]))
             }
         }
     }
@@ -29,21 +29,21 @@ extension Call {
             return replyUnchanged(words[1])
         }
         guard let after = edit(words[1], .set, edits, .sadd) else { return }
-        out.integer(after - before)
+        out.writeInteger(after - before)
     }
 
     func popMembers() {
-        guard words.count <= 3 else { return out.error(RedisError.syntax) }
+        guard words.count <= 3 else { return out.writeError(RedisError.syntax) }
         var wanted: Int64? = nil
         if words.count == 3 {
-            guard let number = RESPNumber.integer(words[2]), number >= 0 else {
-                return out.error("ERR value is out of range, must be positive")
+            guard let number = RESPNumber.parseInteger(words[2]), number >= 0 else {
+                return out.writeError("ERR value is out of range, must be positive")
             }
             wanted = number
         }
         guard let members = lookMembers(words[1], .set) else { return }
         guard !members.isEmpty, wanted != 0 else {
-            return wanted == nil ? out.null() : out.set(0)
+            return wanted == nil ? out.writeNull() : out.beginSet(0)
         }
         let count = Int(min(wanted ?? 1, Int64(members.count)))
         let ranks = Self.randomRanks(count, of: members.count)
@@ -52,11 +52,11 @@ extension Call {
             bytes += unsafe MemberEdits.bytesMax(name: members.member(at: rank).name.count)
         }
         guard ensureRoomToCopy(bytes) else { return }
-        if wanted != nil { out.set(count) }
+        if wanted != nil { out.beginSet(count) }
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
         for rank in ranks {
             let name = unsafe members.member(at: rank).name
-            out.bulk(name)
+            out.writeBulk(name)
             edits.remove(name)
         }
         edit(words[1], .set, edits, .spop)
@@ -64,12 +64,12 @@ extension Call {
 
     func moveMember() {
         guard let source = lookMembers(words[1], .set) else { return }
-        guard !source.isEmpty else { return out.integer(0) }
+        guard !source.isEmpty else { return out.writeInteger(0) }
         guard let target = lookMembers(words[2], .set) else { return }
-        guard unsafe source.contains(words[3]) else { return out.integer(0) }
-        if words[1].equals(words[2]) { return out.integer(1) }
+        guard unsafe source.contains(words[3]) else { return out.writeInteger(0) }
+        if words[1].equals(words[2]) { return out.writeInteger(1) }
         guard mayOverwrite(words[1]), mayOverwrite(words[2]) else {
-            return out.error(RedisError.noPermission)
+            return out.writeError(RedisError.noPermission)
         }
         guard store.hasJournalRoom(changes: 2, valueBytes: words[3].count * 2) else {
             return refuse(.unwritable)
@@ -84,7 +84,7 @@ extension Call {
         var removal = unsafe MemberEdits(in: editsRoom(from: 3))
         removal.remove(words[3])
         if edit(words[1], .set, removal, .srem) != nil {
-            out.integer(1)
+            out.writeInteger(1)
         }
     }
 }

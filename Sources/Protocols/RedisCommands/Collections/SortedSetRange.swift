@@ -21,7 +21,7 @@ struct SortedSetRange {
                 score = 0
                 return
             }
-            guard let score = RESPNumber.double(number) else { return nil }
+            guard let score = RESPNumber.parseDouble(number) else { return nil }
             self.score = score
         }
     }
@@ -62,8 +62,8 @@ struct SortedSetRange {
     init?(_ kind: Kind, _ first: RawSpan, _ last: RawSpan) {
         switch kind {
         case .rank:
-            guard let first = RESPNumber.integer(first),
-                let last = RESPNumber.integer(last)
+            guard let first = RESPNumber.parseInteger(first),
+                let last = RESPNumber.parseInteger(last)
             else { return nil }
             ends = .ranks(first, last)
         case .score:

@@ -14,31 +14,31 @@ extension Call {
         }
         guard let members = lookMembers(words[1], .sortedSet) else { return }
         switch facts.command {
-        case .zcard: out.integer(members.count)
+        case .zcard: out.writeInteger(members.count)
         case .zscore: writeScore(unsafe members.score(of: words[2]))
         case .zmscore:
-            out.array(words.count - 2)
+            out.beginArray(words.count - 2)
             for place in 2..<words.count {
                 writeScore(unsafe members.score(of: words[place]))
             }
         case .zrank, .zrevrank:
             guard words.count <= 4 else { return out.wrongArity(facts.command) }
             let hasScore = words.count == 4
-            if hasScore, !words[3].isOption("withscore") {
-                return out.error(RedisError.syntax)
+            if hasScore, !words[3].equalsOption("withscore") {
+                return out.writeError(RedisError.syntax)
             }
             guard let rank = unsafe members.rank(of: words[2]) else {
-                return hasScore ? out.nullArray() : out.null()
+                return hasScore ? out.writeNullArray() : out.writeNull()
             }
-            if hasScore { out.array(2) }
-            out.integer(facts.command == .zrank ? rank : members.count - 1 - rank)
+            if hasScore { out.beginArray(2) }
+            out.writeInteger(facts.command == .zrank ? rank : members.count - 1 - rank)
             if hasScore { writeScore(unsafe members.score(of: words[2])) }
-        default: unsafe out.integer(range?.ranks(in: members).count ?? 0)
+        default: unsafe out.writeInteger(range?.ranks(in: members).count ?? 0)
         }
     }
 
     private func writeScore(_ score: Double?) {
-        if let score { out.double(score) } else { out.null() }
+        if let score { out.writeDouble(score) } else { out.writeNull() }
     }
 
     // MARK: Ranges
@@ -52,8 +52,8 @@ extension Call {
         case .zrange:
             var by = SortedSetRange.Kind.rank
             for place in 4..<words.count {
-                if words[place].isOption("byscore") { by = .score }
-                if words[place].isOption("bylex") { by = .name }
+                if words[place].equalsOption("byscore") { by = .score }
+                if words[place].equalsOption("bylex") { by = .name }
             }
             return unsafe reach(by, words[2], words[3], members)
         default:
@@ -71,8 +71,8 @@ extension Call {
         if kind != .rank, let other = SortedSetRange(kind, last, first) {
             count = unsafe max(count, other.ranks(in: members).count)
         }
-        for place in 4..<max(4, words.count - 2) where words[place].isOption("limit") {
-            let limit = RESPNumber.integer(words[place + 2]) ?? 0
+        for place in 4..<max(4, words.count - 2) where words[place].equalsOption("limit") {
+            let limit = RESPNumber.parseInteger(words[place + 2]) ?? 0
             return limit < 0 ? count : min(count, Int(min(limit, 1 << 30)))
         }
         return count
@@ -84,9 +84,9 @@ extension Call {
     ) -> SortedSetRange? {
         if let range = SortedSetRange(kind, first, last) { return range }
         switch kind {
-        case .rank: out.error(RedisError.notInteger)
-        case .score: out.error("ERR min or max is not a float")
-        case .name: out.error("ERR min or max not valid string range item")
+        case .rank: out.writeError(RedisError.notInteger)
+        case .score: out.writeError("ERR min or max is not a float")
+        case .name: out.writeError("ERR min or max not valid string range item")
         }
         return nil
     }
@@ -149,36 +149,36 @@ extension Call {
         var place = source + 3
         while place < words.count {
             let option = words[place]
-            if !stores, option.isOption("withscores") {
+            if !stores, option.equalsOption("withscores") {
                 withScores = true
-            } else if option.isOption("limit"), place + 2 < words.count {
+            } else if option.equalsOption("limit"), place + 2 < words.count {
                 guard let first = integer(words[place + 1]),
                     let second = integer(words[place + 2])
                 else { return nil }
                 offset = first
                 limit = second
                 place += 2
-            } else if isReversed == nil, option.isOption("rev") {
+            } else if isReversed == nil, option.equalsOption("rev") {
                 isReversed = true
-            } else if kind == nil, option.isOption("bylex") {
+            } else if kind == nil, option.equalsOption("bylex") {
                 kind = .name
-            } else if kind == nil, option.isOption("byscore") {
+            } else if kind == nil, option.equalsOption("byscore") {
                 kind = .score
             } else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
             place += 1
         }
         let by = kind ?? .rank
         if limit != -1, by == .rank {
-            out.error(
+            out.writeError(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
             )
             return nil
         }
         if withScores, by == .name {
-            out.error("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
+            out.writeError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
             return nil
         }
         // In reverse order, the upper bound comes first.
@@ -203,12 +203,12 @@ extension Call {
         let isPair = withScores && out.version == 3
         if !walk.isWriting {
             walk.isWriting = true
-            out.array(ranks.count * (withScores && !isPair ? 2 : 1))
+            out.beginArray(ranks.count * (withScores && !isPair ? 2 : 1))
         }
         return unsafe walk.next(ranks, of: members, isReversed: isReversed) { member in
-            if isPair { out.array(2) }
-            out.bulk(member.name)
-            if withScores { out.double(member.score) }
+            if isPair { out.beginArray(2) }
+            out.writeBulk(member.name)
+            if withScores { out.writeDouble(member.score) }
         }
     }
 
@@ -246,7 +246,7 @@ extension Call {
         }
         walk.found += count
         walk.removed = ranks.lowerBound..<(ranks.upperBound - count)
-        if isLast { out.integer(walk.found) }
+        if isLast { out.writeInteger(walk.found) }
         return isLast
     }
 
@@ -280,24 +280,24 @@ extension Call {
     }
 
     func addScores() {
-        if words.count == 4, let score = RESPNumber.double(words[2]) {
+        if words.count == 4, let score = RESPNumber.parseDouble(words[2]) {
             return addScore(score)
         }
         var options = AddOptions()
         var first = 2
         while first < words.count {
             let word = words[first]
-            if word.isOption("nx") {
+            if word.equalsOption("nx") {
                 options.onlyNew = true
-            } else if word.isOption("xx") {
+            } else if word.equalsOption("xx") {
                 options.onlyThere = true
-            } else if word.isOption("gt") {
+            } else if word.equalsOption("gt") {
                 options.onlyGreater = true
-            } else if word.isOption("lt") {
+            } else if word.equalsOption("lt") {
                 options.onlyLess = true
-            } else if word.isOption("ch") {
+            } else if word.equalsOption("ch") {
                 options.countsChanges = true
-            } else if word.isOption("incr") {
+            } else if word.equalsOption("incr") {
                 options.increases = true
             } else {
                 break
@@ -305,18 +305,19 @@ extension Call {
             first += 1
         }
         guard words.count > first, (words.count - first) % 2 == 0 else {
-            return out.error(RedisError.syntax)
+            return out.writeError(RedisError.syntax)
         }
         if options.onlyNew, options.onlyThere {
-            return out.error("ERR XX and NX options at the same time are not compatible")
+            return out.writeError("ERR XX and NX options at the same time are not compatible")
         }
         if (options.onlyGreater && (options.onlyNew || options.onlyLess))
             || (options.onlyLess && options.onlyNew)
         {
-            return out.error("ERR GT, LT, and/or NX options at the same time are not compatible")
+            return out.writeError(
+                "ERR GT, LT, and/or NX options at the same time are not compatible")
         }
         if options.increases, words.count - first > 2 {
-            return out.error("ERR INCR option supports a single increment-element pair")
+            return out.writeError("ERR INCR option supports a single increment-element pair")
         }
         addScores(options, from: first)
     }
@@ -331,7 +332,7 @@ extension Call {
         var edits = unsafe MemberEdits(in: editsRoom(from: 3))
         edits.put(words[3], score)
         guard let count = edit(words[1], .sortedSet, edits, .zadd) else { return }
-        out.integer(count == before ? 0 : 1)
+        out.writeInteger(count == before ? 0 : 1)
     }
 
     func increaseScore() {
@@ -343,24 +344,24 @@ extension Call {
     private func addScores(_ options: AddOptions, from first: Int) {
         // Nothing is added unless all scores are numbers.
         for place in stride(from: first, to: words.count, by: 2)
-        where RESPNumber.double(words[place]) == nil {
-            return out.error(RedisError.notFloat)
+        where RESPNumber.parseDouble(words[place]) == nil {
+            return out.writeError(RedisError.notFloat)
         }
         guard let members = lookMembers(words[1], .sortedSet) else { return }
         if members.isEmpty, options.onlyThere {
-            return options.increases ? out.null() : out.integer(0)
+            return options.increases ? out.writeNull() : out.writeInteger(0)
         }
         // A member may be named more than once. Each occurrence sees the score that the previous
         // one set.
         let isMany = words.count - first > 2
-        if isMany { scratch.members.begin(.sortedSet, seed: Randomness.word()) }
+        if isMany { scratch.members.begin(.sortedSet, seed: Randomness.uint64()) }
         var edits = unsafe MemberEdits(in: editsRoom(from: first))
         var added = 0
         var updated = 0
         var result: Double? = nil
         for place in stride(from: first, to: words.count, by: 2) {
             let name = words[place + 1]
-            var score = RESPNumber.double(words[place]) ?? 0
+            var score = RESPNumber.parseDouble(words[place]) ?? 0
             let before =
                 unsafe (isMany ? scratch.members.members.score(of: name) : nil)
                 ?? members.score(of: name)
@@ -369,7 +370,7 @@ extension Call {
                 if options.increases {
                     score += before
                     if score.isNaN {
-                        return out.error("ERR resulting score is not a number (NaN)")
+                        return out.writeError("ERR resulting score is not a number (NaN)")
                     }
                 }
                 if options.onlyGreater && score <= before || options.onlyLess && score >= before {
@@ -390,38 +391,38 @@ extension Call {
             let event: KeyEvent = options.increases ? .zincr : .zadd
             guard edit(words[1], .sortedSet, edits, event) != nil else { return }
         } else if !mayOverwrite(words[1]) {
-            return out.error(RedisError.noPermission)
+            return out.writeError(RedisError.noPermission)
         }
         if options.increases {
             writeScore(result)
         } else {
-            out.integer(options.countsChanges ? added + updated : added)
+            out.writeInteger(options.countsChanges ? added + updated : added)
         }
     }
 
     // MARK: Popping
 
     func popScores() {
-        guard words.count <= 3 else { return out.error(RedisError.syntax) }
+        guard words.count <= 3 else { return out.writeError(RedisError.syntax) }
         var wanted: Int64 = 1
         if words.count == 3 {
-            guard let number = RESPNumber.integer(words[2]), number >= 0 else {
-                return out.error("ERR value is out of range, must be positive")
+            guard let number = RESPNumber.parseInteger(words[2]), number >= 0 else {
+                return out.writeError("ERR value is out of range, must be positive")
             }
             wanted = number
         }
         guard let members = lookMembers(words[1], .sortedSet) else { return }
         let isMax = facts.command == .zpopmax
         let count = Int(min(wanted, Int64(members.count)))
-        guard count > 0 else { return out.array(0) }
+        guard count > 0 else { return out.beginArray(0) }
         let ranks = isMax ? (members.count - count)..<members.count : 0..<count
         guard unsafe ensureRoomToCopy(ranks, of: members) else { return }
         let isPair = words.count == 3 && out.version == 3
-        out.array(count * (isPair ? 1 : 2))
+        out.beginArray(count * (isPair ? 1 : 2))
         unsafe members.each(ranks, isReversed: isMax) { member in
-            if isPair { out.array(2) }
-            out.bulk(member.name)
-            out.double(member.score)
+            if isPair { out.beginArray(2) }
+            out.writeBulk(member.name)
+            out.writeDouble(member.score)
         }
         let event: KeyEvent = isMax ? .zpopmax : .zpopmin
         unsafe remove(ranks, of: members, words[1], event)
@@ -437,13 +438,13 @@ extension Call {
             let isMax = asked.isSecond
             let ranks = isMax ? (members.count - count)..<members.count : 0..<count
             guard unsafe ensureRoomToCopy(ranks, of: members) else { return }
-            out.array(2)
-            out.bulk(words[place])
-            out.array(count)
+            out.beginArray(2)
+            out.writeBulk(words[place])
+            out.beginArray(count)
             unsafe members.each(ranks, isReversed: isMax) { member in
-                out.array(2)
-                out.bulk(member.name)
-                out.double(member.score)
+                out.beginArray(2)
+                out.writeBulk(member.name)
+                out.writeDouble(member.score)
             }
             let event: KeyEvent = isMax ? .zpopmax : .zpopmin
             unsafe remove(ranks, of: members, words[place], event)
@@ -460,29 +461,29 @@ extension Call {
 
     /// `numkeys key … FIRST|SECOND [COUNT count]`; nil when the error has been written.
     func popOptions(_ first: StaticString, _ second: StaticString) -> PopOptions? {
-        guard let keys = RESPNumber.integer(words[1]), keys > 0 else {
-            out.error("ERR numkeys should be greater than 0")
+        guard let keys = RESPNumber.parseInteger(words[1]), keys > 0 else {
+            out.writeError("ERR numkeys should be greater than 0")
             return nil
         }
         guard keys < Int64(words.count - 2) else {
-            out.error(RedisError.syntax)
+            out.writeError(RedisError.syntax)
             return nil
         }
         var place = 2 + Int(keys)
-        let isSecond = words[place].isOption(second)
-        guard isSecond || words[place].isOption(first) else {
-            out.error(RedisError.syntax)
+        let isSecond = words[place].equalsOption(second)
+        guard isSecond || words[place].equalsOption(first) else {
+            out.writeError(RedisError.syntax)
             return nil
         }
         var count: Int64? = nil
         place += 1
         while place < words.count {
-            guard count == nil, place + 1 < words.count, words[place].isOption("count") else {
-                out.error(RedisError.syntax)
+            guard count == nil, place + 1 < words.count, words[place].equalsOption("count") else {
+                out.writeError(RedisError.syntax)
                 return nil
             }
-            guard let number = RESPNumber.integer(words[place + 1]), number > 0 else {
-                out.error("ERR count should be greater than 0")
+            guard let number = RESPNumber.parseInteger(words[place + 1]), number > 0 else {
+                out.writeError("ERR count should be greater than 0")
                 return nil
             }
             count = number

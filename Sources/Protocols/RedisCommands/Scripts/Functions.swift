@@ -145,7 +145,7 @@ extension FunctionLibrary {
         guard case .ended = event else { return failure("ERR FUNCTION LOAD timeout") }
         var parser = RESPReplyParser()
         parser.feed(machine.reply)
-        guard case .reply(let reply) = parser.next() else {
+        guard case .reply(let reply) = parser.nextReply() else {
             return failure("ERR the library could not be read")
         }
         if case .error(let why) = reply { return failure(String(decoding: why, as: UTF8.self)) }
@@ -178,16 +178,16 @@ extension FunctionLibrary {
 
 extension FunctionLibraries {
     /// FUNCTION LIST
-    public func list(_ words: RESPWords, into out: inout RESPWriter) {
+    public func list(_ words: RESPArguments, into out: inout RESPWriter) {
         var showsText = false
         var pattern: Int?
         var place = 2
         while place < words.count {
-            if !showsText, words[place].isOption("withcode") {
+            if !showsText, words[place].equalsOption("withcode") {
                 showsText = true
-            } else if pattern == nil, words[place].isOption("libraryname") {
+            } else if pattern == nil, words[place].equalsOption("libraryname") {
                 guard place + 1 < words.count else {
-                    return out.error("ERR library name argument was not given")
+                    return out.writeError("ERR library name argument was not given")
                 }
                 place += 1
                 pattern = place
@@ -202,32 +202,32 @@ extension FunctionLibraries {
             return words[pattern].count <= 1024
                 && Glob.matches(words[pattern], name.bytes, ignoringCase: true)
         }
-        out.array(libraries.count)
+        out.beginArray(libraries.count)
         for library in libraries {
-            out.map(showsText ? 4 : 3)
-            out.bulk("library_name")
-            out.bulk(library.name)
-            out.bulk("engine")
-            out.bulk("LUA")
-            out.bulk("functions")
-            out.array(library.functions.count)
+            out.beginMap(showsText ? 4 : 3)
+            out.writeBulk("library_name")
+            out.writeBulk(library.name)
+            out.writeBulk("engine")
+            out.writeBulk("LUA")
+            out.writeBulk("functions")
+            out.beginArray(library.functions.count)
             for function in library.functions {
-                out.map(3)
-                out.bulk("name")
-                out.bulk(function.name)
-                out.bulk("description")
+                out.beginMap(3)
+                out.writeBulk("name")
+                out.writeBulk(function.name)
+                out.writeBulk("description")
                 if let description = function.description {
-                    out.bulk(description)
+                    out.writeBulk(description)
                 } else {
-                    out.null()
+                    out.writeNull()
                 }
-                out.bulk("flags")
-                out.set(function.flags.count)
-                for flag in function.flags { out.bulk(flag) }
+                out.writeBulk("flags")
+                out.beginSet(function.flags.count)
+                for flag in function.flags { out.writeBulk(flag) }
             }
             if showsText {
-                out.bulk("library_code")
-                out.bulk(library.text.bytes)
+                out.writeBulk("library_code")
+                out.writeBulk(library.text.bytes)
             }
         }
     }

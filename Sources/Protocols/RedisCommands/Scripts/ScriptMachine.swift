@@ -118,8 +118,8 @@ public import Wire
     }
 
     /// The command that the script waits for. Valid until the script resumes.
-    @unsafe public var words: RESPWords {
-        @_lifetime(immortal) get { unsafe RESPWords(packed: script_words(script)) }
+    @unsafe public var words: RESPArguments {
+        @_lifetime(immortal) get { unsafe RESPArguments(packed: script_words(script)) }
     }
     /// Whether the script only asks if the command is permitted. The command is then not executed.
     public var asksForPermission: Bool { unsafe script_asks(script) != 0 }
@@ -205,7 +205,7 @@ public struct RunningFunction: Sendable {
     public let startedMs: UInt64
 
     /// A user's keys and arguments must not be revealed to others.
-    public init(_ words: RESPWords, withArguments: Bool, startedMs: UInt64) {
+    public init(_ words: RESPArguments, withArguments: Bool, startedMs: UInt64) {
         self.words = (0..<min(words.count, withArguments ? Self.wordsMax : 3)).map {
             Array(words[$0].extracting(first: Self.wordBytesMax))
         }

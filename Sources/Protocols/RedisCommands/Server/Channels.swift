@@ -162,7 +162,7 @@ public struct Channels: ~Copyable {
     /// subscription to it must follow. False: the share is used up.
     public mutating func add(pattern: RawSpan, for user: Principal) -> Bool {
         guard find(pattern, kind: .pattern) == .null else { return true }
-        guard comparing.take(Self.units(pattern.count), for: .user(user.rawValue)) else {
+        guard comparing.tryAcquire(Self.units(pattern.count), for: .user(user.rawValue)) else {
             return false
         }
         let id = add(pattern, kind: .pattern)
@@ -414,7 +414,7 @@ public struct Channels: ~Copyable {
         }
         if name.isPattern {
             if let payer = name.payer {
-                comparing.give(Self.units(name.text.count), from: .user(payer.rawValue))
+                comparing.release(Self.units(name.text.count), from: .user(payer.rawValue))
             }
             patternCount -= 1
             fixedCounts[Int(name.fixedCount)] -= 1

@@ -18,28 +18,28 @@ public struct ClientFilter: Sendable {
     private var sparesCaller = false
 
     /// nil: the error has been written.
-    public static func read(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
-        if words[1].isOption("unblock") { return unblock(words, into: &out) }
-        return words[1].isOption("kill") ? kill(words, into: &out) : list(words, into: &out)
+    public static func read(_ words: RESPArguments, into out: inout RESPWriter) -> ClientFilter? {
+        if words[1].equalsOption("unblock") { return unblock(words, into: &out) }
+        return words[1].equalsOption("kill") ? kill(words, into: &out) : list(words, into: &out)
     }
 
-    private static func list(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+    private static func list(_ words: RESPArguments, into out: inout RESPWriter) -> ClientFilter? {
         let count = words.count
         var filter = ClientFilter()
         if count == 2 { return filter }
-        if count == 4, words[2].isOption("type") {
+        if count == 4, words[2].equalsOption("type") {
             guard let kind = Self.kind(words[3], into: &out) else { return nil }
             filter.kind = kind
             return filter
         }
-        guard count > 3, words[2].isOption("id") else {
-            out.error("ERR syntax error")
+        guard count > 3, words[2].equalsOption("id") else {
+            out.writeError("ERR syntax error")
             return nil
         }
         var ids: [UInt64] = []
         for place in 3..<count {
-            guard let id = RESPNumber.integer(words[place]) else {
-                out.error("ERR Invalid client ID")
+            guard let id = RESPNumber.parseInteger(words[place]) else {
+                out.writeError("ERR Invalid client ID")
                 return nil
             }
             if id > 0 { ids.append(UInt64(id)) }
@@ -51,26 +51,27 @@ public struct ClientFilter: Sendable {
     /// The reply to a client that is unblocked.
     public enum Unblocking: Sendable { case timeout, error }
 
-    private static func unblock(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+    private static func unblock(_ words: RESPArguments, into out: inout RESPWriter) -> ClientFilter?
+    {
         let count = words.count
         var filter = ClientFilter()
         filter.kills = true
         filter.unblocks = .timeout
-        if count == 4, words[3].isOption("error") {
+        if count == 4, words[3].equalsOption("error") {
             filter.unblocks = .error
-        } else if count > 4 || count == 4, !words[3].isOption("timeout") {
-            out.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+        } else if count > 4 || count == 4, !words[3].equalsOption("timeout") {
+            out.writeError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
             return nil
         }
-        guard let id = RESPNumber.integer(words[2]) else {
-            out.error("ERR value is not an integer or out of range")
+        guard let id = RESPNumber.parseInteger(words[2]) else {
+            out.writeError("ERR value is not an integer or out of range")
             return nil
         }
         filter.ids = id > 0 ? [UInt64(id)] : []
         return filter
     }
 
-    private static func kill(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+    private static func kill(_ words: RESPArguments, into out: inout RESPWriter) -> ClientFilter? {
         let count = words.count
         var filter = ClientFilter()
         filter.kills = true
@@ -83,29 +84,31 @@ public struct ClientFilter: Sendable {
         for place in stride(from: 2, to: count, by: 2) {
             let option = words[place]
             guard place + 1 < count else {
-                out.error("ERR syntax error")
+                out.writeError("ERR syntax error")
                 return nil
             }
             let value = words[place + 1]
-            if option.isOption("id") {
-                guard let id = RESPNumber.integer(value), id > 0 else {
-                    out.error("ERR client-id should be greater than 0")
+            if option.equalsOption("id") {
+                guard let id = RESPNumber.parseInteger(value), id > 0 else {
+                    out.writeError("ERR client-id should be greater than 0")
                     return nil
                 }
                 filter.ids = [UInt64(id)]
-            } else if option.isOption("type") {
+            } else if option.equalsOption("type") {
                 guard let kind = Self.kind(value, into: &out) else { return nil }
                 filter.kind = kind
-            } else if option.isOption("addr") {
+            } else if option.equalsOption("addr") {
                 filter.address = Array(value)
-            } else if option.isOption("laddr") {
+            } else if option.equalsOption("laddr") {
                 filter.localAddress = Array(value)
-            } else if option.isOption("user") {
+            } else if option.equalsOption("user") {
                 filter.user = Array(value)
-            } else if option.isOption("skipme"), value.isOption("yes") || value.isOption("no") {
-                filter.sparesCaller = value.isOption("yes")
+            } else if option.equalsOption("skipme"),
+                value.equalsOption("yes") || value.equalsOption("no")
+            {
+                filter.sparesCaller = value.equalsOption("yes")
             } else {
-                out.error("ERR syntax error")
+                out.writeError("ERR syntax error")
                 return nil
             }
         }
@@ -113,10 +116,10 @@ public struct ClientFilter: Sendable {
     }
 
     private static func kind(_ word: RawSpan, into out: inout RESPWriter) -> Kind? {
-        if word.isOption("normal") { return .normal }
-        if word.isOption("pubsub") { return .pubsub }
+        if word.equalsOption("normal") { return .normal }
+        if word.equalsOption("pubsub") { return .pubsub }
         // No client has one of these types, but the filter is valid.
-        for known: StaticString in ["master", "slave", "replica"] where word.isOption(known) {
+        for known: StaticString in ["master", "slave", "replica"] where word.equalsOption(known) {
             return .other
         }
         out.error("ERR Unknown client type '", word: word, "'")
@@ -142,10 +145,10 @@ public struct ClientFilter: Sendable {
     /// Joins the parts of all shards.
     public func reply(to parts: [[UInt8]], into out: inout RESPWriter) {
         guard kills else {
-            return out.verbatim("txt", String(decoding: parts.joined(), as: UTF8.self))
+            return out.writeVerbatim("txt", String(decoding: parts.joined(), as: UTF8.self))
         }
-        let killed = parts.reduce(0) { $0 + (RESPText.number($1) ?? 0) }
-        guard isOldForm else { return out.integer(killed) }
-        if killed > 0 { out.ok() } else { out.error("ERR No such client") }
+        let killed = parts.reduce(0) { $0 + (RESPText.parseInteger($1) ?? 0) }
+        guard isOldForm else { return out.writeInteger(killed) }
+        if killed > 0 { out.writeOK() } else { out.writeError("ERR No such client") }
     }
 }

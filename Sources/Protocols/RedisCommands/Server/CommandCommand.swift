@@ -8,16 +8,16 @@ extension Call {
 
     func commandCommand() {
         guard words.count > 1 else {
-            out.array(CommandTable.rows.count)
+            out.beginArray(CommandTable.rows.count)
             for row in CommandTable.rows { describe(row, parent: nil) }
             return
         }
         guard let row = out.subcommand(of: .command, words) else { return }
         guard row.name == "getkeys" || words.count - 2 <= Self.namesMax else {
-            return out.error("ERR at most 512 commands can be described at once")
+            return out.writeError("ERR at most 512 commands can be described at once")
         }
         switch row.name {
-        case "count": out.integer(CommandTable.rows.count)
+        case "count": out.writeInteger(CommandTable.rows.count)
         case "info": commandInfo()
         case "docs": commandDocs()
         case "list": commandList()
@@ -38,68 +38,68 @@ extension Call {
 
     private func commandInfo() {
         guard words.count > 2 else {
-            out.array(CommandTable.rows.count)
+            out.beginArray(CommandTable.rows.count)
             for row in CommandTable.rows { describe(row, parent: nil) }
             return
         }
-        out.array(words.count - 2)
+        out.beginArray(words.count - 2)
         for place in 2..<words.count {
             if let (row, parent) = named(words[place]) {
                 describe(row, parent: parent)
             } else {
-                out.nullArray()
+                out.writeNullArray()
             }
         }
     }
 
     /// Ten values for each command, in the order of Redis 7.
     private func describe(_ row: CommandRow, parent: CommandRow?) {
-        out.array(10)
-        out.bulk(parent.map { "\($0.name)|\(row.name)" } ?? row.name)
-        out.integer(row.arity)
+        out.beginArray(10)
+        out.writeBulk(parent.map { "\($0.name)|\(row.name)" } ?? row.name)
+        out.writeInteger(row.arity)
         let flags = CommandFlags.named.filter { row.flags.contains($0.flag) }
-        out.set(flags.count)
-        for flag in flags { out.simple(flag.name) }
-        out.integer(row.keys.first)
-        out.integer(row.keys.last)
-        out.integer(row.keys.step)
+        out.beginSet(flags.count)
+        for flag in flags { out.writeSimpleString(flag.name) }
+        out.writeInteger(row.keys.first)
+        out.writeInteger(row.keys.last)
+        out.writeInteger(row.keys.step)
         let categories = row.categories
-        out.set(categories.count)
+        out.beginSet(categories.count)
         for category in categories { out.line(category) }
-        out.array(0)
+        out.beginArray(0)
         describeKeys(row)
-        out.array(row.subcommands.count)
+        out.beginArray(row.subcommands.count)
         for sub in row.subcommands { describe(sub, parent: row) }
     }
 
     private func describeKeys(_ row: CommandRow) {
-        guard row.keys.first > 0 else { return out.array(0) }
-        out.array(1)
-        out.map(3)
-        out.bulk("flags")
-        out.set(1)
-        out.simple(row.flags.contains(.write) ? "RW" : "RO")
-        out.bulk("begin_search")
-        out.map(2)
-        out.bulk("type")
-        out.bulk("index")
-        out.bulk("spec")
-        out.map(1)
-        out.bulk("index")
-        out.integer(row.keys.first)
-        out.bulk("find_keys")
-        out.map(2)
-        out.bulk("type")
-        out.bulk("range")
-        out.bulk("spec")
-        out.map(3)
-        out.bulk("lastkey")
+        guard row.keys.first > 0 else { return out.beginArray(0) }
+        out.beginArray(1)
+        out.beginMap(3)
+        out.writeBulk("flags")
+        out.beginSet(1)
+        out.writeSimpleString(row.flags.contains(.write) ? "RW" : "RO")
+        out.writeBulk("begin_search")
+        out.beginMap(2)
+        out.writeBulk("type")
+        out.writeBulk("index")
+        out.writeBulk("spec")
+        out.beginMap(1)
+        out.writeBulk("index")
+        out.writeInteger(row.keys.first)
+        out.writeBulk("find_keys")
+        out.beginMap(2)
+        out.writeBulk("type")
+        out.writeBulk("range")
+        out.writeBulk("spec")
+        out.beginMap(3)
+        out.writeBulk("lastkey")
         // The position of the last key is relative to the first key.
-        out.integer(row.keys.last < 0 ? row.keys.last : row.keys.last - row.keys.first)
-        out.bulk("keystep")
-        out.integer(row.keys.step)
-        out.bulk("limit")
-        out.integer(0)
+        out.writeInteger(row.keys.last < 0 ? row.keys.last : row.keys.last - row.keys.first)
+        out.writeBulk("keystep")
+        out.writeInteger(row.keys.step)
+        out.writeBulk("limit")
+        out.writeInteger(0)
     }
 
     // MARK: DOCS
@@ -113,62 +113,62 @@ extension Call {
                 if let found = named(words[place]) { rows.append(found) }
             }
         }
-        out.map(rows.count)
+        out.beginMap(rows.count)
         for (row, parent) in rows { document(row, parent: parent) }
     }
 
     private func document(_ row: CommandRow, parent: CommandRow?) {
-        out.bulk(parent.map { "\($0.name)|\(row.name)" } ?? row.name)
-        let arguments = CommandArgument.read(row.syntax)
-        out.map(
+        out.writeBulk(parent.map { "\($0.name)|\(row.name)" } ?? row.name)
+        let arguments = CommandArgument.parse(syntax: row.syntax)
+        out.beginMap(
             4 + (arguments.isEmpty ? 0 : 1) + (row.subcommands.isEmpty ? 0 : 1))
-        out.bulk("summary")
-        out.bulk(row.summary)
-        out.bulk("since")
-        out.bulk(row.since)
-        out.bulk("group")
-        out.bulk(row.group.rawValue)
-        out.bulk("complexity")
-        out.bulk(row.complexity)
+        out.writeBulk("summary")
+        out.writeBulk(row.summary)
+        out.writeBulk("since")
+        out.writeBulk(row.since)
+        out.writeBulk("group")
+        out.writeBulk(row.group.rawValue)
+        out.writeBulk("complexity")
+        out.writeBulk(row.complexity)
         if !arguments.isEmpty {
-            out.bulk("arguments")
+            out.writeBulk("arguments")
             document(arguments)
         }
         if !row.subcommands.isEmpty {
-            out.bulk("subcommands")
-            out.map(row.subcommands.count)
+            out.writeBulk("subcommands")
+            out.beginMap(row.subcommands.count)
             for sub in row.subcommands { document(sub, parent: row) }
         }
     }
 
     private func document(_ arguments: [CommandArgument]) {
-        out.array(arguments.count)
+        out.beginArray(arguments.count)
         for argument in arguments {
             let flags =
                 (argument.isOptional ? ["optional"] : [])
                 + (argument.isMultiple ? ["multiple"] : [])
-            out.map(
+            out.beginMap(
                 2 + (argument.token == nil ? 0 : 1) + (flags.isEmpty ? 0 : 1)
                     + (argument.kind == .key ? 1 : 0) + (argument.parts.isEmpty ? 0 : 1))
-            out.bulk("name")
-            out.bulk(argument.name)
-            out.bulk("type")
-            out.bulk(argument.kind.rawValue)
+            out.writeBulk("name")
+            out.writeBulk(argument.name)
+            out.writeBulk("type")
+            out.writeBulk(argument.kind.rawValue)
             if argument.kind == .key {
-                out.bulk("key_spec_index")
-                out.integer(0)
+                out.writeBulk("key_spec_index")
+                out.writeInteger(0)
             }
             if let token = argument.token {
-                out.bulk("token")
-                out.bulk(token)
+                out.writeBulk("token")
+                out.writeBulk(token)
             }
             if !flags.isEmpty {
-                out.bulk("flags")
-                out.set(flags.count)
+                out.writeBulk("flags")
+                out.beginSet(flags.count)
                 for flag in flags { out.line(flag) }
             }
             if !argument.parts.isEmpty {
-                out.bulk("arguments")
+                out.writeBulk("arguments")
                 document(argument.parts)
             }
         }
@@ -183,52 +183,52 @@ extension Call {
                 + row.subcommands.map { (name: "\(row.name)|\($0.name)", row: $0) }
         }
         if words.count > 2 {
-            guard words.count == 5, words[2].isOption("filterby") else {
-                return out.error(RedisError.syntax)
+            guard words.count == 5, words[2].equalsOption("filterby") else {
+                return out.writeError(RedisError.syntax)
             }
             let asked = words[4]
-            if words[3].isOption("pattern") {
+            if words[3].equalsOption("pattern") {
                 all = all.filter { one in
                     one.name.withBytes { Glob.matches(asked, $0, ignoringCase: true) }
                 }
-            } else if words[3].isOption("aclcat") {
+            } else if words[3].equalsOption("aclcat") {
                 let category = "@" + String(decoding: asked).lowercased()
                 all = all.filter { $0.row.categories.contains(category) }
-            } else if words[3].isOption("module") {
+            } else if words[3].equalsOption("module") {
                 all = []
             } else {
-                return out.error(RedisError.syntax)
+                return out.writeError(RedisError.syntax)
             }
         }
-        out.array(all.count)
-        for one in all { out.bulk(one.name) }
+        out.beginArray(all.count)
+        for one in all { out.writeBulk(one.name) }
     }
 
     private func commandKeys() {
         guard let row = CommandTable.row(named: String(decoding: words[2]))
-        else { return out.error("ERR Invalid command specified") }
+        else { return out.writeError("ERR Invalid command specified") }
         let count = words.count - 2
         if count > 1, let sub = (row.command ?? .ping).subcommand(words[3]), sub.keys.first > 0 {
-            guard sub.takes(count) else {
-                return out.error("ERR Invalid number of arguments specified for command")
+            guard sub.acceptsArgumentCount(count) else {
+                return out.writeError("ERR Invalid number of arguments specified for command")
             }
-            out.array(1)
-            return out.bulk(words[2 + sub.keys.first])
+            out.beginArray(1)
+            return out.writeBulk(words[2 + sub.keys.first])
         }
         guard row.keys.first > 0 || row.keys.countAt > 0 || row.keys == .afterStreams else {
-            return out.error("ERR The command has no key arguments")
+            return out.writeError("ERR The command has no key arguments")
         }
-        guard row.takes(count) else {
-            return out.error("ERR Invalid number of arguments specified for command")
+        guard row.acceptsArgumentCount(count) else {
+            return out.writeError("ERR Invalid number of arguments specified for command")
         }
         guard let facts = scratch.lookup.find(words[2]) else { return }
         let asked = words.dropFirst(2)
-        let places = facts.keys(asked).sorted()
+        let places = facts.keyIndices(in: asked).sorted()
         guard !places.isEmpty || facts.command.runsScript else {
-            return out.error("ERR Invalid arguments specified for command")
+            return out.writeError("ERR Invalid arguments specified for command")
         }
-        out.array(places.count)
-        for place in places { out.bulk(asked[place]) }
+        out.beginArray(places.count)
+        for place in places { out.writeBulk(asked[place]) }
     }
 }
 
@@ -237,7 +237,7 @@ extension RESPWriter {
     public mutating func help(_ command: RESPCommand) {
         let row = CommandTable.row(command)
         let name = row.name.uppercased()
-        array(1 + row.subcommands.count * 2)
+        beginArray(1 + row.subcommands.count * 2)
         simple("<subcommand> [<arg> [value] [opt] ...]. Subcommands are:", of: name)
         for sub in row.subcommands {
             line(sub.name.uppercased() + (sub.syntax.isEmpty ? "" : " " + sub.syntax))
@@ -247,16 +247,16 @@ extension RESPWriter {
 
     /// Writes a simple string: `+NAME text`.
     public mutating func simple(_ text: StaticString, of name: String) {
-        add(byte: UInt8(ascii: "+"))
-        add(name)
-        add(" ")
-        add(text)
+        writeRaw(byte: UInt8(ascii: "+"))
+        writeRaw(name)
+        writeRaw(" ")
+        writeRaw(text)
         endLine()
     }
 
     public mutating func line(_ text: String) {
-        add(byte: UInt8(ascii: "+"))
-        add(text)
+        writeRaw(byte: UInt8(ascii: "+"))
+        writeRaw(text)
         endLine()
     }
 }

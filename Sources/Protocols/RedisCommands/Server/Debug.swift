@@ -15,10 +15,10 @@ extension Call {
     func debug() {
         let name = String(decoding: words[1]).lowercased()
         switch (name, words.count) {
-        case ("sleep", 3): sleep(RESPNumber.double(words[2]) ?? 0)
+        case ("sleep", 3): sleep(RESPNumber.parseDouble(words[2]) ?? 0)
         case ("digest", 2): out.line(digest().text)
         case ("digest-value", 3...):
-            out.array(words.count - 2)
+            out.beginArray(words.count - 2)
             for place in 2..<words.count {
                 let record = unsafe stored(words[place])
                 unsafe out.line((record.map { unsafe digest(of: $0) } ?? ValueDigest()).text)
@@ -31,7 +31,7 @@ extension Call {
         case ("reload", _), ("loadaof", 2), ("set-active-expire", 3),
             ("quicklist-packed-threshold", 3), ("log", 3), ("pause-cron", 3),
             ("set-disable-deny-scripts", 3), ("jmap", 2):
-            out.ok()
+            out.writeOK()
         default:
             out.error(
                 "ERR unknown subcommand or wrong number of arguments for '", word: words[1],
@@ -41,12 +41,12 @@ extension Call {
 
     private func sleep(_ seconds: Double) {
         usleep(UInt32(min(max(0, seconds), Self.sleepSMax) * 1_000_000))
-        out.ok()
+        out.writeOK()
     }
 
     private func describe() {
         guard let record = unsafe stored(words[2]) else {
-            return out.error("ERR no such key")
+            return out.writeError("ERR no such key")
         }
         let idleS = unsafe max(0, (store.wallMs - record.timestamp) / 1000)
         out.line(
@@ -105,13 +105,13 @@ extension Call {
     private func populate() {
         guard let count = integer(words[2]), count >= 0,
             count <= Self.populatedMax
-        else { return out.error("ERR value is out of range") }
+        else { return out.writeError("ERR value is out of range") }
         let prefix = words.count > 3 ? Array(words[3]) : Array("key".utf8)
         var size: Int? = nil
         if words.count > 4 {
             guard let number = integer(words[4]), number >= 0,
                 number <= Int64(store.limits.valueBytesMax)
-            else { return out.error("ERR value is out of range") }
+            else { return out.writeError("ERR value is out of range") }
             size = Int(number)
         }
         for number in 0..<count {
@@ -125,7 +125,7 @@ extension Call {
             else { continue }
             guard put(key.bytes, .bytes, value.bytes, event: .set) else { return }
         }
-        out.ok()
+        out.writeOK()
     }
 
     // MARK: PROTOCOL
@@ -134,55 +134,55 @@ extension Call {
     private func showType(_ name: RawSpan) {
         let isNew = out.version == 3
         switch String(decoding: name).lowercased() {
-        case "string": out.bulk("Hello World")
-        case "integer": out.integer(12345)
-        case "double": out.double(3.141)
+        case "string": out.writeBulk("Hello World")
+        case "integer": out.writeInteger(12345)
+        case "double": out.writeDouble(3.141)
         case "bignum":
             let digits: StaticString = "1234567999999999999999999999999999999"
-            guard isNew else { return out.bulk(digits) }
-            out.add("(")
-            out.add(digits)
+            guard isNew else { return out.writeBulk(digits) }
+            out.writeRaw("(")
+            out.writeRaw(digits)
             out.endLine()
-        case "null": out.null()
+        case "null": out.writeNull()
         case "array":
-            out.array(3)
-            for number in 0..<3 { out.integer(number) }
+            out.beginArray(3)
+            for number in 0..<3 { out.writeInteger(number) }
         case "set":
-            out.set(3)
-            for number in 0..<3 { out.integer(number) }
+            out.beginSet(3)
+            for number in 0..<3 { out.writeInteger(number) }
         case "map":
-            out.map(3)
+            out.beginMap(3)
             for number in 0..<3 {
-                out.integer(number)
+                out.writeInteger(number)
                 write(number == 1)
             }
         case "attrib":
             if isNew {
-                out.add("|1\r\n")
-                out.bulk("key-popularity")
-                out.array(2)
-                out.bulk("key:123")
-                out.integer(90)
+                out.writeRaw("|1\r\n")
+                out.writeBulk("key-popularity")
+                out.beginArray(2)
+                out.writeBulk("key:123")
+                out.writeInteger(90)
             }
-            out.bulk("Some real reply following the attribute")
+            out.writeBulk("Some real reply following the attribute")
         case "push":
-            guard isNew else { return out.error("ERR RESP2 is not supported by this command") }
-            out.push(2)
-            out.bulk("server-cpu-usage")
-            out.integer(42)
-            out.bulk("Some real reply following the push reply")
+            guard isNew else { return out.writeError("ERR RESP2 is not supported by this command") }
+            out.beginPush(2)
+            out.writeBulk("server-cpu-usage")
+            out.writeInteger(42)
+            out.writeBulk("Some real reply following the push reply")
         case "true": write(true)
         case "false": write(false)
-        case "verbatim": out.verbatim("txt", "This is a verbatim\nstring")
+        case "verbatim": out.writeVerbatim("txt", "This is a verbatim\nstring")
         default:
-            out.error(
+            out.writeError(
                 "ERR Wrong protocol type name. Please use one of the following: string|integer|double|bignum|null|array|set|map|attrib|push|verbatim|true|false"
             )
         }
     }
 
     private func write(_ value: Bool) {
-        guard out.version == 3 else { return out.integer(value ? 1 : 0) }
-        out.add(value ? "#t\r\n" : "#f\r\n")
+        guard out.version == 3 else { return out.writeInteger(value ? 1 : 0) }
+        out.writeRaw(value ? "#t\r\n" : "#f\r\n")
     }
 }

@@ -61,7 +61,8 @@ public struct SlowLog {
     }
 
     /// A command's words for display, without secrets.
-    public static func withoutSecrets(_ facts: CommandFacts, _ words: RESPWords) -> [[UInt8]] {
+    public static func withoutSecrets(_ facts: CommandMetadata, _ words: RESPArguments) -> [[UInt8]]
+    {
         var shown: [[UInt8]] = []
         let redacted = Array("(redacted)".utf8)
         var hidden = 0
@@ -71,12 +72,12 @@ public struct SlowLog {
             hidden = max(0, hidden - 1)
             switch facts.command {
             case .auth: isHidden = place > 0
-            case .acl: isHidden = place > 1 && words[1].isOption("setuser")
-            case .hello: if !isHidden, word.isOption("auth") { hidden = 2 }
+            case .acl: isHidden = place > 1 && words[1].equalsOption("setuser")
+            case .hello: if !isHidden, word.equalsOption("auth") { hidden = 2 }
             case .config:
                 // Hide the value of a parameter whose name suggests a secret.
                 let name = String(decoding: word).lowercased()
-                if !isHidden, place > 1, place % 2 == 0, words[1].isOption("set"),
+                if !isHidden, place > 1, place % 2 == 0, words[1].equalsOption("set"),
                     name.contains("auth") || name.contains("pass") || name == "masteruser"
                 {
                     hidden = 1
@@ -89,33 +90,34 @@ public struct SlowLog {
     }
 
     /// SLOWLOG
-    public static func run(_ words: RESPWords, on log: Guarded<SlowLog>, into out: inout RESPWriter)
-    {
+    public static func run(
+        _ words: RESPArguments, on log: Guarded<SlowLog>, into out: inout RESPWriter
+    ) {
         let name = words[1]
-        if name.isOption("len") {
-            out.integer(log.withLock { $0.entries.count })
-        } else if name.isOption("reset") {
+        if name.equalsOption("len") {
+            out.writeInteger(log.withLock { $0.entries.count })
+        } else if name.equalsOption("reset") {
             log.withLock { $0.entries = [] }
-            out.ok()
-        } else if name.isOption("get") {
+            out.writeOK()
+        } else if name.equalsOption("get") {
             var count = 10
             if words.count > 2 {
-                guard let number = RESPNumber.integer(words[2]), number >= -1 else {
-                    return out.error("ERR count should be greater than or equal to -1")
+                guard let number = RESPNumber.parseInteger(words[2]), number >= -1 else {
+                    return out.writeError("ERR count should be greater than or equal to -1")
                 }
                 count = number < 0 ? Int.max : Int(number)
             }
             let entries = log.withLock { Array($0.entries.prefix(count)) }
-            out.array(entries.count)
+            out.beginArray(entries.count)
             for entry in entries {
-                out.array(6)
-                out.integer(entry.id)
-                out.integer(entry.timeS)
-                out.integer(entry.durationUs)
-                out.array(entry.words.count)
-                for word in entry.words { out.bulk(word) }
-                out.bulk(entry.address)
-                out.bulk(entry.name)
+                out.beginArray(6)
+                out.writeInteger(entry.id)
+                out.writeInteger(entry.timeS)
+                out.writeInteger(entry.durationUs)
+                out.beginArray(entry.words.count)
+                for word in entry.words { out.writeBulk(word) }
+                out.writeBulk(entry.address)
+                out.writeBulk(entry.name)
             }
         } else {
             out.help(.slowlog)
@@ -167,34 +169,35 @@ public struct Latencies {
 
     /// LATENCY. `isOn`: a threshold is set.
     public static func run(
-        _ words: RESPWords, on latencies: Guarded<Latencies>, isOn: Bool, into out: inout RESPWriter
+        _ words: RESPArguments, on latencies: Guarded<Latencies>, isOn: Bool,
+        into out: inout RESPWriter
     ) {
         let name = words[1]
         let names = (2..<max(2, words.count)).map {
             String(decoding: words[$0])
         }
-        if name.isOption("latest") {
+        if name.equalsOption("latest") {
             let (events, longest) = latencies.withLock { ($0.events, $0.longest) }
-            out.array(events.count)
+            out.beginArray(events.count)
             for (event, samples) in events.sorted(by: { $0.key < $1.key }) {
-                out.array(4)
-                out.bulk(event)
-                out.integer(samples.last?.timeS ?? 0)
-                out.integer(samples.last?.ms ?? 0)
-                out.integer(longest[event] ?? 0)
+                out.beginArray(4)
+                out.writeBulk(event)
+                out.writeInteger(samples.last?.timeS ?? 0)
+                out.writeInteger(samples.last?.ms ?? 0)
+                out.writeInteger(longest[event] ?? 0)
             }
-        } else if name.isOption("history") {
+        } else if name.equalsOption("history") {
             let samples = latencies.withLock { $0.events[names[0]] ?? [] }
-            out.array(samples.count)
+            out.beginArray(samples.count)
             for sample in samples {
-                out.array(2)
-                out.integer(sample.timeS)
-                out.integer(sample.ms)
+                out.beginArray(2)
+                out.writeInteger(sample.timeS)
+                out.writeInteger(sample.ms)
             }
-        } else if name.isOption("reset") {
-            out.integer(latencies.withLock { $0.forget(names) })
-        } else if name.isOption("doctor") {
-            out.verbatim("txt", latencies.withLock { $0 }.doctorText(isOn: isOn))
+        } else if name.equalsOption("reset") {
+            out.writeInteger(latencies.withLock { $0.forget(names) })
+        } else if name.equalsOption("doctor") {
+            out.writeVerbatim("txt", latencies.withLock { $0 }.doctorText(isOn: isOn))
         } else {
             out.help(.latency)
         }

@@ -90,9 +90,9 @@ extension Call {
                 new.deliveries = Self.onceMore(old.deliveries)
                 edits.replace(old, with: new)
             } else {
-                out.array(2)
+                out.beginArray(2)
                 out.bulk(old.id)
-                out.nullArray()
+                out.writeNullArray()
             }
             left.spend(unsafe found?.bytes.count ?? 0, cost: ReadBudget.searchCost)
             count += 1
@@ -109,7 +109,7 @@ extension Call {
         let found = lookStreamToChange(at: 1)
         if case .refused = found { return }
         guard case .log(let log) = found, let group = unsafe group(bytes(at: 2), of: log) else {
-            return out.integer(0)
+            return out.writeInteger(0)
         }
         guard let ids = ids(from: 3) else { return }
         var edits = GroupEdits()
@@ -117,7 +117,7 @@ extension Call {
             unsafe group.pending($0)
         }
         for one in pending { edits.replace(one, with: nil) }
-        out.integer(pending.count)
+        out.writeInteger(pending.count)
         _ = apply(edits, groupAt: 2, keyAt: 1)
     }
 
@@ -204,7 +204,7 @@ extension Call {
                 guard let id = id(at: place + 1) else { return nil }
                 claim.lastID = id
             } else {
-                out.begin(error: "ERR Unrecognized XCLAIM option '")
+                out.beginError("ERR Unrecognized XCLAIM option '")
                 addName(at: place)
                 return failed(endingWith: "'")
             }
@@ -215,7 +215,7 @@ extension Call {
     }
 
     private func failed(endingWith text: StaticString) -> Void? {
-        out.add(text)
+        out.writeRaw(text)
         out.endLine()
         return nil
     }
@@ -259,11 +259,11 @@ extension Call {
         }
         if hasFailed { return }
         let end = out.count
-        out.array(3)
+        out.beginArray(3)
         out.bulk(next)
-        out.array(taken)
+        out.beginArray(taken)
         out.moveTail(from: end, to: replyStart)
-        out.array(deleted.count)
+        out.beginArray(deleted.count)
         for id in deleted { out.bulk(id) }
         _ = unsafe apply(edits, to: group, at: 2, keyAt: 1, isActive: taken > 0)
     }
@@ -274,7 +274,7 @@ extension Call {
         while place < words.count {
             if place + 1 < words.count, isWord(place, "count") {
                 place += 1
-                guard let number = RESPNumber.integer(words[place]), number > 0,
+                guard let number = RESPNumber.parseInteger(words[place]), number > 0,
                     number < 1 << 59
                 else { return failed("ERR COUNT must be > 0") }
                 count = Int(number)

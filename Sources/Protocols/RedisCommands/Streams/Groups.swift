@@ -39,25 +39,25 @@ extension Call {
             return unsafe (log, group)
         }
         let isManaging = facts.command == .xgroup || facts.command == .xinfo
-        out.begin(error: isManaging ? "NOGROUP No such consumer group '" : "NOGROUP No such key '")
+        out.beginError(isManaging ? "NOGROUP No such consumer group '" : "NOGROUP No such key '")
         addName(at: isManaging ? place : key)
         let between: StaticString = isManaging ? "' for key name '" : "' or consumer group '"
-        out.add(between)
+        out.writeRaw(between)
         addName(at: isManaging ? key : place)
-        out.add(byte: UInt8(ascii: "'"))
-        if facts.command == .xreadgroup { out.add(" in XREADGROUP with GROUP option") }
+        out.writeRaw(byte: UInt8(ascii: "'"))
+        if facts.command == .xreadgroup { out.writeRaw(" in XREADGROUP with GROUP option") }
         out.endLine()
         return nil
     }
 
     func addName(at place: Int) {
-        out.addPrintable(words[place].extracting(first: Key.bytesMax))
+        out.writePrintable(words[place].extracting(first: Key.bytesMax))
     }
 
     /// Whether a word may name a group or a consumer. If not, the error has been written.
     func isName(at place: Int) -> Bool {
         if words[place].count <= ConsumerGroup.nameBytesMax { return true }
-        out.error("ERR a group or consumer name must be at most 512 bytes")
+        out.writeError("ERR a group or consumer name must be at most 512 bytes")
         return false
     }
 
@@ -67,7 +67,7 @@ extension Call {
         // The client would not learn of the entries that it is given.
         if out.isFull {
             out.dropReply(from: replyStart)
-            out.error(RedisError.outOfRoom)
+            out.writeError(RedisError.outOfRoom)
             return false
         }
         if edits.bytes.isEmpty { return true }
@@ -100,7 +100,7 @@ extension Call {
         guard let options = groupOptions(isCreation: isCreation) else { return }
         let found = lookStreamToChange(at: 2)
         if case .missing = found, !options.makesStream {
-            return out.error(
+            return out.writeError(
                 "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically."
             )
         }
@@ -118,16 +118,18 @@ extension Call {
             guard let id = unsafe isWord(4, "$") ? log.lastID : groupStart() else { return }
             unsafe edits.replace(group.position, with: .init(lastID: id, entriesRead: entriesRead))
             event = .xgroupSetID
-            out.ok()
+            out.writeOK()
         } else if isWord(1, "createconsumer") {
             guard isName(at: 4) else { return }
-            guard unsafe group.consumer(bytes(at: 4)) == nil else { return out.integer(0) }
+            guard unsafe group.consumer(bytes(at: 4)) == nil else { return out.writeInteger(0) }
             let consumer = ConsumerGroup.Consumer(name: bytes(at: 4), seenMs: store.wallMs)
             edits.replace(nil, with: consumer)
             event = .xgroupCreateConsumer
-            out.integer(1)
+            out.writeInteger(1)
         } else {
-            guard let consumer = unsafe group.consumer(bytes(at: 4)) else { return out.integer(0) }
+            guard let consumer = unsafe group.consumer(bytes(at: 4)) else {
+                return out.writeInteger(0)
+            }
             let ranks = unsafe group.pendingRanks(of: consumer.name)
             edits.replace(consumer, with: nil)
             unsafe group.eachPending(ranks) {
@@ -135,7 +137,7 @@ extension Call {
                 return true
             }
             event = .xgroupDeleteConsumer
-            out.integer(ranks.count)
+            out.writeInteger(ranks.count)
         }
         guard apply(edits, groupAt: 3, keyAt: 2) else { return }
         note(event, keyAt: 2)
@@ -172,9 +174,9 @@ extension Call {
     }
 
     func refuseSubcommand() {
-        out.begin(error: "ERR unknown subcommand or wrong number of arguments for '")
+        out.beginError("ERR unknown subcommand or wrong number of arguments for '")
         addName(at: 1)
-        out.add("'. Try \(facts.command.rawValue.uppercased()) HELP.")
+        out.writeRaw("'. Try \(facts.command.rawValue.uppercased()) HELP.")
         out.endLine()
     }
 
@@ -191,10 +193,10 @@ extension Call {
         guard store.hasJournalRoom(changes: Self.groupWritesMax) else { return refuse(.unwritable) }
         if let log = unsafe log {
             guard unsafe group(name, of: log) == nil else {
-                return out.error("BUSYGROUP Consumer Group name already exists")
+                return out.writeError("BUSYGROUP Consumer Group name already exists")
             }
             guard unsafe groupCount(of: log) < Self.groupsMax else {
-                return out.error("ERR a stream may have at most 10000 groups")
+                return out.writeError("ERR a stream may have at most 10000 groups")
             }
         } else if unsafe !isDone(store.writeLog(logWrite(at: 2, creates: true))) {
             return
@@ -212,7 +214,7 @@ extension Call {
             return unlist(name)
         }
         note(.xgroupCreate, keyAt: 2)
-        out.ok()
+        out.writeOK()
     }
 
     /// Takes a name out of the directory. If that is refused, readers pass over the name.
@@ -225,11 +227,11 @@ extension Call {
     private func destroyGroup(in found: FoundStream) {
         guard case .log(let log) = found else { return }
         let name = bytes(at: 3)
-        guard unsafe group(name, of: log) != nil else { return out.integer(0) }
+        guard unsafe group(name, of: log) != nil else { return out.writeInteger(0) }
         guard change(ConsumerGroup.sideName(name), nil, keyAt: 2) else { return }
         unlist(name)
         note(.xgroupDestroy, keyAt: 2)
         store.wakeClients(of: words[2], in: context.table)
-        out.integer(1)
+        out.writeInteger(1)
     }
 }

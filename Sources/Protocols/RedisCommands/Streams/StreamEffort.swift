@@ -11,7 +11,8 @@ extension Call {
 
     func effortOfStreams() -> Int {
         if facts.readsStreams { return effortOfReads() }
-        guard let place = facts.keys(words).first, let log = unsafe peekStream(at: place) else {
+        guard let place = facts.keyIndices(in: words).first, let log = unsafe peekStream(at: place)
+        else {
             return 1
         }
         // Parsing may write an error, which is not the reply yet.

@@ -45,11 +45,11 @@ extension Call {
             guard count < range.count else { return false }
             let idleMs = idleMs(since: one.deliveredMs)
             guard idleMs >= range.idleMsMin else { return true }
-            out.array(4)
+            out.beginArray(4)
             out.bulk(one.id)
-            out.bulk(one.consumer)
-            out.integer(idleMs)
-            out.integer(one.deliveries)
+            out.writeBulk(one.consumer)
+            out.writeInteger(idleMs)
+            out.writeInteger(one.deliveries)
             count += 1
             return true
         }
@@ -59,12 +59,12 @@ extension Call {
     private func summarisePending() {
         guard let (_, group) = unsafe group(at: 2, of: lookStream(at: 1), keyAt: 1) else { return }
         let ranks = unsafe group.pendingRanks()
-        out.array(4)
-        out.integer(ranks.count)
+        out.beginArray(4)
+        out.writeInteger(ranks.count)
         guard !ranks.isEmpty else {
-            out.null()
-            out.null()
-            return out.nullArray()
+            out.writeNull()
+            out.writeNull()
+            return out.writeNullArray()
         }
         for end in [ranks.prefix(1), ranks.suffix(1)] {
             unsafe group.eachPending(end) {
@@ -75,11 +75,11 @@ extension Call {
         let owners = unsafe group.consumers.map {
             unsafe ($0.name, group.pendingRanks(of: $0.name).count)
         }
-        out.array(owners.count { $0.1 > 0 })
+        out.beginArray(owners.count { $0.1 > 0 })
         for (name, count) in owners where count > 0 {
-            out.array(2)
-            out.bulk(name)
-            out.bulk(decimal: Int64(count))
+            out.beginArray(2)
+            out.writeBulk(name)
+            out.writeBulk(decimal: Int64(count))
         }
     }
 
@@ -88,7 +88,7 @@ extension Call {
     func streamInfo() {
         if isWord(1, "help") { return out.help(.xinfo) }
         let found = lookStream(at: 2)
-        if case .missing = found { return out.error("ERR no such key") }
+        if case .missing = found { return out.writeError("ERR no such key") }
         guard case .log(let log) = found, let counts = unsafe counts(of: log) else { return }
         if isWord(1, "consumers") {
             if let (_, group) = unsafe group(at: 3, of: found, keyAt: 2) {
@@ -115,23 +115,23 @@ extension Call {
     }
 
     private func field(_ name: StaticString, _ number: (some BinaryInteger)?) {
-        out.bulk(name)
+        out.writeBulk(name)
         out.integer(orNull: number.map { Int64($0) })
     }
 
     private func field(_ name: StaticString, id: LogID) {
-        out.bulk(name)
+        out.writeBulk(name)
         out.bulk(id)
     }
 
     private func beginMap(_ pairs: Int, name: [UInt8]) {
-        out.map(pairs)
-        out.bulk("name")
-        out.bulk(name)
+        out.beginMap(pairs)
+        out.writeBulk("name")
+        out.writeBulk(name)
     }
 
     @unsafe private func describeConsumers(of group: ConsumerGroup) {
-        unsafe out.array(group.consumerCount)
+        unsafe out.beginArray(group.consumerCount)
         for one in unsafe group.consumers {
             beginMap(4, name: one.name)
             unsafe field("pending", group.pendingRanks(of: one.name).count)
@@ -142,7 +142,7 @@ extension Call {
 
     private func describeGroups(of log: Log, _ counts: StreamCounts) {
         let groups = unsafe store.groups(of: log)
-        out.array(groups.count)
+        out.beginArray(groups.count)
         for (name, group) in groups {
             beginMap(6, name: name)
             unsafe field("consumers", group.consumerCount)
@@ -158,7 +158,7 @@ extension Call {
     }
 
     private func describe(_ counts: StreamCounts, pairs: Int) {
-        out.map(pairs)
+        out.beginMap(pairs)
         field("length", counts.length)
         // There is no radix tree. These are about what Redis would show.
         let nodes = (counts.length + 99) / 100
@@ -176,14 +176,14 @@ extension Call {
         for isLast in [false, true] {
             guard let entry = unsafe outerEntry(of: log, isLast: isLast) else { return }
             let name: StaticString = isLast ? "last-entry" : "first-entry"
-            out.bulk(name)
-            if let entry { unsafe out.entry(entry) } else { out.null() }
+            out.writeBulk(name)
+            if let entry { unsafe out.entry(entry) } else { out.writeNull() }
         }
     }
 
     private func describe(_ log: Log, _ counts: StreamCounts, fully most: Int) {
         describe(counts, pairs: 9)
-        out.bulk("entries")
+        out.writeBulk("entries")
         let count = unsafe min(most, log.count)
         let start = out.count
         var cursor = unsafe seek(log, .start)
@@ -195,14 +195,14 @@ extension Call {
         guard isWhole(cursor) else { return }
         out.insertArrayHead(written, at: start)
         let groups = unsafe store.groups(of: log)
-        out.bulk("groups")
-        out.array(groups.count)
+        out.writeBulk("groups")
+        out.beginArray(groups.count)
         for (name, group) in groups {
             beginMap(7, name: name)
             unsafe describe(group.position, counts)
             unsafe describePending(of: nil, in: group, most)
-            out.bulk("consumers")
-            unsafe out.array(group.consumerCount)
+            out.writeBulk("consumers")
+            unsafe out.beginArray(group.consumerCount)
             for one in unsafe group.consumers {
                 beginMap(5, name: one.name)
                 field("seen-time", one.seenMs)
@@ -217,14 +217,14 @@ extension Call {
     ) {
         let ranks = unsafe group.pendingRanks(of: consumer)
         field("pel-count", ranks.count)
-        out.bulk("pending")
-        out.array(min(most, ranks.count))
+        out.writeBulk("pending")
+        out.beginArray(min(most, ranks.count))
         unsafe group.eachPending(ranks.prefix(most)) { one in
-            out.array(consumer == nil ? 4 : 3)
+            out.beginArray(consumer == nil ? 4 : 3)
             out.bulk(one.id)
-            if consumer == nil { out.bulk(one.consumer) }
-            out.integer(one.deliveredMs)
-            out.integer(one.deliveries)
+            if consumer == nil { out.writeBulk(one.consumer) }
+            out.writeInteger(one.deliveredMs)
+            out.writeInteger(one.deliveries)
             return true
         }
     }

@@ -43,10 +43,10 @@ extension Call {
         guard let (ids, count) = rangeOptions() else { return true }
         let isReversed = facts.command == .xrevrange
         let found = lookStream(at: 1)
-        if case .missing = found { out.array(0) }
+        if case .missing = found { out.beginArray(0) }
         guard case .log(let log) = found else { return true }
         guard count > 0 else {
-            out.nullArray()
+            out.writeNullArray()
             return true
         }
         let start = walk.streamID ?? (isReversed ? ids.last : ids.first)
@@ -70,7 +70,7 @@ extension Call {
         if cursor.state == .ready {
             out.insertArrayHead(walk.found, at: walk.replyStart)
         } else {
-            out.replace(from: walk.replyStart, withError: Self.refusal(of: cursor))
+            out.replaceReply(from: walk.replyStart, withError: Self.refusal(of: cursor))
         }
         return true
     }
@@ -155,9 +155,9 @@ extension Call {
     }
 
     private func onlyInGroups(_ option: StaticString) -> StreamRead? {
-        out.begin(error: "ERR The ")
-        out.add(option)
-        out.add(" option is only supported by XREADGROUP. You called XREAD instead.")
+        out.beginError("ERR The ")
+        out.writeRaw(option)
+        out.writeRaw(" option is only supported by XREADGROUP. You called XREAD instead.")
         out.endLine()
         return nil
     }
@@ -205,7 +205,7 @@ extension Call {
         guard let read = streamRead(), let start = start(at: read.keys.lowerBound, read) else {
             return
         }
-        out.bulk(start.word)
+        out.writeBulk(start.word)
     }
 
     // MARK: Reading
@@ -248,8 +248,8 @@ extension Call {
     /// written.
     private func readStream(at place: Int, from start: Start, _ read: StreamRead) -> Bool? {
         guard let log = unsafe peekStream(at: place) else { return false }
-        if out.version == 2 { out.array(2) }
-        out.bulk(words[place])
+        if out.version == 2 { out.beginArray(2) }
+        out.writeBulk(words[place])
         let listStart = out.count
         let budget = budget(of: read)
         let count: Int?

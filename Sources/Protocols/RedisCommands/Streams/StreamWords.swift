@@ -28,12 +28,12 @@ extension Call {
 
     /// Writes an error, for a function that returns nil after one.
     func failed<Result>(_ text: StaticString) -> Result? {
-        out.error(text)
+        out.writeError(text)
         return nil
     }
 
     func isWord(_ place: Int, _ option: StaticString) -> Bool {
-        words[place].isOption(option)
+        words[place].equalsOption(option)
     }
 
     func bytes(at place: Int) -> [UInt8] { Array(words[place]) }
@@ -62,14 +62,14 @@ extension Call {
     }
 
     func integer(at place: Int, or error: StaticString = RedisError.notInteger) -> Int64? {
-        RESPNumber.integer(words[place]) ?? failed(error)
+        RESPNumber.parseInteger(words[place]) ?? failed(error)
     }
 }
 
 extension RESPWriter {
     /// The head of XREAD's reply.
     public mutating func streams(_ count: Int) {
-        if version == 3 { map(count) } else { array(count) }
+        if version == 3 { beginMap(count) } else { beginArray(count) }
     }
 
     mutating func bulk(_ id: LogID) {
@@ -77,25 +77,25 @@ extension RESPWriter {
             text.write(decimal: id.ms)
             text.write(byte: UInt8(ascii: "-"))
             text.write(decimal: id.sequence)
-            bulk(text.bytes())
+            writeBulk(text.bytes())
         }
     }
 
     mutating func integer(orNull number: Int64?) {
-        if let number { integer(number) } else { null() }
+        if let number { writeInteger(number) } else { writeNull() }
     }
 
     /// An entry that came over HTTP has the one field `data`.
     @unsafe mutating func entry(_ entry: LogEntry) {
-        array(2)
+        beginArray(2)
         bulk(entry.id)
         guard entry.kind == .fields else {
-            array(2)
-            bulk(EntryFields.dataName)
-            return unsafe bulk(entry.bytes)
+            beginArray(2)
+            writeBulk(EntryFields.dataName)
+            return unsafe writeBulk(entry.bytes)
         }
         var fields = unsafe EntryFields(RawSpan(unsafeBuffer: entry.bytes))
-        array(fields.count)
-        for _ in 0..<fields.count { bulk(fields.next()) }
+        beginArray(fields.count)
+        for _ in 0..<fields.count { writeBulk(fields.next()) }
     }
 }

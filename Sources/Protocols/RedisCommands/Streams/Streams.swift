@@ -24,7 +24,7 @@ extension Call {
         case .missing: return .missing
         case .record(let record):
             if unsafe record.kind == .log { return unsafe .log(Log(record)) }
-            out.error(RedisError.wrongType)
+            out.writeError(RedisError.wrongType)
             return .refused
         }
     }
@@ -32,7 +32,7 @@ extension Call {
     /// The same for a command that may write. It is refused even where it would change nothing.
     func lookStreamToChange(at place: Int) -> FoundStream {
         guard mayOverwrite(words[place]) else {
-            out.error(RedisError.noPermission)
+            out.writeError(RedisError.noPermission)
             return .refused
         }
         return lookStream(at: place)
@@ -65,7 +65,7 @@ extension Call {
     /// Whether a cursor found all that it looked for. If not, the reply is now an error.
     func isWhole(_ cursor: LogCursor) -> Bool {
         if cursor.state == .ready { return true }
-        out.replace(from: replyStart, withError: Self.refusal(of: cursor))
+        out.replaceReply(from: replyStart, withError: Self.refusal(of: cursor))
         return false
     }
 
@@ -100,8 +100,8 @@ extension Call {
     func streamLength() {
         switch lookStream(at: 1) {
         case .refused: break
-        case .missing: out.integer(0)
-        case .log(let log): unsafe out.integer(log.count)
+        case .missing: out.writeInteger(0)
+        case .log(let log): unsafe out.writeInteger(log.count)
         }
     }
 
@@ -144,7 +144,7 @@ extension Call {
         case .idsExhausted:
             text = "ERR The stream has exhausted the last possible ID, unable to add more items"
         }
-        out.replace(from: replyStart, withError: text)
+        out.replaceReply(from: replyStart, withError: text)
     }
 
     /// XADD.
@@ -156,18 +156,18 @@ extension Call {
         guard let id = newID(at: idPlace), isSound(trimming) else { return }
         guard count > 0, count % 2 == 0 else { return out.wrongArity(.xadd) }
         if case .exactly(.zero) = id {
-            return out.error("ERR The ID specified in XADD must be greater than 0-0")
+            return out.writeError("ERR The ID specified in XADD must be greater than 0-0")
         }
         var log: Log?
         switch lookStream(at: 1) {
         case .refused: return
-        case .missing: if !trimming.creates { return out.null() }
+        case .missing: if !trimming.creates { return out.writeNull() }
         case .log(let found): unsafe log = unsafe found
         }
         var bytes = 0
         for place in (idPlace + 1)..<words.count { bytes += words[place].count }
         guard bytes <= store.limits.valueBytesMax else {
-            return out.error("ERR the fields of an entry must total at most --max-value bytes")
+            return out.writeError("ERR the fields of an entry must total at most --max-value bytes")
         }
         let room = unsafe scratch.value.take(EntryFields.bytesMax(count: count, bytes: bytes))
         let fields = unsafe EntryFields.write(count: count, to: room) {
@@ -197,7 +197,7 @@ extension Call {
     /// XDEL.
     func deleteEntries() {
         let found = lookStreamToChange(at: 1)
-        if case .missing = found { return out.integer(0) }
+        if case .missing = found { return out.writeInteger(0) }
         guard case .log = found, let ids = ids(from: 2) else { return }
         // Each id changes a page and the head. The limit keeps the admin's longer commands possible.
         guard store.hasJournalRoom(changes: 2 * min(ids.count, 5000) + 2) else {
@@ -210,7 +210,7 @@ extension Call {
             if reply.hasDeleted { deleted += 1 }
         }
         if deleted > 0 { note(.xdel, words[1]) }
-        out.integer(deleted)
+        out.writeInteger(deleted)
     }
 
     /// XSETID.
@@ -221,7 +221,9 @@ extension Call {
         for place in stride(from: 3, to: words.count, by: 2) {
             if place + 1 < words.count, isWord(place, "entriesadded") {
                 guard let number = integer(at: place + 1) else { return }
-                guard number >= 0 else { return out.error("ERR entries_added must be positive") }
+                guard number >= 0 else {
+                    return out.writeError("ERR entries_added must be positive")
+                }
                 added = number
             } else if place + 1 < words.count, isWord(place, "maxdeletedid") {
                 guard let id = id(at: place + 1) else { return }
@@ -230,11 +232,11 @@ extension Call {
                 }
                 deleted = id
             } else {
-                return out.error(RedisError.syntax)
+                return out.writeError(RedisError.syntax)
             }
         }
         let found = lookStreamToChange(at: 1)
-        if case .missing = found { return out.error("ERR no such key") }
+        if case .missing = found { return out.writeError("ERR no such key") }
         guard case .log(let log) = found else { return }
         // If the last entry is deleted, the write itself compares the ids.
         var cursor = unsafe seek(log, .end, bound: .max)
@@ -244,7 +246,7 @@ extension Call {
         }
         if let last, lastID < last.id { return refuseID("smaller than the target stream top item") }
         if let added, unsafe added < log.count {
-            return out.error(
+            return out.writeError(
                 "ERR The entries_added specified in XSETID is smaller than the target stream length"
             )
         }
@@ -254,12 +256,12 @@ extension Call {
         if deleted != .zero { write.deletedIDMax = deleted }
         guard unsafe isDone(store.writeLog(write)) else { return }
         note(.xsetid, words[1])
-        out.ok()
+        out.writeOK()
     }
 
     private func refuseID(_ why: StaticString) {
-        out.begin(error: "ERR The ID specified in XSETID is ")
-        out.add(why)
+        out.beginError("ERR The ID specified in XSETID is ")
+        out.writeRaw(why)
         out.endLine()
     }
 
@@ -286,16 +288,16 @@ extension Call {
     func trimStream() {
         var trimming = Trimming()
         guard let end = readTrimming(&trimming) else { return }
-        guard end == words.count else { return out.error(RedisError.syntax) }
+        guard end == words.count else { return out.writeError(RedisError.syntax) }
         guard isSound(trimming) else { return }
         let found = lookStreamToChange(at: 1)
-        if case .missing = found { return out.integer(0) }
+        if case .missing = found { return out.writeInteger(0) }
         guard case .log(let log) = found else { return }
         var write = logWrite(at: 1)
         write.trim = unsafe trim(trimming, of: log, adding: 0)
-        guard write.trim != nil else { return out.integer(0) }
+        guard write.trim != nil else { return out.writeInteger(0) }
         let (removed, last) = unsafe finishTrim(write, after: store.writeLog(write))
-        if isDone(last) { out.integer(removed) }
+        if isDone(last) { out.writeInteger(removed) }
     }
 
     /// One write trims a few megabytes. This makes the others, and announces the event.
@@ -358,12 +360,12 @@ extension Call {
     /// Whether the options go together. If not, the error has been written.
     private func isSound(_ trimming: Trimming) -> Bool {
         if !trimming.isAsked, trimming.limit ?? 0 > 0 {
-            out.error(
+            out.writeError(
                 "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
         } else if !trimming.isAsked, facts.command == .xtrim {
-            out.error("ERR syntax error, XTRIM must be called with a trimming strategy")
+            out.writeError("ERR syntax error, XTRIM must be called with a trimming strategy")
         } else if trimming.limit != nil, !trimming.isRough {
-            out.error("ERR syntax error, LIMIT cannot be used without the special ~ option")
+            out.writeError("ERR syntax error, LIMIT cannot be used without the special ~ option")
         } else {
             return true
         }

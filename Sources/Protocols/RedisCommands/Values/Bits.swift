@@ -20,7 +20,7 @@ extension Call {
             guard isThere else { return RawSpan() }
             let (value, _) = unsafe RecordBlock.read(block)
             guard value.kind.isString else {
-                out.error(wrongType)
+                out.writeError(wrongType)
                 return nil
             }
             let text = unsafe value.kind == .json ? scratch.jsonText(value.bytes) : value.bytes
@@ -34,7 +34,7 @@ extension Call {
             isThere = true
             return unsafe text(record)
         case .record:
-            out.error(wrongType)
+            out.writeError(wrongType)
             return nil
         }
     }
@@ -44,7 +44,7 @@ extension Call {
     public func touchedBytes() -> Range<Int>? {
         switch facts.command {
         case .setrange, .setbit:
-            guard let offset = RESPNumber.integer(words[2]), offset >= 0,
+            guard let offset = RESPNumber.parseInteger(words[2]), offset >= 0,
                 case let start = Int(facts.command == .setbit ? offset >> 3 : offset),
                 start < store.limits.valueBytesMax
             else { return nil }
@@ -67,11 +67,11 @@ extension Call {
             digits = word.extracting(1...)
             scale = Int64(field)
         }
-        guard let number = RESPNumber.integer(digits), number >= 0,
+        guard let number = RESPNumber.parseInteger(digits), number >= 0,
             case let (offset, isOver) = number.multipliedReportingOverflow(by: scale), !isOver,
             offset >> 3 < Int64(store.limits.valueBytesMax)
         else {
-            out.error(Self.badOffset)
+            out.writeError(Self.badOffset)
             return nil
         }
         return Int(offset)
@@ -79,8 +79,8 @@ extension Call {
 
     func setBit() {
         guard let offset = bitOffset(words[2]) else { return }
-        guard let on = RESPNumber.integer(words[3]), on == 0 || on == 1 else {
-            return out.error("ERR bit is not an integer or out of range")
+        guard let on = RESPNumber.parseInteger(words[3]), on == 0 || on == 1 else {
+            return out.writeError("ERR bit is not an integer or out of range")
         }
         var isRefused = false
         let record = unsafe string(words[1], isRefused: &isRefused)
@@ -97,9 +97,9 @@ extension Call {
             }
             if count == nil { return }
         } else if !mayOverwrite(words[1]) {
-            return out.error(RedisError.noPermission)
+            return out.writeError(RedisError.noPermission)
         }
-        out.integer(before & mark == 0 ? 0 : 1)
+        out.writeInteger(before & mark == 0 ? 0 : 1)
     }
 
     func getBit() {
@@ -109,7 +109,7 @@ extension Call {
         else { return }
         let at = offset >> 3
         let byte = at < text.count ? text[at] : 0
-        out.integer(Int(byte >> UInt8(7 - offset & 7) & 1))
+        out.writeInteger(Int(byte >> UInt8(7 - offset & 7) & 1))
     }
 
     // MARK: Ranges of bits
@@ -121,10 +121,10 @@ extension Call {
     >? {
         guard var first = integer(words[place]) else { return nil }
         let hasUnit = words.count > place + 2
-        let isBits = hasUnit && words[place + 2].isOption("bit")
-        let isUnit = !hasUnit || isBits || words[place + 2].isOption("byte")
+        let isBits = hasUnit && words[place + 2].equalsOption("bit")
+        let isUnit = !hasUnit || isBits || words[place + 2].equalsOption("byte")
         if !isCount, !isUnit {
-            out.error(RedisError.syntax)
+            out.writeError(RedisError.syntax)
             return nil
         }
         let count = Int64(text.count) * (isBits ? 8 : 1)
@@ -135,7 +135,7 @@ extension Call {
             if isCount, first < 0, last < 0, first > last { return 0..<0 }
         }
         guard isUnit else {
-            out.error(RedisError.syntax)
+            out.writeError(RedisError.syntax)
             return nil
         }
         if first < 0 { first = max(0, count + first) }
@@ -148,8 +148,8 @@ extension Call {
     func countBits() {
         var isThere = false
         guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
-        guard isThere else { return out.integer(0) }
-        guard words.count != 3, words.count <= 5 else { return out.error(RedisError.syntax) }
+        guard isThere else { return out.writeInteger(0) }
+        guard words.count != 3, words.count <= 5 else { return out.writeError(RedisError.syntax) }
         var range = 0..<text.count * 8
         if words.count > 3 {
             guard let asked = bitRange(from: 2, of: text, isCount: true) else { return }
@@ -166,18 +166,18 @@ extension Call {
                 at += 1
             }
         }
-        out.integer(count)
+        out.writeInteger(count)
     }
 
     func findBit() {
         guard let bit = integer(words[2]) else { return }
         guard bit == 0 || bit == 1 else {
-            return out.error("ERR The bit argument must be 1 or 0.")
+            return out.writeError("ERR The bit argument must be 1 or 0.")
         }
         var isThere = false
         guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
-        guard isThere else { return out.integer(bit == 1 ? -1 : 0) }
-        guard words.count <= 6 else { return out.error(RedisError.syntax) }
+        guard isThere else { return out.writeInteger(bit == 1 ? -1 : 0) }
+        guard words.count <= 6 else { return out.writeError(RedisError.syntax) }
         var range = 0..<text.count * 8
         if words.count > 3 {
             guard let asked = bitRange(from: 3, of: text, isCount: false) else { return }
@@ -192,12 +192,12 @@ extension Call {
                 at += 8
                 continue
             }
-            if Int64(byte >> UInt8(7 - at & 7) & 1) == bit { return out.integer(at) }
+            if Int64(byte >> UInt8(7 - at & 7) & 1) == bit { return out.writeInteger(at) }
             at += 1
         }
         // Without an explicit end, the string counts as padded with zeros.
         let goesOn = bit == 0 && words.count < 5 && !range.isEmpty
-        out.integer(goesOn ? range.upperBound : -1)
+        out.writeInteger(goesOn ? range.upperBound : -1)
     }
 
     // MARK: BITOP
@@ -207,14 +207,14 @@ extension Call {
 
     func combineBits() {
         let name = words[1]
-        let isAnd = name.isOption("and")
-        let isXor = name.isOption("xor")
-        let isNot = name.isOption("not")
-        guard isAnd || isXor || isNot || name.isOption("or") else {
-            return out.error(RedisError.syntax)
+        let isAnd = name.equalsOption("and")
+        let isXor = name.equalsOption("xor")
+        let isNot = name.equalsOption("not")
+        guard isAnd || isXor || isNot || name.equalsOption("or") else {
+            return out.writeError(RedisError.syntax)
         }
         guard !isNot || words.count == 4 else {
-            return out.error("ERR BITOP NOT must be called with a single source key.")
+            return out.writeError("ERR BITOP NOT must be called with a single source key.")
         }
         var result: [UInt8] = []
         for place in 3..<words.count {
@@ -226,7 +226,7 @@ extension Call {
                 continue
             }
             guard (words.count - 3) * max(text.count, result.count) <= Self.combinedBytesMax else {
-                return out.error("ERR BITOP combines at most 64 MiB: name fewer keys at once")
+                return out.writeError("ERR BITOP combines at most 64 MiB: name fewer keys at once")
             }
             result += repeatElement(0, count: max(0, text.count - result.count))
             if isAnd {
@@ -268,9 +268,9 @@ extension Call {
             if isThere(key), !delete(key, event: .del) {
                 return
             }
-            return out.integer(0)
+            return out.writeInteger(0)
         }
-        if put(key, .bytes, result.bytes, event: .set) { out.integer(result.count) }
+        if put(key, .bytes, result.bytes, event: .set) { out.writeInteger(result.count) }
     }
 
     // MARK: BITFIELD
@@ -293,30 +293,30 @@ extension Call {
             let left = words.count - place - 1
             let name = words[place]
             var kind = FieldWork.Kind.get
-            if name.isOption("overflow"), left >= 1 {
+            if name.equalsOption("overflow"), left >= 1 {
                 let word = words[place + 1]
-                if word.isOption("wrap") {
+                if word.equalsOption("wrap") {
                     overflow = .wrap
-                } else if word.isOption("sat") {
+                } else if word.equalsOption("sat") {
                     overflow = .saturate
-                } else if word.isOption("fail") {
+                } else if word.equalsOption("fail") {
                     overflow = .fail
                 } else {
-                    out.error("ERR Invalid OVERFLOW type specified")
+                    out.writeError("ERR Invalid OVERFLOW type specified")
                     return nil
                 }
                 place += 2
                 continue
-            } else if name.isOption("set"), left >= 3 {
+            } else if name.equalsOption("set"), left >= 3 {
                 kind = .set
-            } else if name.isOption("incrby"), left >= 3 {
+            } else if name.equalsOption("incrby"), left >= 3 {
                 kind = .increase
-            } else if !name.isOption("get") || left < 2 {
-                out.error(RedisError.syntax)
+            } else if !name.equalsOption("get") || left < 2 {
+                out.writeError(RedisError.syntax)
                 return nil
             }
             guard let field = BitField(words[place + 1]) else {
-                out.error(
+                out.writeError(
                     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
                 )
                 return nil
@@ -333,7 +333,7 @@ extension Call {
             place += kind == .get ? 3 : 4
         }
         if facts.command == .bitfieldRO, work.contains(where: { $0.kind != .get }) {
-            out.error("ERR BITFIELD_RO only supports the GET subcommand")
+            out.writeError("ERR BITFIELD_RO only supports the GET subcommand")
             return nil
         }
         return work
@@ -355,22 +355,22 @@ extension Call {
         window += [UInt8](repeating: 0, count: last + 1 - first - window.count)
         let before = window
 
-        out.array(work.count)
+        out.beginArray(work.count)
         for one in work {
             let at = one.offset - first * 8
             let old = one.field.read(window, at: at)
             let new: Int64? =
                 switch one.kind {
                 case .get: old
-                case .set: one.field.fitted(one.value, one.overflow)
-                case .increase: one.field.sum(old, one.value, one.overflow)
+                case .set: one.field.applyingOverflow(to: one.value, overflow: one.overflow)
+                case .increase: one.field.sum(old, one.value, overflow: one.overflow)
                 }
             guard let new else {
-                out.null()
+                out.writeNull()
                 continue
             }
             if one.kind != .get { one.field.write(new, to: &window, at: at) }
-            out.integer(one.kind == .increase ? new : old)
+            out.writeInteger(one.kind == .increase ? new : old)
         }
         guard let lastWritten else { return }
         guard lastWritten >= end || window != before else {

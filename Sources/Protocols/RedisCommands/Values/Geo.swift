@@ -8,10 +8,10 @@ import Wire
 extension Call {
     /// Longitude and latitude; nil when the error has been written.
     private func point(at place: Int) -> Geohash.Point? {
-        guard let longitude = RESPNumber.double(words[place]),
-            let latitude = RESPNumber.double(words[place + 1])
+        guard let longitude = RESPNumber.parseDouble(words[place]),
+            let latitude = RESPNumber.parseDouble(words[place + 1])
         else {
-            out.error(RedisError.notFloat)
+            out.writeError(RedisError.notFloat)
             return nil
         }
         let point = Geohash.Point(longitude: longitude, latitude: latitude)
@@ -38,11 +38,11 @@ extension Call {
 
     /// How many meters a unit has; nil when the error has been written.
     private func unitM(_ word: RawSpan) -> Double? {
-        if word.isOption("m") { return 1 }
-        if word.isOption("km") { return 1000 }
-        if word.isOption("ft") { return 0.3048 }
-        if word.isOption("mi") { return 1609.34 }
-        out.error("ERR unsupported unit provided. please use M, KM, FT, MI")
+        if word.equalsOption("m") { return 1 }
+        if word.equalsOption("km") { return 1000 }
+        if word.equalsOption("ft") { return 0.3048 }
+        if word.equalsOption("mi") { return 1609.34 }
+        out.writeError("ERR unsupported unit provided. please use M, KM, FT, MI")
         return nil
     }
 
@@ -54,17 +54,17 @@ extension Call {
         var onlyThere = false
         while first < words.count {
             let word = words[first]
-            if word.isOption("nx") {
+            if word.equalsOption("nx") {
                 onlyNew = true
-            } else if word.isOption("xx") {
+            } else if word.equalsOption("xx") {
                 onlyThere = true
-            } else if !word.isOption("ch") {
+            } else if !word.equalsOption("ch") {
                 break
             }
             first += 1
         }
         guard (words.count - first) % 3 == 0, !(onlyNew && onlyThere) else {
-            return out.error(RedisError.syntax)
+            return out.writeError(RedisError.syntax)
         }
         // GEOADD runs as the equivalent ZADD.
         var added = [Array("zadd".utf8)]
@@ -79,30 +79,30 @@ extension Call {
 
     func showPlaces() {
         guard let members = lookMembers(words[1], .sortedSet) else { return }
-        out.array(words.count - 2)
+        out.beginArray(words.count - 2)
         for place in 2..<max(2, words.count) {
             let score = unsafe members.score(of: words[place])
             if facts.command == .geohash {
                 guard let score else {
-                    out.null()
+                    out.writeNull()
                     continue
                 }
-                out.bulk(Geohash.text(of: Geohash.point(ofScore: score)))
+                out.writeBulk(Geohash.base32Text(of: Geohash.point(ofScore: score)))
             } else if let score {
                 write(Geohash.point(ofScore: score))
             } else {
-                out.nullArray()
+                out.writeNullArray()
             }
         }
     }
 
     private func write(_ point: Geohash.Point) {
-        out.array(2)
+        out.beginArray(2)
         for coordinate in [point.longitude, point.latitude] {
-            RESPNumber.text(RESPNumber.Long(coordinate)) { text in
-                guard out.version == 3 else { return out.bulk(text) }
-                out.add(byte: UInt8(ascii: ","))
-                out.add(text)
+            RESPNumber.withText(of: RESPNumber.Long(coordinate)) { text in
+                guard out.version == 3 else { return out.writeBulk(text) }
+                out.writeRaw(byte: UInt8(ascii: ","))
+                out.writeRaw(text)
                 out.endLine()
             }
         }
@@ -114,14 +114,14 @@ extension Call {
             guard let unit = unitM(words[4]) else { return }
             meters = unit
         } else if words.count > 5 {
-            return out.error(RedisError.syntax)
+            return out.writeError(RedisError.syntax)
         }
         guard let members = lookMembers(words[1], .sortedSet) else { return }
         guard let one = unsafe members.score(of: words[2]),
             let other = unsafe members.score(of: words[3])
-        else { return out.null() }
+        else { return out.writeNull() }
         let distance = Geohash.point(ofScore: one).distance(to: Geohash.point(ofScore: other))
-        out.bulk(Self.decimal(distance / meters, digits: 4))
+        out.writeBulk(Self.decimal(distance / meters, digits: 4))
     }
 
     // MARK: Searching
@@ -154,7 +154,7 @@ extension Call {
         let source = words[facts.command == .geosearchstore ? 2 : 1]
         guard let members = lookSource(source, .sortedSet) else { return }
         // Another shard may have lent a plain set, which other commands accept as a sorted set.
-        guard members.kind == .sortedSet else { return out.error(RedisError.wrongType) }
+        guard members.kind == .sortedSet else { return out.writeError(RedisError.wrongType) }
         guard let search = unsafe placeSearch(members) else { return }
         var found: [FoundPlace] = unsafe []
         if let center = search.center, let extent = search.extent {
@@ -176,7 +176,7 @@ extension Call {
         guard let target = search.target else {
             return unsafe write(found, search)
         }
-        scratch.members.begin(.sortedSet, seed: Randomness.word())
+        scratch.members.begin(.sortedSet, seed: Randomness.uint64())
         for place in unsafe found.indices {
             let one = unsafe found[place]
             let score = unsafe search.storesDistance ? one.distanceM / search.unitM : one.score
@@ -195,7 +195,7 @@ extension Call {
             let center = search.center, let extent = search.extent
         else { return 1 }
         var near = 0
-        for scores in GeoShape(center: center, extent: extent).scores {
+        for scores in GeoShape(center: center, extent: extent).scoreRanges {
             unsafe near += members.count(before: scores.upperBound, orAt: false)
             unsafe near -= members.count(before: scores.lowerBound, orAt: false)
         }
@@ -206,7 +206,7 @@ extension Call {
 
     private func placesFound(_ members: Members, _ shape: GeoShape, _ most: Int) -> [FoundPlace] {
         var found: [FoundPlace] = unsafe []
-        for scores in shape.scores where unsafe found.count < most {
+        for scores in shape.scoreRanges where unsafe found.count < most {
             let first = unsafe members.count(before: scores.lowerBound, orAt: false)
             let last = unsafe members.count(before: scores.upperBound, orAt: false)
             guard first < last else { continue }
@@ -225,15 +225,15 @@ extension Call {
 
     private func write(_ found: [FoundPlace], _ search: PlaceSearch) {
         let more = [search.withDistance, search.withHash, search.withPoint].count { $0 }
-        unsafe out.array(found.count)
+        unsafe out.beginArray(found.count)
         for place in unsafe found.indices {
             let one = unsafe found[place]
-            if more > 0 { out.array(1 + more) }
-            unsafe out.bulk(one.name)
+            if more > 0 { out.beginArray(1 + more) }
+            unsafe out.writeBulk(one.name)
             if search.withDistance {
-                unsafe out.bulk(Self.decimal(one.distanceM / search.unitM, digits: 4))
+                unsafe out.writeBulk(Self.decimal(one.distanceM / search.unitM, digits: 4))
             }
-            if search.withHash { unsafe out.integer(Int64(one.score)) }
+            if search.withHash { unsafe out.writeInteger(Int64(one.score)) }
             if search.withPoint { unsafe write(one.point) }
         }
     }
@@ -242,12 +242,12 @@ extension Call {
 
     /// Parses `radius unit`. False: the error has been written.
     private func radius(at place: Int, _ search: inout PlaceSearch) -> Bool {
-        guard let radius = RESPNumber.double(words[place]) else {
-            out.error("ERR need numeric radius")
+        guard let radius = RESPNumber.parseDouble(words[place]) else {
+            out.writeError("ERR need numeric radius")
             return false
         }
         guard radius >= 0 else {
-            out.error("ERR radius cannot be negative")
+            out.writeError("ERR radius cannot be negative")
             return false
         }
         guard let unit = unitM(words[place + 1]) else { return false }
@@ -257,16 +257,16 @@ extension Call {
     }
 
     private func box(at place: Int, _ search: inout PlaceSearch) -> Bool {
-        guard let width = RESPNumber.double(words[place]) else {
-            out.error("ERR need numeric width")
+        guard let width = RESPNumber.parseDouble(words[place]) else {
+            out.writeError("ERR need numeric width")
             return false
         }
-        guard let height = RESPNumber.double(words[place + 1]) else {
-            out.error("ERR need numeric height")
+        guard let height = RESPNumber.parseDouble(words[place + 1]) else {
+            out.writeError("ERR need numeric height")
             return false
         }
         guard width >= 0, height >= 0 else {
-            out.error("ERR height or width cannot be negative")
+            out.writeError("ERR height or width cannot be negative")
             return false
         }
         guard let unit = unitM(words[place + 2]) else { return false }
@@ -283,7 +283,7 @@ extension Call {
         // The options are validated even if the key does not exist.
         if members.isEmpty { return true }
         guard let score = unsafe members.score(of: name) else {
-            out.error("ERR could not decode requested zset member")
+            out.writeError("ERR could not decode requested zset member")
             return false
         }
         search.center = Geohash.point(ofScore: score)
@@ -319,51 +319,51 @@ extension Call {
         while place < words.count {
             let option = words[place]
             let left = words.count - place - 1
-            if option.isOption("withdist") {
+            if option.equalsOption("withdist") {
                 search.withDistance = true
-            } else if option.isOption("withhash") {
+            } else if option.equalsOption("withhash") {
                 search.withHash = true
-            } else if option.isOption("withcoord") {
+            } else if option.equalsOption("withcoord") {
                 search.withPoint = true
-            } else if option.isOption("any") {
+            } else if option.equalsOption("any") {
                 search.isAny = true
-            } else if option.isOption("asc") {
+            } else if option.equalsOption("asc") {
                 search.isAscending = true
-            } else if option.isOption("desc") {
+            } else if option.equalsOption("desc") {
                 search.isAscending = false
-            } else if left >= 1, option.isOption("count") {
+            } else if left >= 1, option.equalsOption("count") {
                 guard let count = integer(words[place + 1]) else { return nil }
                 guard count > 0 else {
-                    out.error("ERR COUNT must be > 0")
+                    out.writeError("ERR COUNT must be > 0")
                     return nil
                 }
                 search.count = Int(count)
                 place += 1
             } else if mayStore, left >= 1,
-                option.isOption("store") || option.isOption("storedist")
+                option.equalsOption("store") || option.equalsOption("storedist")
             {
                 search.target = place + 1
-                search.storesDistance = option.isOption("storedist")
+                search.storesDistance = option.equalsOption("storedist")
                 place += 1
-            } else if facts.command == .geosearchstore, option.isOption("storedist") {
+            } else if facts.command == .geosearchstore, option.equalsOption("storedist") {
                 search.storesDistance = true
-            } else if isSearch, left >= 1, !search.fromPoint, option.isOption("frommember") {
+            } else if isSearch, left >= 1, !search.fromPoint, option.equalsOption("frommember") {
                 guard unsafe center(words[place + 1], members, &search) else { return nil }
                 search.fromMember = true
                 place += 1
-            } else if isSearch, left >= 2, !search.fromMember, option.isOption("fromlonlat") {
+            } else if isSearch, left >= 2, !search.fromMember, option.equalsOption("fromlonlat") {
                 guard let center = point(at: place + 1) else { return nil }
                 search.center = center
                 search.fromPoint = true
                 place += 2
-            } else if isSearch, left >= 2, !search.isBox, option.isOption("byradius") {
+            } else if isSearch, left >= 2, !search.isBox, option.equalsOption("byradius") {
                 guard radius(at: place + 1, &search) else { return nil }
                 place += 2
-            } else if isSearch, left >= 3, !search.isCircle, option.isOption("bybox") {
+            } else if isSearch, left >= 3, !search.isCircle, option.equalsOption("bybox") {
                 guard box(at: place + 1, &search) else { return nil }
                 place += 3
             } else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
             place += 1
@@ -374,7 +374,7 @@ extension Call {
     /// Whether the options are compatible; if not, the error has been written.
     private func isWhole(_ search: PlaceSearch, _ command: RESPCommand, _ isSearch: Bool) -> Bool {
         if search.target != nil, search.withDistance || search.withHash || search.withPoint {
-            out.error(
+            out.writeError(
                 isSearch
                     ? "ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
                     : "ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
@@ -382,16 +382,16 @@ extension Call {
             return false
         }
         if isSearch, !search.fromMember, !search.fromPoint {
-            out.begin(error: "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for ")
+            out.beginError("ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for ")
         } else if isSearch, search.extent == nil {
-            out.begin(error: "ERR exactly one of BYRADIUS and BYBOX can be specified for ")
+            out.beginError("ERR exactly one of BYRADIUS and BYBOX can be specified for ")
         } else if search.isAny, search.count == 0 {
-            out.error("ERR the ANY argument requires COUNT argument")
+            out.writeError("ERR the ANY argument requires COUNT argument")
             return false
         } else {
             return true
         }
-        out.addPrintable(words[0])
+        out.writePrintable(words[0])
         out.endLine()
         return false
     }

@@ -7,16 +7,16 @@ import Wire
 /// Counts distinct elements without storing them: PFADD, PFCOUNT, PFMERGE.
 extension Call {
     func countUnion() {
-        if let all = unite() { out.integer(Int64(all.estimate)) }
+        if let all = unite() { out.writeInteger(Int64(all.estimate)) }
     }
 
     func mergeEstimates() {
         guard var all = unite() else { return }
-        if store(&all, words[1]) { out.ok() }
+        if store(&all, words[1]) { out.writeOK() }
     }
 
-    private func refuse(_ damage: HyperLogLog.Damage) {
-        out.error(
+    private func refuse(_ damage: HyperLogLog.DecodingError) {
+        out.writeError(
             damage == .otherValue
                 ? "WRONGTYPE Key is not a valid HyperLogLog string value."
                 : "INVALIDOBJ Corrupted HLL object detected")
@@ -24,7 +24,7 @@ extension Call {
 
     /// Parses a string as a HyperLogLog; nil when the error has been written.
     private func estimate(_ text: RawSpan) -> HyperLogLog? {
-        do throws(HyperLogLog.Damage) {
+        do throws(HyperLogLog.DecodingError) {
             return try HyperLogLog(text)
         } catch {
             refuse(error)
@@ -33,7 +33,7 @@ extension Call {
     }
 
     private func store(_ one: inout HyperLogLog, _ key: RawSpan, estimate: UInt64? = nil) -> Bool {
-        let value = one.written(estimate: estimate)
+        let value = one.encode(estimate: estimate)
         return put(key, .bytes, value.bytes, expiry: .keep, event: .pfadd)
     }
 
@@ -48,19 +48,19 @@ extension Call {
         var isChanged = !isThere
         for place in 2..<max(2, words.count) where one.add(words[place]) { isChanged = true }
         guard isChanged else { return replyUnchanged(words[1]) }
-        if store(&one, words[1]) { out.integer(1) }
+        if store(&one, words[1]) { out.writeInteger(1) }
     }
 
     /// Computes the estimate once after each change, and caches it in the value, as Redis does.
     func countEstimate() {
         var isThere = false
         guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
-        guard isThere else { return out.integer(0) }
-        guard HyperLogLog.isOne(text) else { return refuse(.otherValue) }
-        if let kept = HyperLogLog.keptEstimate(text) { return out.integer(Int64(kept)) }
+        guard isThere else { return out.writeInteger(0) }
+        guard HyperLogLog.hasValidHead(text) else { return refuse(.otherValue) }
+        if let kept = HyperLogLog.cachedEstimate(in: text) { return out.writeInteger(Int64(kept)) }
         guard let one = estimate(text) else { return }
         let count = one.estimate
-        out.integer(Int64(count))
+        out.writeInteger(Int64(count))
         // The count is not cached inside a transaction, where a read must not write. A client that
         // may not change the key still gets the count.
         guard !context.ownsLocks, !scratch.isInTransaction,
@@ -83,7 +83,7 @@ extension Call {
     /// Merges all HyperLogLogs that a command names; nil when the error has been written.
     private func unite() -> HyperLogLog? {
         guard words.count - 1 <= Self.unitedEstimatesMax else {
-            out.error("ERR PFCOUNT and PFMERGE take at most 1024 keys")
+            out.writeError("ERR PFCOUNT and PFMERGE take at most 1024 keys")
             return nil
         }
         var all = HyperLogLog()
@@ -103,27 +103,27 @@ extension Call {
     func debugEstimate() {
         var isThere = false
         guard let text = unsafe lookText(words[2], isThere: &isThere) else { return }
-        guard isThere else { return out.error("ERR The specified key does not exist") }
+        guard isThere else { return out.writeError("ERR The specified key does not exist") }
         guard var one = estimate(text) else { return }
         let name = words[1]
-        if name.isOption("encoding") {
-            out.simple(one.isDense ? "dense" : "sparse")
-        } else if name.isOption("decode") {
-            guard !one.isDense else { return out.error("ERR HLL encoding is not sparse") }
+        if name.equalsOption("encoding") {
+            out.writeSimpleString(one.isDense ? "dense" : "sparse")
+        } else if name.equalsOption("decode") {
+            guard !one.isDense else { return out.writeError("ERR HLL encoding is not sparse") }
             var runs: [String] = []
-            HyperLogLog.runs(text) { count, value in
+            HyperLogLog.forEachSparseRun(in: text) { count, value in
                 runs.append(
                     value == 0 ? "\(count > 64 ? "Z" : "z"):\(count)" : "v:\(value),\(count)")
             }
-            out.bulk(runs.joined(separator: " "))
-        } else if name.isOption("getreg") {
-            out.array(one.registers.count)
-            for value in one.registers { out.integer(Int(value)) }
-        } else if name.isOption("todense") {
-            guard !one.isDense else { return out.integer(0) }
+            out.writeBulk(runs.joined(separator: " "))
+        } else if name.equalsOption("getreg") {
+            out.beginArray(one.registers.count)
+            for value in one.registers { out.writeInteger(Int(value)) }
+        } else if name.equalsOption("todense") {
+            guard !one.isDense else { return out.writeInteger(0) }
             one.makeDense()
-            let kept = HyperLogLog.keptEstimate(text)
-            if store(&one, words[2], estimate: kept) { out.integer(1) }
+            let kept = HyperLogLog.cachedEstimate(in: text)
+            if store(&one, words[2], estimate: kept) { out.writeInteger(1) }
         } else {
             out.error("ERR Unknown PFDEBUG subcommand '", word: name, "'")
         }
@@ -141,9 +141,9 @@ extension Call {
             let error = abs(Double(one.estimate) - Double(number))
             // The standard error is 0.81 %.
             guard error <= max(1, Double(number) * 0.05) else {
-                return out.error("ERR TESTFAILED Too big error")
+                return out.writeError("ERR TESTFAILED Too big error")
             }
         }
-        out.ok()
+        out.writeOK()
     }
 }

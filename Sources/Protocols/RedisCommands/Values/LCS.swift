@@ -25,50 +25,50 @@ extension Call {
         var place = 3
         while place < words.count {
             let option = words[place]
-            if option.isOption("idx") {
+            if option.equalsOption("idx") {
                 withPlaces = true
-            } else if option.isOption("len") {
+            } else if option.equalsOption("len") {
                 onlyCount = true
-            } else if option.isOption("withmatchlen") {
+            } else if option.equalsOption("withmatchlen") {
                 withCounts = true
-            } else if place + 1 < words.count, option.isOption("minmatchlen") {
+            } else if place + 1 < words.count, option.equalsOption("minmatchlen") {
                 guard let number = integer(words[place + 1]) else { return }
                 countMin = max(0, number)
                 place += 1
             } else {
-                return out.error(RedisError.syntax)
+                return out.writeError(RedisError.syntax)
             }
             place += 1
         }
         if onlyCount, withPlaces {
-            return out.error(
+            return out.writeError(
                 "ERR If you want both the length and indexes, please just use IDX.")
         }
         let one = texts[0]
         let other = texts[1]
         guard (one.count + 1) * (other.count + 1) <= Self.commonCellsMax else {
-            return out.error(
+            return out.writeError(
                 "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
         }
         let common = CommonText(one, other)
-        if onlyCount { return out.integer(common.count) }
+        if onlyCount { return out.writeInteger(common.count) }
         let (text, matches) = common.matches()
-        guard withPlaces else { return out.bulk(text) }
+        guard withPlaces else { return out.writeBulk(text) }
         let shown = matches.filter { $0.count >= countMin }
-        out.map(2)
-        out.bulk("matches")
-        out.array(shown.count)
+        out.beginMap(2)
+        out.writeBulk("matches")
+        out.beginArray(shown.count)
         for match in shown {
-            out.array(withCounts ? 3 : 2)
+            out.beginArray(withCounts ? 3 : 2)
             for start in [match.one, match.other] {
-                out.array(2)
-                out.integer(start)
-                out.integer(start + match.count - 1)
+                out.beginArray(2)
+                out.writeInteger(start)
+                out.writeInteger(start + match.count - 1)
             }
-            if withCounts { out.integer(match.count) }
+            if withCounts { out.writeInteger(match.count) }
         }
-        out.bulk("len")
-        out.integer(common.count)
+        out.writeBulk("len")
+        out.writeInteger(common.count)
     }
 }
 

@@ -27,12 +27,12 @@ extension Call {
             }
         }
         guard let target = asked.target else {
-            out.array(results.count)
+            out.beginArray(results.count)
             for one in results {
                 if let one {
-                    out.bulk(one)
+                    out.writeBulk(one)
                 } else {
-                    out.null()
+                    out.writeNull()
                 }
             }
             return
@@ -60,7 +60,7 @@ extension Call {
         elements: [[UInt8]], kind: ValueKind
     )? {
         guard let elements = unsafe SortOrder.elements(kind, value, sortBudget) else {
-            out.error(
+            out.writeError(
                 [.list, .set, .sortedSet].contains(kind) ? SortBudget.refusal : RedisError.wrongType
             )
             return nil
@@ -73,7 +73,7 @@ extension Call {
             if isThere(key), !delete(key, event: .del) {
                 return
             }
-            return out.integer(0)
+            return out.writeInteger(0)
         }
         let used = elements.reduce(0) { $0 + ListForm.elementBytes($1.count) }
         let room = unsafe scratch.value.take(ListForm.headBytes + used)
@@ -85,7 +85,7 @@ extension Call {
             unsafe at += ListForm.write(element.bytes.unsafeBuffer, to: room, at: at)
         }
         if unsafe put(key, .list, room.bytes, event: .sortstore) {
-            out.integer(elements.count)
+            out.writeInteger(elements.count)
         }
     }
 
@@ -116,10 +116,10 @@ extension Call {
             if order.isText {
                 one.text = asked.target == nil ? weight.map(SortOrder.beforeZero) : weight
             } else if let weight {
-                guard let number = RESPNumber.double(weight.bytes) else {
+                guard let number = RESPNumber.parseDouble(weight.bytes) else {
                     // C parses an empty string as 0.
                     guard weight.isEmpty else {
-                        out.error("ERR One or more scores can't be converted into double")
+                        out.writeError("ERR One or more scores can't be converted into double")
                         return nil
                     }
                     all.append(one)
@@ -149,7 +149,7 @@ extension Call {
     )? {
         guard let value = look(pattern, element) else { return nil }
         if budget.spend((value.bytes?.count ?? 0) + (pattern.field?.count ?? 0)) { return value }
-        out.error(SortBudget.refusal)
+        out.writeError(SortBudget.refusal)
         return nil
     }
 
@@ -192,30 +192,30 @@ extension Call {
         while place < words.count {
             let option = words[place]
             let left = words.count - place - 1
-            if option.isOption("asc") {
+            if option.equalsOption("asc") {
                 asked.isDescending = false
-            } else if option.isOption("desc") {
+            } else if option.equalsOption("desc") {
                 asked.isDescending = true
-            } else if option.isOption("alpha") {
+            } else if option.equalsOption("alpha") {
                 asked.isText = true
-            } else if left >= 2, option.isOption("limit") {
+            } else if left >= 2, option.equalsOption("limit") {
                 guard let offset = integer(words[place + 1]),
                     let count = integer(words[place + 2])
                 else { return nil }
                 asked.offset = offset
                 asked.count = count
                 place += 2
-            } else if left >= 1, facts.command == .sort, option.isOption("store") {
+            } else if left >= 1, facts.command == .sort, option.equalsOption("store") {
                 asked.target = place + 1
                 place += 1
-            } else if left >= 1, option.isOption("by") {
+            } else if left >= 1, option.equalsOption("by") {
                 asked.by = SortPattern(words[place + 1])
                 place += 1
-            } else if left >= 1, option.isOption("get") {
+            } else if left >= 1, option.equalsOption("get") {
                 asked.gets.append(SortPattern(words[place + 1]))
                 place += 1
             } else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
             place += 1

@@ -20,7 +20,7 @@ enum Blocking {
 
     /// Blocks the command that has just run, and keeps a copy of its words.
     static func beginWaiting(
-        _ head: Message.Command, _ words: RESPWords, _ wait: (kind: ValueKind, ms: UInt64),
+        _ head: Message.Command, _ words: RESPArguments, _ wait: (kind: ValueKind, ms: UInt64),
         from sender: Int, on shard: inout Shard
     ) {
         let retried = shard[.redis].scratch.retriedWords.take()
@@ -52,7 +52,9 @@ enum Blocking {
 
     /// Counts what a blocked command takes on all shards: its words, the names of its keys twice,
     /// and a queue for each key. nil: client memory is full. A short command always fits.
-    private static func holdForWaiting(_ words: RESPWords, of caller: Caller, on shard: inout Shard)
+    private static func holdForWaiting(
+        _ words: RESPArguments, of caller: Caller, on shard: inout Shard
+    )
         -> HeldBytes?
     {
         let bytes = 3 * words.packedBytes + words.count * WaitingClients.keyBytes
@@ -64,9 +66,9 @@ enum Blocking {
     }
 
     /// The keys that a client waits for. The target key of a move is not one of them.
-    private static func waitedKeys(_ facts: CommandFacts, _ words: RESPWords) -> [Int] {
+    private static func waitedKeys(_ facts: CommandMetadata, _ words: RESPArguments) -> [Int] {
         if facts.command == .blmove || facts.command == .brpoplpush { return [1] }
-        return Array(facts.keys(words))
+        return Array(facts.keyIndices(in: words))
     }
 
     private static func waitedKind(_ command: RESPCommand) -> ValueKind {
@@ -77,8 +79,8 @@ enum Blocking {
         }
     }
 
-    private static func waitedGroup(_ facts: CommandFacts, _ words: RESPWords) -> [UInt8]? {
-        facts.command == .xreadgroup ? Array(words[StreamReadPlaces(words).group]) : nil
+    private static func waitedGroup(_ facts: CommandMetadata, _ words: RESPArguments) -> [UInt8]? {
+        facts.command == .xreadgroup ? Array(words[StreamReadIndices(words).group]) : nil
     }
 
     private static func countWaiting(_ more: Int, on shard: borrowing Shard) {
@@ -289,10 +291,10 @@ enum Blocking {
     /// Its words are a consumer's group or any name, the asking shard, the ticket of the reply, and
     /// the keys.
     static func executeWaiting(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
-        guard let caller = RESPNumber.integer(words[1]),
+        guard let caller = RESPNumber.parseInteger(words[1]),
             let ticket = UInt64(String(decoding: words[2]))
         else { return }
         switch context.step {
@@ -305,7 +307,7 @@ enum Blocking {
                     caller: Int(caller), ticket: ticket, keys: keys,
                     kind: waitedKind(facts.command), untilMs: 0, command: nil,
                     group: facts.command == .xreadgroup ? Array(words[0]) : nil), on: &shard)
-            out.ok()
+            out.writeOK()
         case .leave:
             endWaiting(
                 ticket, of: Int(caller), error: words.count > 3 ? Array(words[3]) : nil, on: &shard)
@@ -340,8 +342,8 @@ enum Blocking {
     /// are still locked, so that no element is missed. Then the transaction ends, and the client
     /// keeps waiting.
     static func wait(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, _ keys: [Int], _ nothing: [UInt8],
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, _ keys: [Int], _ nothing: [UInt8],
         on shard: inout Shard
     ) -> Bool {
         guard transaction.kind == .single, facts.flags.contains(.blocking) else {
@@ -385,12 +387,12 @@ enum Blocking {
     }
 
     /// The timeout of a command whose words were checked.
-    private static func timeoutMs(_ facts: CommandFacts, _ words: RESPWords) -> UInt64 {
+    private static func timeoutMs(_ facts: CommandMetadata, _ words: RESPArguments) -> UInt64 {
         if facts.readsStreams {
-            return UInt64(RESPNumber.integer(words[StreamReadPlaces(words).timeout]) ?? 0)
+            return UInt64(RESPNumber.parseInteger(words[StreamReadIndices(words).timeout]) ?? 0)
         }
         let timeout = words[facts.countAt > 0 ? 1 : words.count - 1]
-        return UInt64(((RESPNumber.double(timeout) ?? 0) * 1000).rounded(.up))
+        return UInt64(((RESPNumber.parseDouble(timeout) ?? 0) * 1000).rounded(.up))
     }
 
     /// Saves the command of a transaction whose client keeps waiting, for the retry.

@@ -17,19 +17,19 @@ struct Broadcast {
     var subscriberCount = 0
     /// Whether a lagging subscriber has a pattern, and so may lag for other channels too.
     private(set) var hasLaggingPattern = false
-    /// Each payer's subscribers that read, but that the node or its link has not kept up with.
-    private var lagging: [Payer: Int] = [:]
+    /// Each tenant's subscribers that read, but that the node or its link has not kept up with.
+    private var lagging: [Tenant: Int] = [:]
 
     var laggingCount: Int { lagging.values.reduce(0, +) }
 
-    mutating func addLagging(of payer: Payer, hasPattern: Bool) {
+    mutating func addLagging(of payer: Tenant, hasPattern: Bool) {
         lagging[payer, default: 0] += 1
         if hasPattern { hasLaggingPattern = true }
     }
 
     /// Any user may subscribe to a channel. So another user counts once, however many connections
     /// it opens to slow the publisher.
-    func laggingCount(against publisher: Payer) -> Int {
+    func laggingCount(against publisher: Tenant) -> Int {
         lagging.reduce(0) { sum, entry in
             let isTrusted = entry.key == .backend || entry.key == publisher
             return sum + (isTrusted ? entry.value : 1)

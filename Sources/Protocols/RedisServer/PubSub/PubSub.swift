@@ -30,8 +30,8 @@ enum PubSub {
     // MARK: Subscribing
 
     static func subscription(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) {
         shard[.redis].confirms = true
         let kind: Channels.Kind =
@@ -43,7 +43,7 @@ enum PubSub {
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
             if !shard.mayListen(connection, as: shard.payer(of: connection)) {
                 connection.flags.insert(.closeAfterReply)
-                return shard[.redis].out.error("ERR max number of clients reached")
+                return shard[.redis].out.writeError("ERR max number of clients reached")
             }
             for place in 1..<max(1, words.count) {
                 addSubscription(connection, session, words[place], kind, on: &shard)
@@ -74,7 +74,7 @@ enum PubSub {
             let count = shard[.sessions][session].subscriptionCount
             guard count < subscriptionsMax, own.compared < comparedMax || !isCompared
             else {
-                return shard[.redis].out.error("ERR Too many subscriptions")
+                return shard[.redis].out.writeError("ERR Too many subscriptions")
             }
             let held =
                 shard[.sessions][session].subscriptionMemory
@@ -83,14 +83,14 @@ enum PubSub {
             shard.replyMemory.dropUnusedTexts(for: cost)
             guard held.grow(by: cost) else {
                 if !held.isOverShare { shard.replyMemory.callForRoom() }
-                return shard[.redis].out.error(RedisError.outOfRoom)
+                return shard[.redis].out.writeError(RedisError.outOfRoom)
             }
             let user = shard[.sessions][session].context.caller
             if isCompared, user.isOrdinaryUser,
                 !shard[.redis].channels.add(pattern: name, for: user.principal)
             {
                 held.shrink(by: cost)
-                return shard[.redis].out.error(
+                return shard[.redis].out.writeError(
                     "ERR Too many patterns for one user: those of the form prefix* do not count")
             }
             if own.subscriber == .null {
@@ -165,16 +165,16 @@ enum PubSub {
         _ session: RESPSessionID, _ command: RESPCommand, _ name: RawSpan?, on shard: inout Shard
     ) {
         shard[.redis].out.version = shard[.sessions][session].context.version
-        shard[.redis].out.push(3)
-        shard[.redis].out.bulk(command.rawValue)
+        shard[.redis].out.beginPush(3)
+        shard[.redis].out.writeBulk(command.rawValue)
         if let name = name {
-            shard[.redis].out.bulk(name)
+            shard[.redis].out.writeBulk(name)
         } else {
-            shard[.redis].out.null()
+            shard[.redis].out.writeNull()
         }
         // Sharded channels are counted separately.
         let isSharded = command == .ssubscribe || command == .sunsubscribe
-        shard[.redis].out.integer(
+        shard[.redis].out.writeInteger(
             isSharded
                 ? shard[.sessions][session].shardedChannels.count
                 : shard[.sessions][session].channels.count
@@ -185,19 +185,19 @@ enum PubSub {
     /// place of replies, so only a few commands are allowed. False: the error has been written, or
     /// the reply to PING.
     static func isAllowedWhileSubscribed(
-        _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         switch facts.command {
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe,
             .quit, .reset:
             return true
         case .ping:
-            shard[.redis].out.array(2)
-            shard[.redis].out.bulk("pong")
+            shard[.redis].out.beginArray(2)
+            shard[.redis].out.writeBulk("pong")
             if words.count > 1 {
-                shard[.redis].out.bulk(words[1])
+                shard[.redis].out.writeBulk(words[1])
             } else {
-                shard[.redis].out.bulk("")
+                shard[.redis].out.writeBulk("")
             }
         default:
             shard[.redis].out.error(
@@ -212,7 +212,7 @@ enum PubSub {
 
     /// Delivers a message to this shard's subscribers, and replies with their number.
     static func publish(
-        _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter,
+        _ words: RESPArguments, _ context: RESPContext, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         if TopicChannels.isTopicChannel(words[1]) {
@@ -220,7 +220,7 @@ enum PubSub {
         }
         let broadcast = deliverToSubscribers(words[1], words[2], on: &shard) { _, _ in true }
         slowPublisher(context.caller, of: words, after: broadcast, on: &shard)
-        out.integer(broadcast.subscriberCount)
+        out.writeInteger(broadcast.subscriberCount)
         // Every shard runs this, so only one of them forwards the message to the other nodes.
         if shard.number == 0 {
             unsafe publishToNodes(
@@ -244,11 +244,11 @@ enum PubSub {
     /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
     /// number. Patterns never match.
     static func publishSharded(
-        _ words: RESPWords, by caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, by caller: Caller, into out: inout RESPWriter, on shard: inout Shard
     ) {
         let broadcast = deliverSharded(words[1], words[2], on: &shard)
         slowPublisher(caller, of: words, after: broadcast, on: &shard)
-        out.integer(broadcast.subscriberCount)
+        out.writeInteger(broadcast.subscriberCount)
         if shard.number == 0 {
             unsafe publishToNodes(
                 words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: true, on: &shard)
@@ -262,9 +262,9 @@ enum PubSub {
 
     /// In Redis, PUBLISH never waits. Here it does only before memory would run out.
     private static func slowPublisher(
-        _ caller: Caller, of words: RESPWords, after broadcast: Broadcast, on shard: inout Shard
+        _ caller: Caller, of words: RESPArguments, after broadcast: Broadcast, on shard: inout Shard
     ) {
-        let count = broadcast.laggingCount(against: Payer(caller))
+        let count = broadcast.laggingCount(against: Tenant(caller))
         guard count > 0, !hasMemoryForBacklogs(on: shard) else { return }
         let bytes = count * Bandwidth.wireBytes(words[1].count + words[2].count)
         let channel = broadcast.hasLaggingPattern ? nil : Array(words[1])
@@ -275,24 +275,26 @@ enum PubSub {
     private static func deliverSharded(
         _ channel: RawSpan, _ message: RawSpan, on shard: inout Shard
     ) -> Broadcast {
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         defer { shard.chargeNobody(since: start) }
         var broadcast = Broadcast()
         let first = shard[.redis].channels.firstSubscription(of: channel, kind: .sharded)
         deliver(
             &broadcast, from: first, on: &shard, where: { _, _ in true },
             write: { out in
-                out.push(3)
-                out.bulk("smessage")
-                out.bulk(channel)
-                out.bulk(message)
+                out.beginPush(3)
+                out.writeBulk("smessage")
+                out.writeBulk(channel)
+                out.writeBulk(message)
             })
         return broadcast
     }
 
     /// Delivers a keyspace notification to those of this shard's subscribers that may read the
     /// record.
-    static func deliverKeyEvent(_ words: RESPWords, _ context: RESPContext, on shard: inout Shard) {
+    static func deliverKeyEvent(
+        _ words: RESPArguments, _ context: RESPContext, on shard: inout Shard
+    ) {
         let rules = shard.store.rules(of: context.table)
         let owner = context.caller.principal
         // A client whose credential names topics gets no keyspace notifications, because they cover
@@ -308,14 +310,14 @@ enum PubSub {
     ) -> Broadcast {
         var broadcast = Broadcast()
         guard !shard[.redis].channels.isEmpty else { return broadcast }
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         defer { shard.chargeNobody(since: start) }
         let first = shard[.redis].channels.firstSubscription(of: channel)
         deliver(&broadcast, from: first, on: &shard, where: mayRead) { out in
-            out.push(3)
-            out.bulk("message")
-            out.bulk(channel)
-            out.bulk(message)
+            out.beginPush(3)
+            out.writeBulk("message")
+            out.writeBulk(channel)
+            out.writeBulk(message)
         }
         guard shard[.redis].channels.patternCount > 0 else { return broadcast }
         shard.turn.isClockDue = true
@@ -326,11 +328,11 @@ enum PubSub {
             guard Glob.matches(pattern.bytes, channel) else { continue }
             let first = shard[.redis].channels.firstSubscription(ofPattern: number)
             deliver(&broadcast, from: first, isPattern: true, on: &shard, where: mayRead) { out in
-                out.push(4)
-                out.bulk("pmessage")
-                out.bulk(pattern)
-                out.bulk(channel)
-                out.bulk(message)
+                out.beginPush(4)
+                out.writeBulk("pmessage")
+                out.writeBulk(pattern)
+                out.writeBulk(channel)
+                out.writeBulk(message)
             }
         }
         return broadcast
@@ -470,8 +472,9 @@ enum PubSub {
 
     // MARK: PUBSUB
 
-    static func pubsubCommand(_ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard)
-    {
+    static func pubsubCommand(
+        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    ) {
         guard let row = out.subcommand(of: .pubsub, words) else { return }
         switch row.name {
         case "channels", "shardchannels":
@@ -482,51 +485,52 @@ enum PubSub {
                 guard words.count < 3 || Glob.matches(words[2], channel) else {
                     return
                 }
-                out.bulk(channel)
+                out.writeBulk(channel)
                 count += 1
             }
             out.insertArrayHead(count, at: start)
         case "numsub", "shardnumsub":
             let kind: Channels.Kind = row.name == "numsub" ? .channel : .sharded
-            out.array((words.count - 2) * 2)
+            out.beginArray((words.count - 2) * 2)
             for place in 2..<max(2, words.count) {
-                out.bulk(words[place])
-                out.integer(shard[.redis].channels.listenerCount(of: words[place], kind: kind))
+                out.writeBulk(words[place])
+                out.writeInteger(shard[.redis].channels.listenerCount(of: words[place], kind: kind))
             }
         case "numpat":
             guard shard.shardCount > 1 else {
-                return out.integer(shard[.redis].channels.patternCount)
+                return out.writeInteger(shard[.redis].channels.patternCount)
             }
             // Each shard lists its patterns instead of counting them, because two shards may have
             // the same pattern.
-            out.array(shard[.redis].channels.patternCount)
-            shard[.redis].channels.forEachChannel(kind: .pattern) { out.bulk($0) }
+            out.beginArray(shard[.redis].channels.patternCount)
+            shard[.redis].channels.forEachChannel(kind: .pattern) { out.writeBulk($0) }
         default: out.help(.pubsub)
         }
     }
 
     /// Combines the replies of all shards to PUBSUB.
-    static func joinedChannels(_ parts: [RESPTransaction.Part], _ words: RESPWords) -> [UInt8] {
+    static func joinedChannels(_ parts: [RESPTransaction.Part], _ words: RESPArguments) -> [UInt8] {
         let name = words[1]
-        if name.isOption("numpat") {
+        if name.equalsOption("numpat") {
             let names = parts.map { part in
-                RESPText.elements(part.reply)
+                RESPText.splitElements(part.reply)
             }
             return RESPText.integer(Set(names.joined()).count)
         }
         let lists = parts.map { part in
-            RESPText.elements(part.reply)
+            RESPText.splitElements(part.reply)
         }
-        if name.isOption("channels") || name.isOption("shardchannels") {
+        if name.equalsOption("channels") || name.equalsOption("shardchannels") {
             let names = Set(lists.joined())
-            return RESPText.array(names.count) + names.joined()
+            return RESPText.arrayHead(count: names.count) + names.joined()
         }
-        if name.isOption("numsub") || name.isOption("shardnumsub"), let first = lists.first {
-            var reply = RESPText.array(first.count)
+        if name.equalsOption("numsub") || name.equalsOption("shardnumsub"), let first = lists.first
+        {
+            var reply = RESPText.arrayHead(count: first.count)
             for place in stride(from: 0, to: first.count, by: 2) {
                 let sum = lists.reduce(Int64(0)) { sum, list in
                     sum
-                        + (RESPText.number(list[place + 1]) ?? 0)
+                        + (RESPText.parseInteger(list[place + 1]) ?? 0)
                 }
                 reply += first[place] + RESPText.integer(sum)
             }

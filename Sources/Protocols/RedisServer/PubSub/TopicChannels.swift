@@ -25,8 +25,8 @@ enum TopicChannels {
     /// second. Any other channel never does, as in Redis. False: the command is tried again later.
     @inline(never)
     static func publishInTurn(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let caller = shard[.sessions][session].context.caller
         let delay =
@@ -54,7 +54,7 @@ enum TopicChannels {
         }
         if let delay {
             shard.streamServer.countRefusal(of: caller, after: delay, on: &shard)
-            shard[.redis].out.error(topicIsFull)
+            shard[.redis].out.writeError(topicIsFull)
             return true
         }
         shard[.sessions][session].context.hasWaited = true
@@ -66,7 +66,9 @@ enum TopicChannels {
         "TRYAGAIN too many messages are queued for this topic"
     }
 
-    private static func messageDelay(of words: RESPWords, by caller: Caller, on shard: inout Shard)
+    private static func messageDelay(
+        of words: RESPArguments, by caller: Caller, on shard: inout Shard
+    )
         -> MessageDelay?
     {
         guard !shard.isLoading, let path = topic(ofChannel: words[1]),
@@ -84,15 +86,15 @@ enum TopicChannels {
     /// PUBLISH, which every shard runs. The key's shard sends the message, and each shard counts its
     /// own subscribers.
     static func publishToTopic(
-        _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter,
+        _ words: RESPArguments, _ context: RESPContext, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         let caller = context.caller
         guard let path = topic(ofChannel: words[1])
-        else { return out.error("ERR the channel name must be __topic__:TABLE/KEY") }
-        guard !shard.isLoading else { return out.error("LOADING the node is still loading") }
+        else { return out.writeError("ERR the channel name must be __topic__:TABLE/KEY") }
+        guard !shard.isLoading else { return out.writeError("LOADING the node is still loading") }
         let table = shard.store.table(path.table.bytes, for: caller, writes: true)
-        guard let table else { return out.error(RedisError.noPermission) }
+        guard let table else { return out.writeError(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
             _ = unsafe PubSub.deliverToSubscribers(words[1], key.bytes, on: &shard) {
@@ -103,11 +105,11 @@ enum TopicChannels {
                 return false
             }
             guard unsafe shard.store.shard(of: key.bytes, in: table) == shard.number else {
-                return out.integer(count)
+                return out.writeInteger(count)
             }
             // Only a node that has the record knows who may write its key.
             guard unsafe shard.store.place(of: key.bytes, in: table) == .here else {
-                return out.error("TRYAGAIN another node holds this topic's key")
+                return out.writeError("TRYAGAIN another node holds this topic's key")
             }
             var work = unsafe TableWork(
                 kind: .check, caller: caller, table: table,
@@ -119,10 +121,10 @@ enum TopicChannels {
                     work, isJSON: false, hasWaited: context.hasWaited, on: &shard)
             }
             switch outcome.status {
-            case .accepted: out.integer(count)
-            case .contentTooLarge: out.error("ERR a message to a topic must be at most 64 KiB")
-            case .serviceUnavailable: out.error(topicIsFull)
-            default: out.error(RedisError.noPermission)
+            case .accepted: out.writeInteger(count)
+            case .contentTooLarge: out.writeError("ERR a message to a topic must be at most 64 KiB")
+            case .serviceUnavailable: out.writeError(topicIsFull)
+            default: out.writeError(RedisError.noPermission)
             }
         }
     }

@@ -96,7 +96,8 @@ enum Tracking {
 
     /// Remembers the keys that a command or a transaction is about to read.
     static func trackReads(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) {
         guard let tracking = shard[.sessions][session].tracking, facts.command != .client,
             facts.command != .multi
@@ -119,7 +120,8 @@ enum Tracking {
     /// Remembers the keys that a script's command reads. `ticket` identifies the connection.
     @inline(never)
     static func trackReads(
-        ofScript ticket: UInt64, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        ofScript ticket: UInt64, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) {
         guard let session = shard.connection(of: ticket)?.resp,
             let tracking = shard[.sessions][session].tracking
@@ -128,7 +130,8 @@ enum Tracking {
     }
 
     private static func remember(
-        _ facts: CommandFacts, _ words: RESPWords, _ tracking: ClientTracking, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ tracking: ClientTracking,
+        on shard: inout Shard
     ) {
         // In a cluster a script may run in a draft on another shard, so track its declared keys.
         let reads =
@@ -136,7 +139,7 @@ enum Tracking {
         guard reads, !tracking.wantsAll
         else { return }
         guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
-        for place in facts.keys(words) where words[place].count <= Key.bytesMax {
+        for place in facts.keyIndices(in: words) where words[place].count <= Key.bytesMax {
             tracking.remember(trackedHash(words[place], on: shard))
         }
     }
@@ -233,7 +236,8 @@ enum Tracking {
         guard let session = connection.resp else { return }
         var parser = RESPReplyParser()
         parser.feed(notification ?? [])
-        guard case .reply(.push(let parts)) = parser.next(), case .array(let names)? = parts.last
+        guard case .reply(.push(let parts)) = parser.nextReply(),
+            case .array(let names)? = parts.last
         else { return notify(connection, session, of: .everything, on: &shard) }
         let context = shard[.sessions][session].context
         var keys = InvalidatedKeys()
@@ -255,16 +259,16 @@ enum Tracking {
 
     private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
         if out.version == 3 {
-            out.push(2)
-            out.bulk("invalidate")
+            out.beginPush(2)
+            out.writeBulk("invalidate")
         } else {
-            out.push(3)
-            out.bulk("message")
-            out.bulk("__redis__:invalidate")
+            out.beginPush(3)
+            out.writeBulk("message")
+            out.writeBulk("__redis__:invalidate")
         }
-        if keys.isAll { return out.null() }
-        out.array(keys.entries.count)
-        for entry in keys.entries { out.bulk(entry.key) }
+        if keys.isAll { return out.writeNull() }
+        out.beginArray(keys.entries.count)
+        for entry in keys.entries { out.writeBulk(entry.key) }
     }
 
     // MARK: REDIRECT
@@ -286,9 +290,9 @@ enum Tracking {
             tracking.isRedirectBroken = true
             guard context.version == 3 else { return }
             return PubSub.push(to: connection, on: &shard) { out in
-                out.push(2)
-                out.bulk("tracking-redir-broken")
-                out.integer(Int64(id))
+                out.beginPush(2)
+                out.writeBulk("tracking-redir-broken")
+                out.writeInteger(Int64(id))
             }
         }
         let held = shard.memory(for: context.caller)
@@ -317,21 +321,21 @@ enum Tracking {
     // MARK: Commands
 
     static func track(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
-        let isOn = words[2].isOption("on")
-        guard isOn || words[2].isOption("off") else { return out.error(RedisError.syntax) }
+        let isOn = words[2].equalsOption("on")
+        guard isOn || words[2].equalsOption("off") else { return out.writeError(RedisError.syntax) }
         let caller = shard[.sessions][session].context.caller
         guard var options = trackingOptions(words, caller, into: &out, on: &shard) else { return }
         guard isOn else {
             stopTracking(connection, session, on: &shard)
-            return out.ok()
+            return out.writeOK()
         }
         let before = shard[.sessions][session].tracking
         if let earlier = before?.options {
             guard (earlier.mode == .broadcast) == (options.mode == .broadcast) else {
-                return out.error(
+                return out.writeError(
                     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a different mode."
                 )
             }
@@ -341,13 +345,13 @@ enum Tracking {
         guard
             options.prefixes.joined().count + options.prefixes.count
                 <= TrackingOptions.prefixBytesMax
-        else { return out.error("ERR The prefixes are too long") }
+        else { return out.writeError("ERR The prefixes are too long") }
         let tracking =
             before ?? ClientTracking(heldBy: Sessions.memory(forRedis: connection, on: &shard))
         shard.replyMemory.dropUnusedTexts(for: options.bytes)
         guard tracking.adopt(options) else {
             shard.replyMemory.callForRoom()
-            return out.error(RedisError.outOfRoom)
+            return out.writeError(RedisError.outOfRoom)
         }
         if before == nil {
             // Tracking was off when EXEC began, so the transaction's reads were not remembered.
@@ -356,7 +360,7 @@ enum Tracking {
             shard[.redis].trackers.insert(connection.number)
             countTrackers(1, on: shard)
         }
-        out.ok()
+        out.writeOK()
     }
 
     static func stopTracking(
@@ -379,7 +383,7 @@ enum Tracking {
 
     /// Parses the options after ON or OFF. nil: they are invalid, and the error has been written.
     private static func trackingOptions(
-        _ words: RESPWords, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
     ) -> TrackingOptions? {
         var tracking = TrackingOptions()
         var modes: [TrackingOptions.Mode] = []
@@ -387,41 +391,41 @@ enum Tracking {
         while place < words.count {
             let word = words[place]
             place += 1
-            if word.isOption("bcast") {
+            if word.equalsOption("bcast") {
                 modes.append(.broadcast)
-            } else if word.isOption("optin") {
+            } else if word.equalsOption("optin") {
                 modes.append(.optIn)
-            } else if word.isOption("optout") {
+            } else if word.equalsOption("optout") {
                 modes.append(.optOut)
-            } else if word.isOption("noloop") {
+            } else if word.equalsOption("noloop") {
                 tracking.hasNoLoop = true
-            } else if word.isOption("prefix"), place < words.count {
+            } else if word.equalsOption("prefix"), place < words.count {
                 tracking.prefixes.append(Array(words[place]))
                 place += 1
-            } else if word.isOption("redirect"), place < words.count {
+            } else if word.equalsOption("redirect"), place < words.count {
                 guard let id = out.requireInteger(words[place]) else { return nil }
                 guard id > 0, ownClient(UInt64(id), of: caller, on: shard) != nil else {
-                    out.error("ERR The client ID you want redirect to does not exist")
+                    out.writeError("ERR The client ID you want redirect to does not exist")
                     return nil
                 }
                 tracking.redirect = UInt64(id)
                 place += 1
             } else {
-                out.error(RedisError.syntax)
+                out.writeError(RedisError.syntax)
                 return nil
             }
         }
         if modes.contains(.optIn), modes.contains(.optOut) {
-            out.error("ERR You can't specify both OPTIN mode and OPTOUT mode")
+            out.writeError("ERR You can't specify both OPTIN mode and OPTOUT mode")
             return nil
         }
         if modes.contains(.broadcast), modes.contains(where: { $0 != .broadcast }) {
-            out.error("ERR OPTIN and OPTOUT are not compatible with BCAST")
+            out.writeError("ERR OPTIN and OPTOUT are not compatible with BCAST")
             return nil
         }
         tracking.mode = modes.first ?? .reads
         guard tracking.mode == .broadcast || tracking.prefixes.isEmpty else {
-            out.error("ERR PREFIX option requires BCAST mode to be enabled")
+            out.writeError("ERR PREFIX option requires BCAST mode to be enabled")
             return nil
         }
         if tracking.mode == .broadcast, tracking.prefixes.isEmpty { tracking.prefixes = [[]] }
@@ -430,28 +434,28 @@ enum Tracking {
 
     /// CLIENT CACHING says whether the next command's reads are tracked.
     static func cache(
-        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter,
+        _ session: RESPSessionID, _ words: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         let tracking = shard[.sessions][session].tracking
         let mode = tracking?.options.mode
         guard mode == .optIn || mode == .optOut else {
-            return out.error(
+            return out.writeError(
                 "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
             )
         }
-        if words[2].isOption(mode == .optIn ? "yes" : "no") {
+        if words[2].equalsOption(mode == .optIn ? "yes" : "no") {
             // Inside a transaction, the override must not carry over to the command after EXEC.
             tracking?.hasCachingOverride = shard[.sessions][session].lastCommand != .exec
-            out.ok()
-        } else if words[2].isOption("yes") {
-            out.error(
+            out.writeOK()
+        } else if words[2].equalsOption("yes") {
+            out.writeError(
                 "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.")
-        } else if words[2].isOption("no") {
-            out.error(
+        } else if words[2].equalsOption("no") {
+            out.writeError(
                 "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
         } else {
-            out.error(RedisError.syntax)
+            out.writeError(RedisError.syntax)
         }
     }
 
@@ -471,15 +475,15 @@ enum Tracking {
         }
         if tracking?.options.hasNoLoop == true { flags.append("noloop") }
         if tracking?.isRedirectBroken == true { flags.append("broken_redirect") }
-        out.map(3)
-        out.bulk("flags")
-        out.set(flags.count)
-        for flag in flags { out.bulk(flag) }
-        out.bulk("redirect")
-        out.integer(shard[.sessions][session].shownRedirect)
-        out.bulk("prefixes")
+        out.beginMap(3)
+        out.writeBulk("flags")
+        out.beginSet(flags.count)
+        for flag in flags { out.writeBulk(flag) }
+        out.writeBulk("redirect")
+        out.writeInteger(shard[.sessions][session].shownRedirect)
+        out.writeBulk("prefixes")
         let prefixes = tracking?.options.prefixes ?? []
-        out.array(prefixes.count)
-        for prefix in prefixes { out.bulk(prefix) }
+        out.beginArray(prefixes.count)
+        for prefix in prefixes { out.writeBulk(prefix) }
     }
 }

@@ -18,8 +18,8 @@ enum DirectScripts {
     /// the start.
     @inline(never)
     static func runDirectly(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         guard allowsDirectRun(session, words, on: &shard) else { return false }
         var context = shard[.sessions][session].context
@@ -50,7 +50,7 @@ enum DirectScripts {
             shard.store.endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
             if shard.store.commitPoint.waitsForDisk { shard.store.syncBeforeRevealing() }
-            unsafe shard[.redis].out.add(reply: run.machine.replyBytes.bytes)
+            unsafe shard[.redis].out.writeEncodedReply(run.machine.replyBytes.bytes)
             shard[.redis].machines.give(run.machine)
             Blocking.serveWaiting(on: &shard)
         } else {
@@ -71,7 +71,7 @@ enum DirectScripts {
     /// Whether a script may run without locks. It must be able to become a transaction at any
     /// moment, and neither MONITOR nor CLIENT TRACKING may be watching it.
     private static func allowsDirectRun(
-        _ session: RESPSessionID, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         guard words.count <= directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
             shard.replySlots.admits(.request), !shard.store.commitPoint.waitsForDisk,
@@ -84,7 +84,7 @@ enum DirectScripts {
 
     /// Runs a script until it ends, or until the first event that only a transaction can handle.
     private static func runLocalCommands(
-        of run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords, needsAll: Bool,
+        of run: ScriptRun, _ facts: CommandMetadata, _ words: RESPArguments, needsAll: Bool,
         on shard: inout Shard
     ) -> ScriptMachine.Event {
         let machine = run.machine
@@ -98,8 +98,8 @@ enum DirectScripts {
                 let call = unsafe machine.words
                 guard isShortAndLocal(called, call, run.context, on: &shard) else { return event }
                 if !needsAll {
-                    let isDeclared = called.keys(call).allSatisfy { key in
-                        facts.keys(words).contains { words[$0].equals(call[key]) }
+                    let isDeclared = called.keyIndices(in: call).allSatisfy { key in
+                        facts.keyIndices(in: words).contains { words[$0].equals(call[key]) }
                     }
                     guard isDeclared, run.context.table == table,
                         !called.command.writesUnnamedRecords
@@ -112,7 +112,8 @@ enum DirectScripts {
     }
 
     private static func isShortAndLocal(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> Bool {
         guard facts.hasKeys, !facts.flags.contains(.pubsub) else { return facts.command == .time }
         if shard.store.isInCluster,
@@ -136,7 +137,7 @@ enum DirectScripts {
     /// Executes the script's command and resumes the script. The script reads the reply in place,
     /// after the client's replies in the output buffer.
     private static func executeAndResume(
-        _ run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ run: ScriptRun, _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
     ) -> ScriptMachine.Event {
         let state = unsafe shard.address(of: .redis)
         var context = run.context

@@ -11,7 +11,7 @@ import Wire
 /// FUNCTION: libraries of functions, which FCALL runs as EVAL runs scripts.
 enum FunctionCommand {
     static func functionCommand(
-        _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard let row = out.subcommand(of: .function, words) else { return }
         switch row.name {
@@ -20,11 +20,11 @@ enum FunctionCommand {
             out.error("", text + " Try FUNCTION HELP.")
         case "load" where Monitors.isOverMemoryMax(on: &shard),
             "restore" where Monitors.isOverMemoryMax(on: &shard):
-            out.error(RedisError.refusal(.outOfMemory, isInCluster: shard.store.isInCluster))
+            out.writeError(RedisError.refusal(.outOfMemory, isInCluster: shard.store.isInCluster))
         case "load":
-            let replaces = words.count == 4 && words[2].isOption("replace")
+            let replaces = words.count == 4 && words[2].equalsOption("replace")
             guard words.count == 3 || replaces else {
-                return out.error("ERR Unknown option given")
+                return out.writeError("ERR Unknown option given")
             }
             switch FunctionLibrary.read(
                 Array(words[words.count - 1]), countedIn: shard.clientMemory)
@@ -35,7 +35,7 @@ enum FunctionCommand {
                 else {
                     return
                 }
-                out.bulk(library.name)
+                out.writeBulk(library.name)
             case .failure(let mistake): out.error("", mistake.text)
             }
         case "list": shard[.redis].shared.scripts.libraries.withLock { $0 }.list(words, into: &out)
@@ -44,13 +44,13 @@ enum FunctionCommand {
             let isDone = changeLibraries(into: &out, on: &shard) {
                 $0.remove(name) ? nil : "ERR Library not found"
             }
-            if isDone { out.ok() }
+            if isDone { out.writeOK() }
         case "flush":
             guard
                 words.count == 2
                     || words.count == 3
-                        && (words[2].isOption("sync") || words[2].isOption("async"))
-            else { return out.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option") }
+                        && (words[2].equalsOption("sync") || words[2].equalsOption("async"))
+            else { return out.writeError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option") }
             let isDone =
                 libraryTexts(on: shard).isEmpty
                 || changeLibraries(into: &out, on: &shard) {
@@ -59,24 +59,24 @@ enum FunctionCommand {
                 }
             guard isDone else { return }
             shard[.redis].shared.scripts.forgotten.add(1, ordering: .relaxed)
-            out.ok()
+            out.writeOK()
         case "dump":
-            out.bulk(RDBPayload.make(libraries: libraryTexts(on: shard)))
+            out.writeBulk(RDBPayload.make(libraries: libraryTexts(on: shard)))
         case "restore": restoreLibraries(words, into: &out, on: &shard)
         case "kill": ScriptCommand.killScript(isFunction: true, into: &out, on: &shard)
         case "stats":
             let all = shard[.redis].shared.scripts.libraries.withLock { $0.all }
-            out.map(2)
-            out.bulk("running_script")
+            out.beginMap(2)
+            out.writeBulk("running_script")
             describeRunning(into: &out, on: shard)
-            out.bulk("engines")
-            out.map(1)
-            out.bulk("LUA")
-            out.map(2)
-            out.bulk("libraries_count")
-            out.integer(all.count)
-            out.bulk("functions_count")
-            out.integer(all.reduce(0) { $0 + $1.functions.count })
+            out.writeBulk("engines")
+            out.beginMap(1)
+            out.writeBulk("LUA")
+            out.beginMap(2)
+            out.writeBulk("libraries_count")
+            out.writeInteger(all.count)
+            out.writeBulk("functions_count")
+            out.writeInteger(all.reduce(0) { $0 + $1.functions.count })
         default: out.help(.function)
         }
     }
@@ -86,15 +86,15 @@ enum FunctionCommand {
         let oldest = shard[.redis].shared.scripts.runningFunctions.withLock { all in
             all.values.min { $0.startedMs < $1.startedMs }
         }
-        guard let oldest else { return out.null() }
-        out.map(3)
-        out.bulk("name")
-        out.bulk(oldest.words[1])
-        out.bulk("command")
-        out.array(oldest.words.count)
-        for word in oldest.words { out.bulk(word) }
-        out.bulk("duration_ms")
-        out.integer(max(0, Int(shard.turn.nowMs) - Int(oldest.startedMs)))
+        guard let oldest else { return out.writeNull() }
+        out.beginMap(3)
+        out.writeBulk("name")
+        out.writeBulk(oldest.words[1])
+        out.writeBulk("command")
+        out.beginArray(oldest.words.count)
+        for word in oldest.words { out.writeBulk(word) }
+        out.writeBulk("duration_ms")
+        out.writeInteger(max(0, Int(shard.turn.nowMs) - Int(oldest.startedMs)))
     }
 
     // MARK: Loading
@@ -104,10 +104,11 @@ enum FunctionCommand {
     }
 
     /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
-    static func changesLibraries(_ words: RESPWords) -> Bool {
+    static func changesLibraries(_ words: RESPArguments) -> Bool {
         let name = words[1]
-        return name.isOption("load") || name.isOption("delete") || name.isOption("flush")
-            || name.isOption("restore")
+        return name.equalsOption("load") || name.equalsOption("delete")
+            || name.equalsOption("flush")
+            || name.equalsOption("restore")
     }
 
     /// The shard that has the record of all libraries.
@@ -143,7 +144,7 @@ enum FunctionCommand {
                         value: Value(.bytes, bytes)
                     ))
                 guard reply.status == .created || reply.status == .updated else {
-                    out.error(
+                    out.writeError(
                         RedisError.refusal(reply.status, isInCluster: shard.store.isInCluster))
                     return false
                 }
@@ -157,19 +158,19 @@ enum FunctionCommand {
     }
 
     private static func restoreLibraries(
-        _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard let texts = try? RDBPayload.readLibraries(words[2]) else {
-            return out.error("ERR DUMP payload version or checksum are wrong")
+            return out.writeError("ERR DUMP payload version or checksum are wrong")
         }
-        let isFlushing = words.count == 4 && words[3].isOption("flush")
-        let isReplacing = words.count == 4 && words[3].isOption("replace")
+        let isFlushing = words.count == 4 && words[3].equalsOption("flush")
+        let isReplacing = words.count == 4 && words[3].equalsOption("replace")
         guard
             words.count == 3
                 || words.count == 4
-                    && (isFlushing || isReplacing || words[3].isOption("append"))
+                    && (isFlushing || isReplacing || words[3].equalsOption("append"))
         else {
-            return out.error(
+            return out.writeError(
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
         }
         var read: [FunctionLibrary] = []
@@ -189,6 +190,6 @@ enum FunctionCommand {
             }
             return nil
         }
-        if isDone { out.ok() }
+        if isDone { out.writeOK() }
     }
 }

@@ -9,36 +9,36 @@ import Wire
 /// SCRIPT: the scripts that the node knows.
 enum ScriptCommand {
     static func scriptCommand(
-        _ words: RESPWords, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard let row = out.subcommand(of: .script, words) else { return }
         switch row.name {
         case "load": loadScript(words, caller, into: &out, on: &shard)
         case "exists":
-            out.array(words.count - 2)
+            out.beginArray(words.count - 2)
             for place in 2..<words.count {
                 let name = ScriptName(words[place])
                 let isKnown = shard[.redis].shared.scripts.texts.withLock { texts in
                     name.map { texts.knows($0) } ?? false
                 }
-                out.boolean(isKnown)
+                out.writeBoolean(isKnown)
             }
         case "flush":
             guard
                 words.count == 2
                     || words.count == 3
-                        && (words[2].isOption("sync") || words[2].isOption("async"))
-            else { return out.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option") }
+                        && (words[2].equalsOption("sync") || words[2].equalsOption("async"))
+            else { return out.writeError("ERR SCRIPT FLUSH only support SYNC|ASYNC option") }
             shard[.redis].shared.scripts.texts.withLock { $0.flush() }
             shard[.redis].shared.scripts.forgotten.add(1, ordering: .relaxed)
-            out.ok()
+            out.writeOK()
         case "kill": killScript(isFunction: false, into: &out, on: &shard)
         default: out.help(.script)
         }
     }
 
     private static func loadScript(
-        _ words: RESPWords, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
     ) {
         let text = Array(words[2])
         if let mistake = ScriptMachine.mistake(in: text) {
@@ -47,7 +47,7 @@ enum ScriptCommand {
         // A user's script can be evicted, like one from EVAL. Otherwise one user could fill the
         // shared cache.
         switch Scripting.addScript(text, isLoaded: !caller.isOrdinaryUser, on: &shard) {
-        case .success(let known): out.bulk(known.name.digits)
+        case .success(let known): out.writeBulk(known.name.digits)
         case .failure(let mistake):
             out.error("", mistake.text)
         }
@@ -58,21 +58,21 @@ enum ScriptCommand {
         let running = shard[.redis].shared.scripts.running.load(ordering: .relaxed)
         let written = shard[.redis].shared.scripts.written.load(ordering: .relaxed)
         guard running > 0 else {
-            return out.error("NOTBUSY No scripts in execution right now.")
+            return out.writeError("NOTBUSY No scripts in execution right now.")
         }
         let functions = shard[.redis].shared.scripts.runningFunctions.withLock { $0.count }
-        if isFunction, functions == 0 { return out.error(Scripting.busyScript) }
+        if isFunction, functions == 0 { return out.writeError(Scripting.busyScript) }
         if !isFunction, functions >= running {
-            return out.error(
+            return out.writeError(
                 "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE."
             )
         }
         guard running > written else {
-            return out.error(
+            return out.writeError(
                 "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command."
             )
         }
         shard[.redis].shared.scripts.kills.add(1, ordering: .relaxed)
-        out.ok()
+        out.writeOK()
     }
 }

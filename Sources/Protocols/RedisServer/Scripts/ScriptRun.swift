@@ -16,7 +16,7 @@ final class ScriptRun {
     var slot: SpreadKeys.TableSlot? = nil
     let startedMs: UInt64
     /// The command that the script waits for, and whether it has been sent.
-    var calls: CommandFacts? = nil
+    var calls: CommandMetadata? = nil
     var isSent = false
     /// The event that stopped a direct run. The transaction that takes over handles it first.
     var unhandled: ScriptMachine.Event? = nil
@@ -58,7 +58,7 @@ final class ScriptRun {
     }
 
     /// Why the script must end now; nil: it may go on.
-    func reasonToEnd(_ command: RESPCommand, _ words: RESPWords, atMs nowMs: UInt64)
+    func reasonToEnd(_ command: RESPCommand, _ words: RESPArguments, atMs nowMs: UInt64)
         -> StaticString?
     {
         let ms = nowMs &- startedMs

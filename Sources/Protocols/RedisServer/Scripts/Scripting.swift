@@ -27,10 +27,11 @@ enum Scripting {
     /// Whether a script's words are well formed and its text is known; if not, the error has been
     /// written.
     static func hasScript(
-        _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, into out: inout RESPWriter,
+        on shard: inout Shard
     ) -> Bool {
         if let mistake = mistakeInKeyCount(facts.command, words) {
-            out.error(mistake)
+            out.writeError(mistake)
             return false
         }
         switch findScript(facts.command, words, on: &shard) {
@@ -41,10 +42,10 @@ enum Scripting {
         }
     }
 
-    private static func mistakeInKeyCount(_ command: RESPCommand, _ words: RESPWords)
+    private static func mistakeInKeyCount(_ command: RESPCommand, _ words: RESPArguments)
         -> StaticString?
     {
-        guard let count = RESPNumber.integer(words[2]) else {
+        guard let count = RESPNumber.parseInteger(words[2]) else {
             if command == .fcall || command == .fcallRO { return "ERR Bad number of keys provided" }
             return RedisError.notInteger
         }
@@ -64,7 +65,9 @@ enum Scripting {
     }
 
     /// Whether a command runs a script that is not declared read-only.
-    static func writesByScript(_ command: RESPCommand, _ words: RESPWords, on shard: inout Shard)
+    static func writesByScript(
+        _ command: RESPCommand, _ words: RESPArguments, on shard: inout Shard
+    )
         -> Bool
     {
         guard command.mayWriteByScript else { return false }
@@ -73,7 +76,7 @@ enum Scripting {
     }
 
     private static func findScript(
-        _ command: RESPCommand, _ words: RESPWords, on shard: inout Shard
+        _ command: RESPCommand, _ words: RESPArguments, on shard: inout Shard
     ) -> Result<FoundScript, ScriptHeader.Mistake> {
         guard command == .fcall || command == .fcallRO else {
             return script(command, words, on: &shard).map { FoundScript(text: $0) }
@@ -89,9 +92,11 @@ enum Scripting {
 
     /// The script that a command names or contains. The last script is cached, because clients
     /// often repeat it.
-    static func script(_ command: RESPCommand, _ words: RESPWords, on shard: inout Shard) -> Result<
-        ScriptText, ScriptHeader.Mistake
-    > {
+    static func script(_ command: RESPCommand, _ words: RESPArguments, on shard: inout Shard)
+        -> Result<
+            ScriptText, ScriptHeader.Mistake
+        >
+    {
         let word = words[1]
         let forgotten = shard[.redis].shared.scripts.forgotten.load(ordering: .relaxed)
         if let (last, known) = shard[.redis].lastScript, known == forgotten {
@@ -151,7 +156,7 @@ enum Scripting {
     /// Whether a script locks the keys that it declares, and nothing else. A read-only script can
     /// restart if it needs more keys, unless it is part of a MULTI.
     static func locksDeclaredKeys(
-        _ facts: CommandFacts, _ words: RESPWords, isAlone: Bool, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, isAlone: Bool, on shard: inout Shard
     ) -> Bool {
         guard mistakeInKeyCount(facts.command, words) == nil else { return true }
         if !isAlone, facts.command == .eval || facts.command == .evalRO {
@@ -174,7 +179,7 @@ enum Scripting {
 
     /// Whether the transaction has locked the keys of a script's command.
     private static func hasLockedKeys(
-        _ facts: CommandFacts, _ words: RESPWords, _ table: TableNumber,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ table: TableNumber,
         _ transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
         if facts.command.writesUnnamedRecords {
@@ -185,7 +190,7 @@ enum Scripting {
         case .keys, .scan, .dbsize, .randomkey: return true
         default: break
         }
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             let key = words[place]
             let target = shard.store.shard(of: key, in: table)
             let hash = shard.store.keyspace.hashing.hash(table, key)
@@ -218,7 +223,7 @@ enum Scripting {
     /// is complete.
     static func sendScript(
         _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ words: RESPWords, on shard: inout Shard
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         guard transaction.pending == 0 else { return false }
         let run: ScriptRun
@@ -296,7 +301,7 @@ enum Scripting {
     /// Starts a script. nil: the script cannot start, and the reply is an error.
     private static func beginScript(
         _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ words: RESPWords, on shard: inout Shard
+        _ words: RESPArguments, on shard: inout Shard
     ) -> ScriptRun? {
         var mayAdminister = false
         if let session = shard.connection(of: transaction.ticket)?.resp {
@@ -315,7 +320,7 @@ enum Scripting {
     }
 
     static func beginScript(
-        _ command: RESPCommand, _ words: RESPWords, _ context: RESPContext, mayAdminister: Bool,
+        _ command: RESPCommand, _ words: RESPArguments, _ context: RESPContext, mayAdminister: Bool,
         on shard: inout Shard
     ) -> Result<ScriptRun, ScriptHeader.Mistake> {
         // A script in a MULTI has not been checked yet.
@@ -351,7 +356,7 @@ enum Scripting {
         }
         machine.begin(text.name, version: context.version)
         if let function = found.function { machine.call(function: function.name) }
-        let keys = RESPNumber.integer(words[2]) ?? 0
+        let keys = RESPNumber.parseInteger(words[2]) ?? 0
         for place in 3..<max(3, words.count) {
             machine.add(words[place], isKey: place - 3 < keys)
         }
@@ -367,7 +372,7 @@ enum Scripting {
     // MARK: Commands called by a script
 
     enum ScriptVerdict {
-        case command(CommandFacts)
+        case command(CommandMetadata)
         /// The script gets this reply at once.
         case answer([UInt8])
 
@@ -411,7 +416,7 @@ enum Scripting {
             return .answer(RESPText.integer(isAllowed ? 1 : 0))
         }
         guard let facts else { return .refused("Unknown Redis command called from script") }
-        guard facts.takes(words.count) else {
+        guard facts.acceptsArgumentCount(words.count) else {
             return .refused("Wrong number of args calling Redis command from script")
         }
         var flags = facts.flags
@@ -420,13 +425,13 @@ enum Scripting {
             guard let row = facts.command.subcommand(words[1]) else {
                 return .refused("Unknown Redis command called from script")
             }
-            guard row.takes(words.count) else {
+            guard row.acceptsArgumentCount(words.count) else {
                 return .refused("Wrong number of args calling Redis command from script")
             }
             flags = row.flags
         }
         // DEBUG PROTOCOL is harmless: it only returns a sample reply of each type.
-        if facts.command == .debug, words[1].isOption("protocol") { flags.remove(.noscript) }
+        if facts.command == .debug, words[1].equalsOption("protocol") { flags.remove(.noscript) }
         if flags.contains(.noscript) {
             return .refused("This Redis command is not allowed from script")
         }
@@ -481,7 +486,7 @@ enum Scripting {
 
     /// Sends the script's command, or the next part of it. False: sending must continue later.
     private static func sendCommand(
-        _ facts: CommandFacts, of run: ScriptRun, _ transaction: RESPTransaction, _ number: Int,
+        _ facts: CommandMetadata, of run: ScriptRun, _ transaction: RESPTransaction, _ number: Int,
         on shard: inout Shard
     ) -> Bool {
         let words = unsafe run.machine.words

@@ -23,7 +23,7 @@ enum StrongScripts {
 
     /// Returns the script's reply. All scripts of a request share the count in `steps`.
     static func draftScript(
-        _ entry: CommandQueue.Entry, _ words: RESPWords, _ messages: inout [DraftedMessage],
+        _ entry: CommandQueue.Entry, _ words: RESPArguments, _ messages: inout [DraftedMessage],
         steps: inout Int, on shard: inout Shard
     ) -> [UInt8] {
         guard steps < strongStepsMax else { return dropDraft(.tooSlow, on: &shard) }
@@ -35,7 +35,7 @@ enum StrongScripts {
         case .failure(let mistake): return RESPText.error(mistake.text)
         }
         var keys: Set<[UInt8]> = []
-        for place in entry.facts.keys(words) { keys.insert(Array(words[place])) }
+        for place in entry.facts.keyIndices(in: words) { keys.insert(Array(words[place])) }
         run.machine.beginSlice()
         var event = unsafe run.machine.run(run.text.bytes)
         while steps < strongStepsMax || event == .ended {
@@ -73,7 +73,7 @@ enum StrongScripts {
     }
 
     private static func draftCall(
-        _ facts: CommandFacts, of run: ScriptRun, at keys: Set<[UInt8]>, in table: TableNumber,
+        _ facts: CommandMetadata, of run: ScriptRun, at keys: Set<[UInt8]>, in table: TableNumber,
         _ messages: inout [DraftedMessage], _ steps: inout Int, on shard: inout Shard
     ) -> [UInt8] {
         let words = unsafe run.machine.words
@@ -98,7 +98,7 @@ enum StrongScripts {
         default:
             guard context.table == table,
                 StrongCommands.strongUse(facts, words, context, on: &shard) == .keys,
-                facts.keys(words).allSatisfy({ keys.contains(Array(words[$0])) })
+                facts.keyIndices(in: words).allSatisfy({ keys.contains(Array(words[$0])) })
             else { return RESPText.error("\(undeclaredStrongKey)") }
             steps +=
                 Execution.effort(facts, words, context, on: shard)

@@ -8,29 +8,29 @@ import Wire
 /// CLIENT and its subcommands.
 enum ClientCommand {
     static func client(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) {
         let state = unsafe shard.address(of: .redis)
         let name = words[1]
         guard let row = shard[.redis].out.subcommand(of: .client, words) else { return }
         switch row.name {
-        case "id": shard[.redis].out.integer(Int64(shard[.sessions][session].id))
+        case "id": shard[.redis].out.writeInteger(Int64(shard[.sessions][session].id))
         case "getname":
             if shard[.sessions][session].name.isEmpty {
-                shard[.redis].out.null()
+                shard[.redis].out.writeNull()
             } else {
-                shard[.redis].out.bulk(shard[.sessions][session].name)
+                shard[.redis].out.writeBulk(shard[.sessions][session].name)
             }
         case "setname":
             guard SessionCommands.isName(words[2]) else {
-                return shard[.redis].out.error(SessionCommands.badName)
+                return shard[.redis].out.writeError(SessionCommands.badName)
             }
             shard[.sessions][session].name = Array(words[2])
-            shard[.redis].out.ok()
+            shard[.redis].out.writeOK()
         case "setinfo": unsafe setInfo(session, words, into: &state.pointee.out, on: &shard)
         case "getredir":
-            shard[.redis].out.integer(shard[.sessions][session].shownRedirect)
+            shard[.redis].out.writeInteger(shard[.sessions][session].shownRedirect)
         case "tracking":
             unsafe Tracking.track(connection, session, words, into: &state.pointee.out, on: &shard)
         case "caching": unsafe Tracking.cache(session, words, into: &state.pointee.out, on: &shard)
@@ -38,29 +38,29 @@ enum ClientCommand {
             unsafe Tracking.trackingInfo(session, into: &state.pointee.out, on: &shard)
         case "no-evict", "no-touch":
             let word = words[2]
-            guard word.isOption("on") || word.isOption("off") else {
-                return shard[.redis].out.error(RedisError.syntax)
+            guard word.equalsOption("on") || word.equalsOption("off") else {
+                return shard[.redis].out.writeError(RedisError.syntax)
             }
-            shard[.redis].out.ok()
+            shard[.redis].out.writeOK()
         case "reply":
             let word = words[2]
-            if word.isOption("on") {
+            if word.equalsOption("on") {
                 shard[.sessions][session].replies = .on
-                shard[.redis].out.ok()
-            } else if word.isOption("off") {
+                shard[.redis].out.writeOK()
+            } else if word.equalsOption("off") {
                 shard[.sessions][session].replies = .off
-            } else if word.isOption("skip") {
+            } else if word.equalsOption("skip") {
                 switch shard[.sessions][session].replies {
                 case .on: shard[.sessions][session].replies = .skip
                 case .skip: shard[.sessions][session].replies = .skipNext
                 case .off, .skipNext: break
                 }
             } else {
-                shard[.redis].out.error(RedisError.syntax)
+                shard[.redis].out.writeError(RedisError.syntax)
             }
         case "info":
             let text = clientLine(connection, session, on: &shard)
-            shard[.redis].out.verbatim("txt", text + "\n")
+            shard[.redis].out.writeVerbatim("txt", text + "\n")
         case "pause", "unpause":
             unsafe Monitors.pauseClients(words, into: &state.pointee.out, on: &shard)
         case "list", "kill", "unblock":
@@ -72,24 +72,24 @@ enum ClientCommand {
     }
 
     private static func setInfo(
-        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter,
+        _ session: RESPSessionID, _ words: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         guard SessionCommands.isName(words[3]) else {
-            let isName = words[2].isOption("lib-name")
-            return out.error(
+            let isName = words[2].equalsOption("lib-name")
+            return out.writeError(
                 isName
                     ? "ERR lib-name cannot contain spaces, newlines or special characters."
                     : "ERR lib-ver cannot contain spaces, newlines or special characters.")
         }
-        if words[2].isOption("lib-name") {
+        if words[2].equalsOption("lib-name") {
             shard[.sessions][session].libName = Array(words[3])
-        } else if words[2].isOption("lib-ver") {
+        } else if words[2].equalsOption("lib-ver") {
             shard[.sessions][session].libVersion = Array(words[3])
         } else {
             return out.error("ERR Unrecognized option '", word: words[2], "'")
         }
-        out.ok()
+        out.writeOK()
     }
 
     static func clientLine(

@@ -7,15 +7,15 @@ import Wire
 /// own.
 enum ClientList {
     /// Whether a CLIENT command involves the other shards, too.
-    static func asksForClients(_ words: RESPWords) -> Bool {
+    static func asksForClients(_ words: RESPArguments) -> Bool {
         guard words.count > 1 else { return false }
-        return words[1].isOption("list") || words[1].isOption("kill")
-            || words[1].isOption("unblock")
+        return words[1].equalsOption("list") || words[1].equalsOption("kill")
+            || words[1].equalsOption("unblock")
     }
 
     /// CLIENT LIST and CLIENT KILL on a node with one shard.
     static func listOrKillClients(
-        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter,
+        _ session: RESPSessionID, _ words: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         guard let filter = ClientFilter.read(words, into: &out) else { return }

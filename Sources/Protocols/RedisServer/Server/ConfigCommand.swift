@@ -43,7 +43,7 @@ enum ConfigCommand {
         return narrow > 0 ? narrow : shard.store.limits.memoryBytesMax
     }
 
-    static func config(_ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard) {
+    static func config(_ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard) {
         guard let row = out.subcommand(of: .config, words) else { return }
         switch row.name {
         case "get":
@@ -56,22 +56,22 @@ enum ConfigCommand {
                     return Glob.matches(words[place], name.bytes, ignoringCase: true)
                 }
             }
-            out.map(found.count)
+            out.beginMap(found.count)
             for (name, value) in found {
-                out.bulk(name)
-                out.bulk(value)
+                out.writeBulk(name)
+                out.writeBulk(value)
             }
         case "set": setParameters(words, into: &out, on: &shard)
         case "resetstat":
             InfoCommand.resetStatistics(on: &shard)
-            out.ok()
-        case "rewrite": out.error("ERR The server is running without a config file")
+            out.writeOK()
+        case "rewrite": out.writeError("ERR The server is running without a config file")
         default: out.help(.config)
         }
     }
 
     private static func setParameters(
-        _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard words.count % 2 == 0 else {
             return out.wrongSubcommandArity(.config, words[1])
@@ -144,7 +144,7 @@ enum ConfigCommand {
                 shard.store.shared.streamTrimStep.store(step, ordering: .relaxed)
             }
         }
-        out.ok()
+        out.writeOK()
     }
 
     private static func refuseParameter(_ name: String, _ why: String, into out: inout RESPWriter) {

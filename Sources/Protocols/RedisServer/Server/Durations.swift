@@ -10,13 +10,14 @@ enum Durations {
     /// Whether a command is worth timing, at two clock reads. Simple commands on one key take
     /// microseconds.
     @inline(__always)
-    static func isMeasured(_ facts: CommandFacts, on shard: borrowing Shard) -> Bool {
-        !facts.hasOneKey || facts.flags.contains(.walks)
+    static func isMeasured(_ facts: CommandMetadata, on shard: borrowing Shard) -> Bool {
+        !facts.hasOneKey || facts.flags.contains(.scansValue)
             || shard[.redis].shared.hooks.contains(.timesAll)
     }
 
     static func noteDuration(
-        _ facts: CommandFacts, _ words: RESPWords, since startNs: UInt64, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, since startNs: UInt64,
+        on shard: inout Shard
     ) {
         let us = Int((Clock.monotonicNs() &- startNs) / 1000)
         let shared = shard[.redis].sharedState
@@ -33,7 +34,7 @@ enum Durations {
 
     @inline(never)
     private static func noteSlow(
-        _ facts: CommandFacts, _ words: RESPWords, _ us: Int, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ us: Int, on shard: inout Shard
     ) {
         var entry = SlowLog.Entry(
             timeS: shard.turn.wallMs / 1000, durationUs: Int64(us),

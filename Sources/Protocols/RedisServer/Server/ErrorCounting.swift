@@ -22,7 +22,7 @@ enum ErrorCounting {
         _ reply: [UInt8], of command: RESPCommand?, _ connection: Connection, on shard: inout Shard
     ) {
         guard RESPText.kind(of: reply) == .error,
-            let (code, reason) = RESPText.refusal(Array(reply.prefix(errorBytesMax)))
+            let (code, reason) = RESPText.parseError(Array(reply.prefix(errorBytesMax)))
         else { return }
         let facts = command.flatMap { shard[.redis].facts(of: $0) }
         let isRejected =

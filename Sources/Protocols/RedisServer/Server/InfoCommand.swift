@@ -8,7 +8,7 @@ import Wire
 /// INFO and CONFIG RESETSTAT, and the counting behind them.
 enum InfoCommand {
     static func info(
-        _ words: RESPWords, _ databases: [DatabaseMetrics], into out: inout RESPWriter,
+        _ words: RESPArguments, _ databases: [DatabaseMetrics], into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         let clients = (
@@ -20,7 +20,7 @@ enum InfoCommand {
             since: shard[.redis].shared.countedBefore.withLock { $0 }, clients: clients,
             pubsub: shard[.redis].shared.subscribedNames.counts,
             isLoading: shard.isLoading, redirects: Redirects.redirects(on: shard))
-        out.verbatim("txt", info.text(words, databases, &shard.store))
+        out.writeVerbatim("txt", info.text(words, databases, &shard.store))
     }
 
     /// CONFIG RESETSTAT: INFO counts from now on. The metrics are not reset, because there a
@@ -32,7 +32,7 @@ enum InfoCommand {
 
     /// Counts a RESP command that is executed on this shard.
     @inline(__always)
-    static func countCommand(_ facts: CommandFacts, on shard: inout Shard) {
+    static func countCommand(_ facts: CommandMetadata, on shard: inout Shard) {
         shard.metrics.counters.commands &+= 1
         shard.metrics.shown.countCommand(facts)
     }

@@ -10,44 +10,44 @@ import Wire
 /// MEMORY: the size of a key, and the node's memory use.
 enum MemoryCommand {
     static func memory(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         switch String(decoding: words[1]).lowercased() {
         case "usage":
             if words.count > 3 {
-                guard words.count == 5, words[3].isOption("samples") else {
-                    return out.error(RedisError.syntax)
+                guard words.count == 5, words[3].equalsOption("samples") else {
+                    return out.writeError(RedisError.syntax)
                 }
                 guard let count = out.requireInteger(words[4]) else { return }
-                guard count >= 0 else { return out.error(RedisError.syntax) }
+                guard count >= 0 else { return out.writeError(RedisError.syntax) }
             }
             switch Execution.withCall(
                 facts, words, context, into: &out, on: &shard, { $0.look(words[2]) })
             {
             case .refused: break
-            case .missing: out.null()
+            case .missing: out.writeNull()
             case .record(let record):
-                unsafe out.integer(
+                unsafe out.writeInteger(
                     record.blockBytes + (record.kind == .log ? Log(record).pageBytes : 0))
             }
         case "stats":
             let metrics = RedisInfo.memoryMetrics(.init(shard.nodeState.metrics), &shard.store)
             let shown = metrics.filter { Int64($0.1) != nil }
-            out.map(shown.count)
+            out.beginMap(shown.count)
             for (name, value) in shown {
-                out.bulk(name)
-                out.integer(Int64(value) ?? 0)
+                out.writeBulk(name)
+                out.writeInteger(Int64(value) ?? 0)
             }
         case "doctor":
-            out.verbatim(
+            out.writeVerbatim(
                 "txt",
                 shard.store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
                     ? "The records have reached --max-memory: writes are refused, or old records are evicted.\n"
                     : "Memory is fine: records use less than --max-memory.\n")
-        case "malloc-stats": out.bulk("Stats not supported for the current allocator")
+        case "malloc-stats": out.writeBulk("Stats not supported for the current allocator")
         // The node returns free memory to the operating system automatically.
-        case "purge": out.ok()
+        case "purge": out.writeOK()
         default: out.help(.memory)
         }
     }

@@ -17,13 +17,13 @@ enum Monitors {
     @inline(never)
     static func take(
         _ hooks: CommandHooks, _ connection: Connection, _ session: RESPSessionID,
-        _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
     ) -> HookVerdict {
         if hooks.contains(.trackers) { Tracking.trackReads(session, facts, words, on: &shard) }
         if hooks.contains(.paused), isPaused(session, facts, words, on: &shard) {
             // A command that was copied out of the input cannot be retried.
             if shard[.redis].mustSend {
-                shard[.redis].out.error("ERR the node is paused, try again")
+                shard[.redis].out.writeError("ERR the node is paused, try again")
                 return .isAnswered
             }
             pause(connection, session, on: &shard)
@@ -34,12 +34,12 @@ enum Monitors {
         {
             if facts.command == .exec {
                 shard[.sessions][session].discardTransaction()
-                shard[.redis].out.error(
+                shard[.redis].out.writeError(
                     "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'."
                 )
             } else {
                 Dispatch.breakQueue(session, on: &shard)
-                shard[.redis].out.error(
+                shard[.redis].out.writeError(
                     RedisError.refusal(.outOfMemory, isInCluster: shard.store.isInCluster))
             }
             return .isAnswered
@@ -61,7 +61,7 @@ enum Monitors {
     // MARK: CONFIG SET maxmemory
 
     private static func writesMore(
-        _ session: RESPSessionID, _ facts: CommandFacts, on shard: borrowing Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, on shard: borrowing Shard
     ) -> Bool {
         if facts.flags.contains(.denyoom) { return true }
         guard facts.command == .exec, let queue = shard[.sessions][session].queue else {
@@ -81,7 +81,8 @@ enum Monitors {
     // MARK: CLIENT PAUSE
 
     private static func isPaused(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> Bool {
         let shared = shard[.redis].sharedState
         guard shard.turn.nowMs < shared.value.pausedUntilMs.load(ordering: .relaxed) else {
@@ -101,7 +102,7 @@ enum Monitors {
     }
 
     private static func isPausedWrite(
-        _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         switch facts.command {
         case .pfcount, .publish, .spublish: true
@@ -144,24 +145,25 @@ enum Monitors {
     }
 
     /// CLIENT PAUSE and UNPAUSE.
-    static func pauseClients(_ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard)
-    {
+    static func pauseClients(
+        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    ) {
         let shared = shard[.redis].sharedState
-        guard words[1].isOption("pause") else {
+        guard words[1].equalsOption("pause") else {
             shared.value.pausedUntilMs.store(0, ordering: .relaxed)
             shared.value.set(.paused, false)
             shard.nodeState.wakeAll()
-            return out.ok()
+            return out.writeOK()
         }
-        guard let ms = RESPNumber.integer(words[2]) else {
-            return out.error("ERR timeout is not an integer or out of range")
+        guard let ms = RESPNumber.parseInteger(words[2]) else {
+            return out.writeError("ERR timeout is not an integer or out of range")
         }
-        guard ms >= 0 else { return out.error("ERR timeout is negative") }
+        guard ms >= 0 else { return out.writeError("ERR timeout is negative") }
         var pausesReads = true
         if words.count > 3 {
-            pausesReads = words[3].isOption("all")
-            guard pausesReads || words[3].isOption("write") else {
-                return out.error("ERR CLIENT PAUSE mode must be WRITE or ALL")
+            pausesReads = words[3].equalsOption("all")
+            guard pausesReads || words[3].equalsOption("write") else {
+                return out.writeError("ERR CLIENT PAUSE mode must be WRITE or ALL")
             }
         }
         let until = shard.turn.nowMs &+ UInt64(min(ms, 1 << 50))
@@ -172,7 +174,7 @@ enum Monitors {
         let readsToo = isOn && shared.value.pausesReads.load(ordering: .relaxed)
         shared.value.pausesReads.store(pausesReads || readsToo, ordering: .relaxed)
         shared.value.set(.paused, true)
-        out.ok()
+        out.writeOK()
     }
 
     // MARK: MONITOR
@@ -188,7 +190,7 @@ enum Monitors {
             shared.value.monitors.add(1, ordering: .relaxed)
             shared.value.set(.monitors, true)
         }
-        out.ok()
+        out.writeOK()
     }
 
     static func stopMonitoring(
@@ -204,7 +206,8 @@ enum Monitors {
     }
 
     private static func showToMonitors(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) {
         // The commands of a transaction are shown when they are carried out.
         if facts.command == .exec, let queue = shard[.sessions][session].queue, !queue.isBroken {
@@ -220,7 +223,8 @@ enum Monitors {
     }
 
     static func showToMonitors(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, from sender: String,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        from sender: String,
         on shard: inout Shard
     ) {
         let micros = "\(shard.turn.wallMs % 1000)000"
@@ -262,8 +266,9 @@ enum Monitors {
     /// An admin sees every command. Without an `ADMIN_PASSWORD` a connection that has not logged in
     /// may send MONITOR. It sees only the commands of other anonymous connections, because users'
     /// commands contain their private data.
-    static func deliverToMonitors(_ words: RESPWords, _ context: RESPContext, on shard: inout Shard)
-    {
+    static func deliverToMonitors(
+        _ words: RESPArguments, _ context: RESPContext, on shard: inout Shard
+    ) {
         let monitors = shard[.redis].monitors
         var copies = Broadcast.Copies()
         for number in monitors {
@@ -273,7 +278,7 @@ enum Monitors {
                 continue
             }
             PubSub.push(to: shard.transport.connection(number), sharing: &copies, on: &shard) {
-                out in out.add(words[1])
+                out in out.writeRaw(words[1])
             }
         }
     }

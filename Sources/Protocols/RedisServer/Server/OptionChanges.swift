@@ -11,17 +11,17 @@ enum OptionChanges {
     /// The option change that a CONFIG SET asks for; nil unless the command sets exactly one shared
     /// option to a valid value.
     @inline(never)
-    static func optionChange(_ words: RESPWords, on shard: inout Shard) -> (
+    static func optionChange(_ words: RESPArguments, on shard: inout Shard) -> (
         option: SharedOption, value: String
     )? {
-        guard words.count == 4, words[1].isOption("set"), !shard[.redis].mutes,
+        guard words.count == 4, words[1].equalsOption("set"), !shard[.redis].mutes,
             !shard.isLoading
         else { return nil }
         let name = String(decoding: words[2]).lowercased()
         guard let option = SharedOption(rawValue: name) else { return nil }
         let value = String(decoding: words[3]).lowercased()
         if wouldEvictStrong(option, value, on: shard) { return nil }
-        return option.code(of: value).map { (option, option.value(ofCode: $0)) }
+        return option.encodeValue(value).map { (option, option.decodeValue($0)) }
     }
 
     private static func wouldEvictStrong(
@@ -43,7 +43,7 @@ enum OptionChanges {
         guard option.canChange else {
             return "it is read at startup: restart each node once with all --token-* flags"
         }
-        guard option.code(of: value.lowercased()) != nil else {
+        guard option.encodeValue(value.lowercased()) != nil else {
             return "argument(s) must be \(option.expects)"
         }
         return shard.isLoading
@@ -54,7 +54,8 @@ enum OptionChanges {
     /// Starts a change of a cluster-wide option. False: the command must be tried again.
     @inline(never)
     static func changeOption(
-        _ connection: Connection, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> Bool {
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open, let (option, value) = optionChange(words, on: &shard)

@@ -14,13 +14,13 @@ enum SaveCommands {
     /// meanwhile. Later commands on this connection wait, as in Redis.
     static func save(_ connection: Connection, _ session: RESPSessionID, on shard: inout Shard) {
         guard let slot = shard.replySlots.reserve(for: .request) else {
-            return shard[.redis].out.error(TransactionJournal.busy)
+            return shard[.redis].out.writeError(TransactionJournal.busy)
         }
         guard
             let dump = shard.store.durability.dumper?.request(
                 at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard))
         else {
-            return shard[.redis].out.error(isSaving)
+            return shard[.redis].out.writeError(isSaving)
         }
         // Without a reply, SAVE is the same as BGSAVE.
         if shard[.redis].mutes { return }
@@ -50,38 +50,39 @@ enum SaveCommands {
 
     /// BGSAVE, LASTSAVE and BGREWRITEAOF, which reply immediately.
     static func saveCommand(
-        _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, into out: inout RESPWriter,
+        on shard: inout Shard
     ) {
         if facts.command == .lastsave {
             let startedS = shard.nodeState.facts.startedMs / 1000
-            return out.integer(shard.store.durability.dumper?.metrics.lastSaveS ?? startedS)
+            return out.writeInteger(shard.store.durability.dumper?.metrics.lastSaveS ?? startedS)
         }
         if facts.command == .bgsave, words.count > 1,
-            words.count > 2 || !words[1].isOption("schedule")
+            words.count > 2 || !words[1].equalsOption("schedule")
         {
-            return out.error(RedisError.syntax)
+            return out.writeError(RedisError.syntax)
         }
         if facts.command == .bgsave {
             guard
                 shard.store.durability.dumper?.request(
                     at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard)) != nil
             else {
-                return out.error(isSaving)
+                return out.writeError(isSaving)
             }
             // Redis waits for the end of a transaction before it forks, and its reply says so.
-            return out.simple(
+            return out.writeSimpleString(
                 shard[.redis].scratch.isInTransaction
                     ? "Background saving scheduled" : "Background saving started")
         }
         guard !shard.store.durability.signals.isRunning else {
-            return out.error("ERR Background append only file rewriting already in progress")
+            return out.writeError("ERR Background append only file rewriting already in progress")
         }
         guard shard.store.durability.snapshotter?.request(at: shard.turn.nowMs) == true else {
-            return out.error(
+            return out.writeError(
                 "ERR Can't execute an AOF background rewriting. Please check the server logs for more information."
             )
         }
-        out.simple(
+        out.writeSimpleString(
             shard[.redis].scratch.isInTransaction
                 ? "Background append only file rewriting scheduled"
                 : "Background append only file rewriting started")

@@ -14,7 +14,8 @@ import Wire
 /// Commands about the server: its state, its configuration, its cluster.
 enum ServerCommands {
     static func serverCommand(
-        _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, into out: inout RESPWriter,
+        on shard: inout Shard
     ) {
         switch facts.command {
         case .info:
@@ -24,23 +25,23 @@ enum ServerCommands {
         case .time:
             var now = timespec()
             unsafe clock_gettime(CLOCK_REALTIME, &now)
-            out.array(2)
-            out.bulk(decimal: Int64(now.tv_sec))
-            out.bulk(decimal: Int64(now.tv_nsec / 1000))
+            out.beginArray(2)
+            out.writeBulk(decimal: Int64(now.tv_sec))
+            out.writeBulk(decimal: Int64(now.tv_nsec / 1000))
         case .role:
-            out.array(3)
-            out.bulk("master")
-            out.integer(Int64(shard.store.keyspace.position))
-            out.array(0)
+            out.beginArray(3)
+            out.writeBulk("master")
+            out.writeInteger(Int64(shard.store.keyspace.position))
+            out.beginArray(0)
         case .wait:
             guard out.requireInteger(words[1]) != nil else { return }
-            guard let timeout = RESPNumber.integer(words[2]) else {
-                return out.error("ERR timeout is not an integer or out of range")
+            guard let timeout = RESPNumber.parseInteger(words[2]) else {
+                return out.writeError("ERR timeout is not an integer or out of range")
             }
-            guard timeout >= 0 else { return out.error("ERR timeout is negative") }
+            guard timeout >= 0 else { return out.writeError("ERR timeout is negative") }
             // A single node has no replicas, and inside MULTI a cluster member cannot wait for its
             // replicas.
-            out.integer(0)
+            out.writeInteger(0)
         case .bgsave, .lastsave, .bgrewriteaof:
             SaveCommands.saveCommand(facts, words, into: &out, on: &shard)
         case .replicaof, .slaveof: replicaOf(words, into: &out, on: &shard)
@@ -56,22 +57,22 @@ enum ServerCommands {
 
     /// A running node neither joins nor leaves a cluster, so the error gives the command that does.
     private static func replicaOf(
-        _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         let facts = shard.nodeState.facts
         let advice: String
-        if words[1].isOption("no"), words[2].isOption("one") {
-            guard shard.clusterNodes.count > 1 else { return out.ok() }
+        if words[1].equalsOption("no"), words[2].equalsOption("one") {
+            guard shard.clusterNodes.count > 1 else { return out.writeOK() }
             advice =
                 "A running node cannot leave its cluster. Stop it, and send to another node: "
                 + "CLUSTER FORGET \(facts.nodeID)"
         } else {
             let host = String(decoding: words[1])
             guard let port = UInt16(String(decoding: words[2])) else {
-                return out.error("ERR Invalid master port")
+                return out.writeError("ERR Invalid master port")
             }
             guard let member = Address("\(Address(host: host, port: port))") else {
-                return out.error(joinsAtStart)
+                return out.writeError(joinsAtStart)
             }
             let listen = shard.nodeState.options.current.listen
             advice =
@@ -82,17 +83,17 @@ enum ServerCommands {
     }
 
     private static func forget(
-        _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        let isForced = words.count == 4 && words[3].isOption("force")
-        guard isForced || words.count == 3 else { return out.error(RedisError.syntax) }
+        let isForced = words.count == 4 && words[3].equalsOption("force")
+        guard isForced || words.count == 3 else { return out.writeError(RedisError.syntax) }
         let nodes = shard.clusterNodes
         guard let node = unsafe shard.member(named: words[2].unsafeBuffer) else {
-            return out.error("ERR Unknown node")
+            return out.writeError("ERR Unknown node")
         }
-        if node.isMe { return out.error("ERR I tried hard but I can't forget myself...") }
+        if node.isMe { return out.writeError("ERR I tried hard but I can't forget myself...") }
         if node.isAlive {
-            return out.error("ERR That node is alive: stop it first")
+            return out.writeError("ERR That node is alive: stop it first")
         }
         let aliveCount = nodes.count(where: \.isAlive)
         // At most five engines keep the strong log, so three dead members may be its majority.
@@ -111,108 +112,110 @@ enum ServerCommands {
                 "\(who) may have the last copy of \(lost): start \(whom), or add FORCE to accept the loss"
             )
         } else if !isForced, !loss.isCounted {
-            return out.error(
+            return out.writeError(
                 "TRYAGAIN The other nodes are still counting their files. Version 1.0.0 cannot: update it, or add FORCE"
             )
         }
         if hasMajority {
             shard.forgetNode(node.origin, isForced: isForced)
         } else if !isForced, needsAll {
-            return out.error(
+            return out.writeError(
                 "CLUSTERDOWN The data of NATS is damaged, so an unreachable node may have the last copy of a write: start all nodes, or add FORCE if the unreachable ones are gone for good"
             )
         } else if !isForced {
-            return out.error(
+            return out.writeError(
                 "CLUSTERDOWN FORGET needs a majority of the nodes: add FORCE if all unreachable nodes are gone for good"
             )
         } else {
             shard.regroup(without: gone)
         }
-        out.simple("OK")
+        out.writeSimpleString("OK")
     }
 
     private static func cluster(
-        _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard let row = out.subcommand(of: .cluster, words) else { return }
         let id = Shard.clusterID(shard.nodeState.facts.nodeID)
         let nodes = shard.clusterNodes
         switch row.name {
         case "reshard" where nodes.count > 1: reshard(words, into: &out, on: &shard)
-        case "meet", "reshard": out.error(joinsAtStart)
+        case "meet", "reshard": out.writeError(joinsAtStart)
         case "forget": forget(words, into: &out, on: &shard)
         case "audit":
             if nodes.count < 2 {
-                return out.error("ERR This node runs alone: it has nothing to compare")
+                return out.writeError("ERR This node runs alone: it has nothing to compare")
             }
             shard.beginAudit()
-            out.simple("OK")
-        case "keyslot": out.integer(Int(Slot.of(words[2])))
-        case "myid": out.bulk(id)
+            out.writeSimpleString("OK")
+        case "keyslot": out.writeInteger(Int(Slot.of(words[2])))
+        case "myid": out.writeBulk(id)
         case "info":
             let size = Redirects.masters(on: &shard).count { !$0.slots.isEmpty }
             let epoch = Redirects.redirects(on: shard) ? shard.store.mapView?.map.number ?? 1 : 1
-            out.verbatim(
+            out.writeVerbatim(
                 "txt",
                 "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n"
                     + "cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:\(max(1, nodes.count))\r\n"
                     + "cluster_size:\(size)\r\ncluster_current_epoch:\(epoch)\r\n"
                     + "cluster_my_epoch:\(epoch)\r\n")
-        case "nodes": out.verbatim("txt", nodesText(on: &shard))
+        case "nodes": out.writeVerbatim("txt", nodesText(on: &shard))
         case "slots": writeSlots(of: Redirects.masters(on: &shard), into: &out)
         case "shards": writeShards(of: Redirects.masters(on: &shard), into: &out, on: shard)
         case "countkeysinslot":
             guard let slot = out.requireInteger(words[2]) else { return }
-            guard slot >= 0, slot < Int64(Slot.count) else { return out.error("ERR Invalid slot") }
-            out.error("ERR Keys are not counted by slot")
+            guard slot >= 0, slot < Int64(Slot.count) else {
+                return out.writeError("ERR Invalid slot")
+            }
+            out.writeError("ERR Keys are not counted by slot")
         default: out.help(.cluster)
         }
     }
 
     private static func writeSlots(of masters: [Master], into out: inout RESPWriter) {
         let ranges = masters.flatMap { master in master.slots.map { ($0, master) } }
-        out.array(ranges.count)
+        out.beginArray(ranges.count)
         for (slots, master) in ranges.sorted(by: { $0.0.lowerBound < $1.0.lowerBound }) {
-            out.array(3)
-            out.integer(slots.lowerBound)
-            out.integer(slots.upperBound)
-            out.array(4)
-            out.bulk(master.address.host)
-            out.integer(master.address.port)
-            out.bulk(master.id)
-            out.array(0)
+            out.beginArray(3)
+            out.writeInteger(slots.lowerBound)
+            out.writeInteger(slots.upperBound)
+            out.beginArray(4)
+            out.writeBulk(master.address.host)
+            out.writeInteger(master.address.port)
+            out.writeBulk(master.id)
+            out.beginArray(0)
         }
     }
 
     private static func writeShards(
         of masters: [Master], into out: inout RESPWriter, on shard: borrowing Shard
     ) {
-        out.array(masters.count)
+        out.beginArray(masters.count)
         for master in masters {
-            out.map(2)
-            out.bulk("slots")
-            out.array(2 * master.slots.count)
+            out.beginMap(2)
+            out.writeBulk("slots")
+            out.beginArray(2 * master.slots.count)
             for slots in master.slots {
-                out.integer(slots.lowerBound)
-                out.integer(slots.upperBound)
+                out.writeInteger(slots.lowerBound)
+                out.writeInteger(slots.upperBound)
             }
-            out.bulk("nodes")
-            out.array(1)
-            out.map(7)
-            out.bulk("id")
-            out.bulk(master.id)
-            out.bulk("port")
-            out.integer(master.address.port)
-            out.bulk("ip")
-            out.bulk(master.address.host)
-            out.bulk("endpoint")
-            out.bulk(master.address.host)
-            out.bulk("role")
-            out.bulk("master")
-            out.bulk("replication-offset")
-            out.integer(Int64(shard.store.keyspace.position))
-            out.bulk("health")
-            out.bulk(master.isAlive ? "online" : "failed" as String)
+            out.writeBulk("nodes")
+            out.beginArray(1)
+            out.beginMap(7)
+            out.writeBulk("id")
+            out.writeBulk(master.id)
+            out.writeBulk("port")
+            out.writeInteger(master.address.port)
+            out.writeBulk("ip")
+            out.writeBulk(master.address.host)
+            out.writeBulk("endpoint")
+            out.writeBulk(master.address.host)
+            out.writeBulk("role")
+            out.writeBulk("master")
+            out.writeBulk("replication-offset")
+            out.writeInteger(Int64(shard.store.keyspace.position))
+            out.writeBulk("health")
+            out.writeBulk(master.isAlive ? "online" : "failed" as String)
         }
     }
 
@@ -247,21 +250,23 @@ enum ServerCommands {
     private static var weightMax: Double { 100 }
 
     /// `CLUSTER RESHARD [id weight]`.
-    static func reshard(_ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard) {
-        guard words.count == 2 || words.count == 4 else { return out.error(RedisError.syntax) }
+    static func reshard(_ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard) {
+        guard words.count == 2 || words.count == 4 else { return out.writeError(RedisError.syntax) }
         var weights: [Origin: Int] = [:]
         let nodes = shard.clusterNodes
         if words.count == 4 {
             guard let node = unsafe shard.member(named: words[2].unsafeBuffer) else {
-                return out.error("ERR Unknown node")
+                return out.writeError("ERR Unknown node")
             }
             guard let weight = Double(String(decoding: words[3])),
                 weight == 0 || (0.01...weightMax).contains(weight)
             else {
-                return out.error("ERR The weight must be 0, or from 0.01 to 100. The default is 1")
+                return out.writeError(
+                    "ERR The weight must be 0, or from 0.01 to 100. The default is 1")
             }
             guard let map = shard.store.mapView?.map else {
-                return out.error("ERR Every node holds every record: add nodes, or lower replicas")
+                return out.writeError(
+                    "ERR Every node holds every record: add nodes, or lower replicas")
             }
             let left = nodes.count {
                 $0.isAlive && $0.origin != node.origin && map.weight(of: $0.origin) > 0
@@ -275,11 +280,11 @@ enum ServerCommands {
             weights[node.origin] = Int((weight * Double(Placement.defaultWeight)).rounded())
         }
         guard 2 * nodes.count(where: \.isAlive) > nodes.count else {
-            return out.error(
+            return out.writeError(
                 "CLUSTERDOWN Moving groups needs a majority of the nodes")
         }
         if shard.store.mapView != nil { shard.peers.exchange.send(.reshard(weights)) }
-        out.ok()
+        out.writeOK()
     }
 
     static func loss(without gone: [Origin], on shard: inout Shard) -> CopyCount.Loss {

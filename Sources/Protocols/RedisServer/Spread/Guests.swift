@@ -56,8 +56,8 @@ enum Guests {
 
     /// Bounces a command about a group that this node does not serve. nil: the command runs.
     static func takeAsGuest(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, _ use: SpreadKeys.SpreadUse, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, _ use: SpreadKeys.SpreadUse, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         if facts.command == .echo { return takeTalk(connection, session, words, on: &shard) }
         var groups = GroupSet.all
@@ -80,10 +80,10 @@ enum Guests {
     }
 
     private static func takeTalk(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        if words[1].isOption("catch-up") {
+        if words[1].equalsOption("catch-up") {
             guard let answer = GuestLinks.awaitPassedReply(connection, pauses: true, on: &shard)
             else {
                 return .isAnswered
@@ -134,7 +134,7 @@ enum Guests {
         guard !connection.flags.contains(.closeAfterReply) else { return }
         _ = Blocking.unblock(connection, error: Shard.notHereReply, on: &shard)
         connection.flags.remove(.waiting)
-        PubSub.push(to: connection, on: &shard) { out in out.add(GuestTalk.farewell) }
+        PubSub.push(to: connection, on: &shard) { out in out.writeRaw(GuestTalk.farewell) }
         connection.flags.insert(.closeAfterReply)
     }
 

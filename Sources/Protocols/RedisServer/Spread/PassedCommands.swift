@@ -119,7 +119,7 @@ final class PassedRequest {
     }
 
     /// Adds a command whose words follow.
-    func begin(words: Int) { add(encoded: RESPText.array(words)) }
+    func begin(words: Int) { add(encoded: RESPText.arrayHead(count: words)) }
 
     func add(word: RawSpan) {
         bytes += "$\(word.count)\r\n".utf8
@@ -127,7 +127,7 @@ final class PassedRequest {
         bytes += [0x0D, 0x0A]
     }
 
-    func add(_ words: RESPWords, from first: Int = 0) {
+    func add(_ words: RESPArguments, from first: Int = 0) {
         if first == 0 { begin(words: words.count) }
         for place in first..<words.count { add(word: words[place]) }
     }
@@ -145,8 +145,8 @@ struct PassedStreamRead {
     private var asked: [Int] = []
 
     /// nil: the command names all its ids.
-    init?(_ words: RESPWords) {
-        let keys = StreamReadPlaces(words).keys
+    init?(_ words: RESPArguments) {
+        let keys = StreamReadIndices(words).keys
         guard keys.contains(where: { Self.isOpen(words[$0 + keys.count]) })
         else {
             return nil
@@ -180,11 +180,11 @@ struct PassedStreamRead {
         let place = asked[asked.count - before] + keys.count
         guard RESPText.kind(of: reply) == .other else { return }
         // The entry's head comes first, and then its id. With `+` that entry is the answer itself.
-        let elements = RESPText.elements(Array(reply.prefix(64)))
+        let elements = RESPText.splitElements(Array(reply.prefix(64)))
         if elements.isEmpty {
             words[place] = Array("0-0".utf8)
         } else if elements.count > 1, words[place].elementsEqual("$".utf8),
-            let id = RESPText.bulk(elements[1])
+            let id = RESPText.parseBulk(elements[1])
         {
             words[place] = id
         }
@@ -227,6 +227,7 @@ enum GuestTalk {
     static func expect(_ groups: GroupSet) -> [UInt8] { command("echo", "\(groups.rawValue)") }
 
     static func command(_ words: String...) -> [UInt8] {
-        RESPText.array(words.count) + words.map { "$\($0.utf8.count)\r\n\($0)\r\n" }.joined().utf8
+        RESPText.arrayHead(count: words.count)
+            + words.map { "$\($0.utf8.count)\r\n\($0)\r\n" }.joined().utf8
     }
 }

@@ -28,7 +28,7 @@ enum Redirects {
 
     /// The error MOVED, if the client has to ask another node.
     static func redirection(
-        _ slot: SpreadKeys.TableSlot, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ slot: SpreadKeys.TableSlot, _ session: RESPSessionID, _ facts: CommandMetadata,
         on shard: inout Shard
     ) -> [UInt8]? {
         guard facts.command != .publish, isRedirected(slot.table, on: &shard),
@@ -51,7 +51,8 @@ enum Redirects {
 
     /// Redis redirects a command when it is queued, and EXEC then fails.
     static func redirectQueued(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         guard redirects(on: shard), !shard[.sessions][session].isGuest, facts.command != .watch,
             case .slot(let slot) = SpreadKeys.spreadUse(
@@ -59,7 +60,7 @@ enum Redirects {
             let moved = redirection(slot, session, facts, on: &shard)
         else { return nil }
         Dispatch.breakQueue(session, on: &shard)
-        shard[.redis].out.add(reply: moved.bytes)
+        shard[.redis].out.writeEncodedReply(moved.bytes)
         return .isAnswered
     }
 

@@ -19,8 +19,8 @@ enum SpreadCommands {
     /// nil: the command runs on this node, as it does without a map.
     @inline(never)
     static func takeSpread(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         if shard[.sessions][session].isSubscribed && shard[.sessions][session].context.version == 2
         {
@@ -63,11 +63,13 @@ enum SpreadCommands {
         -> Monitors.HookVerdict
     {
         if shard[.sessions][session].queue != nil { shard[.sessions][session].discardTransaction() }
-        shard[.redis].out.add(reply: reply.bytes)
+        shard[.redis].out.writeEncodedReply(reply.bytes)
         return .isAnswered
     }
 
-    static func mayWrite(_ session: RESPSessionID, _ facts: CommandFacts, on shard: borrowing Shard)
+    static func mayWrite(
+        _ session: RESPSessionID, _ facts: CommandMetadata, on shard: borrowing Shard
+    )
         -> Bool
     {
         guard let queue = shard[.sessions][session].queue, facts.command == .exec else {
@@ -81,7 +83,8 @@ enum SpreadCommands {
 
     private static func take(
         _ slot: SpreadKeys.TableSlot, _ connection: Connection, _ session: RESPSessionID,
-        _ passing: PassedCommands, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ passing: PassedCommands, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         if let moved = Redirects.redirection(slot, session, facts, on: &shard) {
             return refuse(session, moved, on: &shard)
@@ -92,7 +95,7 @@ enum SpreadCommands {
             return refuse(session, RESPText.error(replicasDown), on: &shard)
         }
         // A blocked command has a guest even here, so that it can follow its group.
-        let blocks = facts.blocks(words)
+        let blocks = facts.mayBlock(words)
         let isDirect = node == me && !blocks && !passing.mayMissWrites(in: group, on: me)
         let mustWait =
             isDirect ? passing.guests.contains { $0.node == me && !$0.sent.isEmpty } : blocks
@@ -168,7 +171,8 @@ enum SpreadCommands {
     /// Writes the command, or the whole transaction. Returns a reply if nothing is to be passed.
     private static func fill(
         _ request: PassedRequest, for guest: GuestLink, _ connection: Connection,
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> [UInt8]? {
         let watched = shard[.sessions][session].watched
         // The guest is not told when its client stops watching.
@@ -200,7 +204,8 @@ enum SpreadCommands {
 
     /// The replica may not know a script, so its text takes the place of its name.
     private static func add(
-        _ facts: CommandFacts, _ words: RESPWords, to request: PassedRequest, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, to request: PassedRequest,
+        on shard: inout Shard
     ) {
         guard facts.command.namesScript,
             case .success(let text) = Scripting.script(facts.command, words, on: &shard)
@@ -218,7 +223,7 @@ enum SpreadCommands {
     /// Passes one command for each group, or for each slot of a strong table, and joins the replies.
     private static func split(
         _ connection: Connection, _ session: RESPSessionID, _ passing: PassedCommands,
-        _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let settings = GuestLinks.settings(of: session, on: shard)
         let step = Int(facts.keyStep)
@@ -232,7 +237,7 @@ enum SpreadCommands {
         }
         let isStrong = shard.store.isStrong(settings.table)
         var bySlot: [UInt16: [Int]] = [:]
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             let slot = SpreadKeys.tableSlot(of: words[place], in: settings.table, on: &shard).slot
             bySlot[isStrong ? slot : slot - slot % UInt16(Slot.slotsPerGroup), default: []]
                 .append(place)
@@ -290,25 +295,25 @@ enum SpreadCommands {
         guard command == .mget else { return command == .mset ? RESPText.ok : sum(of: replies) }
         var values = [[UInt8]](repeating: [], count: places.reduce(0) { $0 + $1.count })
         for (reply, places) in zip(replies, places) {
-            for (place, value) in zip(places, RESPText.elements(reply)) {
+            for (place, value) in zip(places, RESPText.splitElements(reply)) {
                 values[place - 1] = value
             }
         }
-        return values.reduce(into: RESPText.array(values.count)) { $0 += $1 }
+        return values.reduce(into: RESPText.arrayHead(count: values.count)) { $0 += $1 }
     }
 
     static func firstError(in replies: [[UInt8]]) -> [UInt8]? {
-        replies.first { RESPText.refusal($0)?.code == "UNCONFIRMED" }
+        replies.first { RESPText.parseError($0)?.code == "UNCONFIRMED" }
             ?? replies.first { RESPText.kind(of: $0) == .error }
     }
 
     static func sum(of replies: [[UInt8]]) -> [UInt8] {
-        RESPText.integer(replies.reduce(0) { $0 + (RESPText.number($1) ?? 0) })
+        RESPText.integer(replies.reduce(0) { $0 + (RESPText.parseInteger($1) ?? 0) })
     }
 
     /// Returns a function that takes the reply to each part, and calls `then` after the last.
     static func collector(
-        of count: Int, for payer: Payer, on shard: borrowing Shard,
+        of count: Int, for payer: Tenant, on shard: borrowing Shard,
         _ then: @escaping (inout Shard, [[UInt8]]) -> Void
     ) -> (inout Shard, Int, [UInt8]) -> Void {
         var replies = [[UInt8]](repeating: [], count: count)
@@ -329,19 +334,19 @@ enum SpreadCommands {
     /// Asks the guests that have written. Then WAIT is parsed again and runs here, and its answer
     /// is the lowest of all.
     private static func passWait(
-        _ connection: Connection, _ passing: PassedCommands, _ words: RESPWords,
+        _ connection: Connection, _ passing: PassedCommands, _ words: RESPArguments,
         on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let guests = passing.guests.filter(\.hasWritten)
         guard !guests.isEmpty, passing.receiptsMax == nil,
-            let wanted = RESPNumber.integer(words[1]),
-            RESPNumber.integer(words[2]) ?? -1 >= 0, !shard[.redis].mutes
+            let wanted = RESPNumber.parseInteger(words[1]),
+            RESPNumber.parseInteger(words[2]) ?? -1 >= 0, !shard[.redis].mutes
         else { return nil }
         for guest in guests {
             let request = PassedRequest()
             request.add(words)
             request.finish = { _, reply in
-                let count = Int(RESPText.number(reply) ?? 0)
+                let count = Int(RESPText.parseInteger(reply) ?? 0)
                 if count >= wanted, wanted > 0 { guest.hasWritten = false }
                 passing.receiptsMax = min(count, passing.receiptsMax ?? count)
             }

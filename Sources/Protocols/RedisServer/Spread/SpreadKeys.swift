@@ -37,7 +37,8 @@ enum SpreadKeys {
     }
 
     static func spreadUse(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> SpreadUse {
         let table = context.table
         switch facts.command {
@@ -53,13 +54,13 @@ enum SpreadKeys {
         guard !facts.flags.contains(.pubsub), shard.store.isSpread(table) else { return .none }
         switch facts.command {
         case .keys, .scan, .dbsize, .randomkey, .flushdb: return .everything
-        case .debug where words[1].isOption("populate"):
+        case .debug where words[1].equalsOption("populate"):
             return .refused("ERR DEBUG POPULATE does not work on a spread table")
         case .object, .memory, .debug:
             let hasKey =
                 words.count > 2
-                && (facts.command == .object || words[1].isOption("usage")
-                    || words[1].isOption("object") || words[1].isOption("digest-value"))
+                && (facts.command == .object || words[1].equalsOption("usage")
+                    || words[1].equalsOption("object") || words[1].equalsOption("digest-value"))
             return hasKey ? .slot(tableSlot(of: words[2], in: table, on: &shard)) : .none
         case .sort, .sortRO:
             if SortingAcross.sortsByOtherKeys(words) {
@@ -68,7 +69,7 @@ enum SpreadKeys {
         default: break
         }
         var found: TableSlot?
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             let one = tableSlot(of: words[place], in: table, on: &shard)
             if let found, found != one {
                 let splits = facts.acrossShards == .split && facts.command != .msetnx
@@ -81,7 +82,8 @@ enum SpreadKeys {
 
     /// Like `spreadUse`, for a command that a client has sent by itself.
     static func spreadUse(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> SpreadUse {
         if facts.command == .exec { return spreadUse(ofTransaction: session, on: &shard) }
         let context = shard[.sessions][session].context
@@ -132,14 +134,14 @@ enum SpreadKeys {
             "EXECABORT A transaction on a spread table takes no SELECT, CLIENT, HELLO or ACL")
     }
 
-    private static func usesRecords(_ facts: CommandFacts) -> Bool {
+    private static func usesRecords(_ facts: CommandMetadata) -> Bool {
         !facts.flags.isDisjoint(with: [.write, .readonly]) && !facts.flags.contains(.pubsub)
     }
 
     /// Whether a script may run a command. It has the slot of its declared keys, and no other.
     @inline(never)
     static func staysInSlot(
-        _ run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ run: ScriptRun, _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         switch spreadUse(facts, words, run.context, on: &shard) {
         case .none: run.slot == nil || !usesRecords(facts)

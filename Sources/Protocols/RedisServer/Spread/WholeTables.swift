@@ -28,7 +28,7 @@ enum WholeTables {
 
     static func coverGroups(
         _ connection: Connection, _ session: RESPSessionID, _ passing: PassedCommands,
-        _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let settings = GuestLinks.settings(of: session, on: shard)
         // A cluster client asks every node itself.
@@ -74,7 +74,7 @@ enum WholeTables {
         }
         let nodes = Set(primaries)
         let collect = SpreadCommands.collector(
-            of: nodes.count, for: Payer(survey.settings.caller), on: shard
+            of: nodes.count, for: Tenant(survey.settings.caller), on: shard
         ) {
             shard, replies in
             if !endsEarly(survey, replies, on: &shard) {
@@ -136,10 +136,10 @@ enum WholeTables {
         switch survey.command {
         case .dbsize: return SpreadCommands.sum(of: replies)
         case .randomkey:
-            return replies.filter { RESPText.bulk($0) != nil }.randomElement() ?? replies[0]
+            return replies.filter { RESPText.parseBulk($0) != nil }.randomElement() ?? replies[0]
         case .keys:
-            let lists = replies.map(RESPText.contents)
-            let head = RESPText.array(lists.reduce(0) { $0 + $1.count })
+            let lists = replies.map(RESPText.splitArrayHead)
+            let head = RESPText.arrayHead(count: lists.reduce(0) { $0 + $1.count })
             return lists.reduce(into: head) { $0 += $1.bytes }
         default: return replies[0]
         }
@@ -154,10 +154,11 @@ enum WholeTables {
         ask(cursor.node, words, survey, primaries, on: &shard) { shard, reply in
             if endsEarly(survey, [reply], on: &shard) { return }
             // The elements are the cursor, the head of the key array, and the keys.
-            let elements = RESPText.elements(reply)
+            let elements = RESPText.splitElements(reply)
             let found = found + elements.dropFirst(2)
             var next = cursor
-            next.advance(to: RESPText.bulkNumber(elements.first ?? []) ?? 0, primaries: primaries)
+            next.advance(
+                to: RESPText.parseBulkNumber(elements.first ?? []) ?? 0, primaries: primaries)
             if next.node > cursor.node, found.count < scannedKeysMin, !survey.passing.isOver {
                 return scan(survey, from: next, primaries, found: found, on: &shard)
             }
@@ -172,8 +173,8 @@ enum WholeTables {
     /// DBSIZE and FLUSHDB go through the records, because a table's count includes groups that
     /// other nodes lead. nil: the command runs as usual.
     static func coverLedGroups(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let context = shard[.sessions][session].context
         guard facts.command == .dbsize || facts.command == .flushdb,
@@ -185,7 +186,7 @@ enum WholeTables {
             return verdict
         }
         let hasOption =
-            words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
+            words.count == 2 && (words[1].equalsOption("async") || words[1].equalsOption("sync"))
         guard words.count == 1 || hasOption else {
             return StrongCommands.refuseCommand(RedisError.syntax, on: &shard)
         }
@@ -215,12 +216,12 @@ enum WholeTables {
         let node = Credential(caller: .admin)
         if facts.command == .dbsize {
             let job = PrefixCount(walk: walk, credential: node, groups: groups)
-            shard.runOnAllShards(job, for: Payer(context.caller), then: finish)
+            shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         } else {
             let ends = shard.accounts.authenticator.endsSoFar
             var job = PrefixDeletion(walk, node, endsSeen: ends, needsSync: false)
             job.groups = groups
-            shard.runOnAllShards(job, for: Payer(context.caller), then: finish)
+            shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         }
         return .isAnswered
     }

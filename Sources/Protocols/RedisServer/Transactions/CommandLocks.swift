@@ -10,7 +10,8 @@ enum CommandLocks {
     /// The keys that a command uses on this shard. Commands that go through all keys, such as SCAN,
     /// wait for no lock and delay nobody.
     static func lockSet(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> KeyLocks.LockSet {
         var lockSet = KeyLocks.LockSet()
         switch facts.command {
@@ -27,7 +28,7 @@ enum CommandLocks {
                 lockSet.keys.insert(shard.store.keyspace.hashing.hash(context.table, words[2]))
             }
         default:
-            for place in facts.keys(words) {
+            for place in facts.keyIndices(in: words) {
                 let table =
                     facts.command == .copy && place == 2
                     ? Execution.targetTable(facts, words, context, on: shard) ?? context.table
@@ -45,7 +46,8 @@ enum CommandLocks {
 
     /// Whether a command has to wait for a lock.
     static func mustWait(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> Bool {
         if shard.transactions.passesLocks { return false }
         let lockSet = Self.lockSet(facts, words, context, on: &shard)
@@ -55,10 +57,11 @@ enum CommandLocks {
 
     /// Whether a command may lock its keys, or make others wait behind it for them.
     static func mayLock(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> Bool {
         guard context.caller.isOrdinaryUser, !context.ownsLocks else { return true }
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             let target =
                 facts.command == .copy && place == 2
                 ? Execution.targetTable(facts, words, context, on: shard) : nil
@@ -82,7 +85,7 @@ enum CommandLocks {
     /// lock. The record may be gone by now, and then nothing else would refuse the write.
     @inline(never)
     static func restrictToLocked(
-        _ head: inout Message.Command, _ words: RESPWords, on shard: inout Shard
+        _ head: inout Message.Command, _ words: RESPArguments, on shard: inout Shard
     ) {
         guard let unlocked = shard.transactions.unlockedKeys[head.context.transaction] else {
             return

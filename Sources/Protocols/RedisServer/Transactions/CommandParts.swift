@@ -11,8 +11,8 @@ enum CommandParts {
     /// Sends the parts of a command's next step, or builds the command's reply after the last step.
     /// False: replies are pending.
     static func sendParts(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let step = transaction.step
         if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
@@ -53,9 +53,9 @@ enum CommandParts {
             return RemoteKeys.sendLending(transaction, number, facts, context, words, on: &shard)
         case .move: return sendCopy(transaction, number, facts, context, words, on: &shard)
         case .moveElement: return sendMove(transaction, number, facts, context, words, on: &shard)
-        case .inTurn:
+        case .tryEachKey:
             return RemoteKeys.sendInTurn(transaction, number, facts, context, words, on: &shard)
-        case .ownSteps, .none: break
+        case .custom, .none: break
         }
         switch facts.command {
         case .scan: return sendFirstScan(transaction, number, facts, context, words, on: &shard)
@@ -85,11 +85,11 @@ enum CommandParts {
     // MARK: One part for each shard
 
     private static func splitByShard(
-        _ transaction: RESPTransaction, _ facts: CommandFacts, _ context: RESPContext,
-        _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ facts: CommandMetadata, _ context: RESPContext,
+        _ words: RESPArguments, on shard: inout Shard
     ) {
         var parts: [RESPTransaction.Part] = []
-        for place in facts.keys(words) {
+        for place in facts.keyIndices(in: words) {
             let target = shard.store.shard(of: words[place], in: context.table)
             let places = Array(place..<(place + Int(facts.keyStep)))
             if let part = parts.firstIndex(where: { $0.shard == target }) {
@@ -102,8 +102,8 @@ enum CommandParts {
     }
 
     private static func sendSplit(
-        _ transaction: RESPTransaction, _ facts: CommandFacts, _ context: RESPContext,
-        _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ facts: CommandMetadata, _ context: RESPContext,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         for part in transaction.parts.indices {
             let chosen = transaction.parts[part].words.map {
@@ -115,7 +115,8 @@ enum CommandParts {
     }
 
     static func sendPart(
-        _ transaction: RESPTransaction, _ part: Int, _ facts: CommandFacts, _ context: RESPContext,
+        _ transaction: RESPTransaction, _ part: Int, _ facts: CommandMetadata,
+        _ context: RESPContext,
         _ words: [[UInt8]], on shard: inout Shard
     ) {
         let target = transaction.parts[part].shard
@@ -144,8 +145,8 @@ enum CommandParts {
     // MARK: Joining
 
     private static func joined(
-        _ transaction: RESPTransaction, _ facts: CommandFacts, _ context: RESPContext,
-        _ words: RESPWords
+        _ transaction: RESPTransaction, _ facts: CommandMetadata, _ context: RESPContext,
+        _ words: RESPArguments
     ) -> [UInt8] {
         let parts = transaction.parts
         if let error = firstError(transaction) { return error }
@@ -153,29 +154,29 @@ enum CommandParts {
         case .mget:
             var values = Array(repeating: [UInt8](), count: words.count)
             for part in parts {
-                let elements = RESPText.elements(part.reply)
+                let elements = RESPText.splitElements(part.reply)
                 for (place, element) in zip(part.words.dropFirst(), elements) {
                     values[place] = element
                 }
             }
-            return RESPText.array(words.count - 1) + values.joined()
-        case .debug where words[1].isOption("digest"):
+            return RESPText.arrayHead(count: words.count - 1) + values.joined()
+        case .debug where words[1].equalsOption("digest"):
             let digests = parts.map {
-                String(decoding: RESPText.line($0.reply), as: UTF8.self)
+                String(decoding: RESPText.parseLine($0.reply), as: UTF8.self)
             }
-            return RESPText.simple(ValueDigest(sumOf: digests)?.text ?? "")
+            return RESPText.simpleString(ValueDigest(sumOf: digests)?.text ?? "")
         case .mset, .flushdb, .flushall, .debug: return RESPText.ok
         case .msetnx: return RESPText.integer(1)
         case .keys:
             let lists = parts.map { part in
-                RESPText.elements(part.reply)
+                RESPText.splitElements(part.reply)
             }
             let count = lists.reduce(0) { $0 + $1.count }
-            return RESPText.array(count) + lists.joined().joined()
+            return RESPText.arrayHead(count: count) + lists.joined().joined()
         case .pubsub: return PubSub.joinedChannels(parts, words)
         default:
             let sum = parts.reduce(Int64(0)) { sum, part in
-                sum + (RESPText.number(part.reply) ?? 0)
+                sum + (RESPText.parseInteger(part.reply) ?? 0)
             }
             return RESPText.integer(sum)
         }
@@ -188,8 +189,8 @@ enum CommandParts {
 
     /// `SCAN 0` asks all shards, because programs expect all keys of a small database at once.
     private static func sendFirstScan(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         if transaction.step == 0 {
             addressEveryShard(transaction, words: Array(0..<words.count), on: shard)
@@ -202,22 +203,22 @@ enum CommandParts {
         var keys: [[UInt8]] = []
         for part in transaction.parts {
             // The elements are the cursor, the head of the key array, and the keys.
-            let elements = RESPText.elements(part.reply)
+            let elements = RESPText.splitElements(part.reply)
             cursor = elements.first ?? []
             keys += elements.dropFirst(2)
-            let next = RESPText.bulkNumber(cursor)
+            let next = RESPText.parseBulkNumber(cursor)
             guard next == ScanCursor(shard: part.shard + 1).text, keys.count < joinedKeysMax
             else { break }
         }
-        let head = RESPText.array(2) + cursor + RESPText.array(keys.count)
+        let head = RESPText.arrayHead(count: 2) + cursor + RESPText.arrayHead(count: keys.count)
         return answered(transaction, number, head + keys.joined())
     }
 
     // MARK: INFO
 
     private static func sendInfo(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         if transaction.step == 0 {
             addressEveryShard(transaction, words: [0], on: shard)
@@ -226,7 +227,7 @@ enum CommandParts {
             return sendSplit(transaction, facts, stepContext, words, on: &shard)
         }
         let texts = transaction.parts.map { part in
-            RESPText.bulk(part.reply) ?? []
+            RESPText.parseBulk(part.reply) ?? []
         }
         let reply = written(context.version, on: &shard) { shard, out in
             InfoCommand.info(words, DatabaseMetrics.sum(texts), into: &out, on: &shard)
@@ -261,7 +262,8 @@ enum CommandParts {
     // MARK: CLIENT LIST and KILL
 
     private static func sendClients(
-        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext, _ words: RESPWords,
+        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext,
+        _ words: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         if transaction.step > 0 {
@@ -300,7 +302,7 @@ enum CommandParts {
     // MARK: RANDOMKEY
 
     private static func sendRandomKey(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
         _ context: RESPContext, on shard: inout Shard
     ) -> Bool {
         guard let sizes = shard[.redis].facts(of: .dbsize) else { return true }
@@ -317,7 +319,7 @@ enum CommandParts {
                 return answered(transaction, number, refusal)
             }
             let counts = transaction.parts.map { part in
-                RESPText.number(part.reply) ?? 0
+                RESPText.parseInteger(part.reply) ?? 0
             }
             let total = counts.reduce(0, +)
             guard total > 0 else { return answered(transaction, number, null) }
@@ -351,8 +353,8 @@ enum CommandParts {
     // MARK: RENAME and COPY
 
     private static func sendCopy(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let source = Array(words[1])
         let isMove = facts.command == .move
@@ -381,7 +383,7 @@ enum CommandParts {
             if RESPText.kind(of: reply) == .error {
                 return answered(transaction, number, reply)
             }
-            guard let block = RESPText.bulk(reply) else {
+            guard let block = RESPText.parseBulk(reply) else {
                 let missing =
                     isRename && !isMove ? RESPText.error("ERR no such key") : RESPText.integer(0)
                 return answered(transaction, number, missing)
@@ -399,7 +401,7 @@ enum CommandParts {
             return false
         case 2:
             let reply = transaction.parts[0].reply
-            guard isRename, RESPText.number(reply) == 1 else {
+            guard isRename, RESPText.parseInteger(reply) == 1 else {
                 return answered(transaction, number, reply)
             }
             guard let del = shard[.redis].facts(of: .del) else { return true }
@@ -420,8 +422,8 @@ enum CommandParts {
     // MARK: LMOVE
 
     private static func sendMove(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         var move: (fromFront: Bool, toFront: Bool, waitsMs: UInt64?)?
         let refusal = written(context.version, on: &shard) { shard, out in
@@ -462,7 +464,7 @@ enum CommandParts {
             return false
         case 1:
             let reply = transaction.parts[0].reply
-            guard let element = RESPText.bulk(reply) else {
+            guard let element = RESPText.parseBulk(reply) else {
                 guard RESPText.kind(of: reply) == .null, facts.flags.contains(.blocking) else {
                     return answered(transaction, number, reply)
                 }
@@ -513,7 +515,7 @@ enum CommandParts {
 
     /// Executes a step that a coordinator asks for, other than a whole command.
     static func executeStep(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         switch context.step {
@@ -521,7 +523,7 @@ enum CommandParts {
         case .keyEvent: PubSub.deliverKeyEvent(words, context, on: &shard)
         case .monitor: Monitors.deliverToMonitors(words, context, on: &shard)
 
-        case .databases: out.bulk(DatabaseMetrics.text(DatabaseMetrics.all(in: &shard.store)))
+        case .databases: out.writeBulk(DatabaseMetrics.text(DatabaseMetrics.all(in: &shard.store)))
         case .wait, .leave, .call:
             Blocking.executeWaiting(facts, words, context, into: &out, on: &shard)
         case .borrow: RemoteKeys.executeWithLent(facts, words, context, into: &out, on: &shard)

@@ -25,20 +25,20 @@ enum Coordinator {
 
     /// Starts a command that involves several shards.
     static func coordinate(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
             shard[.redis].out.wrongArity(facts.command)
             return true
         }
         if Scripting.hasOverdueScript(on: &shard) {
-            shard[.redis].out.error(Scripting.busyScript)
+            shard[.redis].out.writeError(Scripting.busyScript)
             return true
         }
         guard let queue = makeQueue(session, facts, words, on: &shard) else {
             shard.replyMemory.callForRoom()
-            shard[.redis].out.error(RedisError.outOfRoom)
+            shard[.redis].out.writeError(RedisError.outOfRoom)
             return true
         }
         return beginTransaction(connection, .single, queue, watched: [], on: &shard)
@@ -46,7 +46,8 @@ enum Coordinator {
 
     /// A queue of one command; nil: client memory is full.
     private static func makeQueue(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> CommandQueue? {
         let context = shard[.sessions][session].context
         if KeyBatches.isDivided(facts, words), let arrived = shard[.sessions][session].arriving {
@@ -69,7 +70,7 @@ enum Coordinator {
         let state = unsafe shard.address(of: .redis)
         guard let slot = shard.replySlots.reserve(for: .request) else {
             guard shard[.redis].mustSend else { return false }
-            shard[.redis].out.error(TransactionJournal.busy)
+            shard[.redis].out.writeError(TransactionJournal.busy)
             return true
         }
         var reservedBytes = 0
@@ -100,7 +101,7 @@ enum Coordinator {
         }
         if kind != .watch { prepareLocking(transaction, on: &shard) }
         // The transaction's messages have a line of their own, so they could overtake.
-        let payer = Payer(transaction.caller)
+        let payer = Tenant(transaction.caller)
         if hasEarlierMail, WaitingMail.Line.letsLocksOvertake(payer) {
             shard.awaitEarlierMail(of: payer) { beginLocking(transaction, on: &$0) }
         } else {
@@ -181,7 +182,7 @@ enum Coordinator {
 
     /// Collects some of a command's keys. True: these were the last.
     private static func findLockSets(
-        _ transaction: RESPTransaction, _ facts: CommandFacts, _ words: RESPWords,
+        _ transaction: RESPTransaction, _ facts: CommandMetadata, _ words: RESPArguments,
         _ context: RESPContext, on shard: inout Shard
     ) -> Bool {
         if facts.command.runsScript,
@@ -214,7 +215,7 @@ enum Coordinator {
             }
         }
         var left = keysPerStep
-        for place in facts.keys(words).dropped(before: transaction.scanned.word) {
+        for place in facts.keyIndices(in: words).dropping(before: transaction.scanned.word) {
             guard left > 0 else {
                 transaction.scanned.word = place
                 return false
@@ -356,7 +357,7 @@ enum Coordinator {
 
     /// Replies never wait, but the work that follows them is the caller's.
     private static func continueInTurn(_ transaction: RESPTransaction, on shard: inout Shard) {
-        let payer = Payer(transaction.caller)
+        let payer = Tenant(transaction.caller)
         if shard.turn.isBusy, transaction.pending == 0, !shard.scheduling.scheduler.hasBudget(payer)
         {
             return pause(transaction, on: &shard)
@@ -447,7 +448,7 @@ enum Coordinator {
         let first = transaction.queue.entries.first
         let command = transaction.kind == .single ? first?.facts.command : nil
         let caller = first?.context.caller ?? transaction.caller
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         defer { shard.charge(caller, since: start, for: command ?? .exec) }
         if transaction.weighing != nil {
             guard Weighing.weigh(transaction, on: &shard), Weighing.admit(transaction, on: &shard)
@@ -513,7 +514,7 @@ enum Coordinator {
     /// Why a command of a running MULTI is refused: it does far more than the weighing foresaw. A
     /// write is refused only to protect the disk, as when the disk is full.
     private static func lateRefusal(
-        _ transaction: RESPTransaction, _ facts: CommandFacts, on shard: inout Shard
+        _ transaction: RESPTransaction, _ facts: CommandMetadata, on shard: inout Shard
     ) -> StaticString? {
         guard transaction.kind == .exec && transaction.step == 0,
             transaction.batches == nil, !transaction.lockSets.isEmpty
@@ -530,7 +531,7 @@ enum Coordinator {
     /// Sends one command of the transaction. False: it must wait for pending replies.
     private static func sendOne(
         _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ words: RESPWords, on shard: inout Shard
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         var context = entry.context
         context.transaction = transaction.id
@@ -551,7 +552,7 @@ enum Coordinator {
 
     static func sendOne(
         _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         switch Dispatch.reach(of: entry.facts, words, context, on: &shard) {
         case .here where !entry.facts.hasKeys && !worksOnRecords(entry.facts):
@@ -576,7 +577,7 @@ enum Coordinator {
     }
 
     /// Whether a command without key arguments works on the shard's records, not on the session.
-    private static func worksOnRecords(_ facts: CommandFacts) -> Bool {
+    private static func worksOnRecords(_ facts: CommandMetadata) -> Bool {
         switch facts.command {
         case .scan, .keys, .flushdb, .flushall, .function: true
         default: false
@@ -585,9 +586,9 @@ enum Coordinator {
 
     private static func sendWhole(
         _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ context: RESPContext, _ words: RESPWords, _ target: Int, on shard: inout Shard
+        _ context: RESPContext, _ words: RESPArguments, _ target: Int, on shard: inout Shard
     ) -> Bool {
-        let mayBeLong = entry.facts.flags.contains(.walks) || entry.facts.command == .keys
+        let mayBeLong = entry.facts.flags.contains(.scansValue) || entry.facts.command == .keys
         var window = windowMax
         if entry.facts.flags.contains(.costly) { window = costlyWindowMax }
         if mayBeLong { window = longWindowMax }
@@ -605,20 +606,20 @@ enum Coordinator {
     /// Executes a command without keys on the coordinator itself.
     private static func answerHere(
         _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ words: RESPWords, on shard: inout Shard
+        _ words: RESPArguments, on shard: inout Shard
     ) {
         let state = unsafe shard.address(of: .redis)
         let start = shard[.redis].out.count
         shard[.redis].out.version = entry.context.version
         switch entry.facts.command {
-        case .unwatch: shard[.redis].out.ok()
+        case .unwatch: shard[.redis].out.writeOK()
         case .select, .client, .hello, .acl:
             if let connection = shard.connection(of: transaction.ticket),
                 let session = connection.resp
             {
                 SessionCommands.sessionCommand(connection, session, entry.facts, words, on: &shard)
             } else {
-                shard[.redis].out.ok()
+                shard[.redis].out.writeOK()
             }
         default:
             shard[.redis].scratch.isInTransaction = transaction.kind == .exec
@@ -644,7 +645,7 @@ enum Coordinator {
     {
         let watched = transaction.watched
         let stamps = transaction.parts.map { part in
-            RESPText.bulkNumber(part.reply)
+            RESPText.parseBulkNumber(part.reply)
         }
         let refusal = CommandParts.firstError(transaction)
         transaction.parts = []

@@ -25,7 +25,7 @@ extension KeyBatches {
     private static var partWords: Int { 256 }
 
     @inline(__always)
-    static func isDivided(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+    static func isDivided(_ facts: CommandMetadata, _ words: RESPArguments) -> Bool {
         words.count > dividedFrom && facts.acrossShards == .split
             && (words.count - 1) % Int(facts.keyStep) == 0
     }
@@ -33,7 +33,7 @@ extension KeyBatches {
     /// Sends the next part, or handles its reply. True: the command's reply is complete.
     static func sendDivided(
         _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         // The parts depend on the effects of earlier commands.
         guard transaction.pending == 0 else { return false }
@@ -43,9 +43,9 @@ extension KeyBatches {
             ?? KeyBatches(word: 1, checks: entry.facts.flags.contains(.write))
         transaction.batches = nil
         if entry.facts.command == .mget, batches.values.isEmpty {
-            batches.values = RESPText.array(words.count - 1)
+            batches.values = RESPText.arrayHead(count: words.count - 1)
         }
-        let part = words.part(
+        let part = words.slice(
             batches.word..<min(words.count, batches.word + partWords))
         if !batches.isSent {
             var stepContext = context
@@ -85,19 +85,19 @@ extension KeyBatches {
 
 extension KeyBatches {
     /// Adds the reply to a part. Returns a reply if it ends the command early, such as an error.
-    fileprivate mutating func take(_ reply: [UInt8], _ facts: CommandFacts) -> [UInt8]? {
+    fileprivate mutating func take(_ reply: [UInt8], _ facts: CommandMetadata) -> [UInt8]? {
         if RESPText.kind(of: reply) == .error { return reply }
         if checks { return RESPText.kind(of: reply) == .simple ? nil : reply }
         switch facts.command {
-        case .mget: values += RESPText.contents(reply).bytes
+        case .mget: values += RESPText.splitArrayHead(reply).bytes
         case .mset, .msetnx: break
-        default: sum += RESPText.number(reply) ?? 0
+        default: sum += RESPText.parseInteger(reply) ?? 0
         }
         return nil
     }
 
     /// The combined reply to all parts.
-    fileprivate func reply(_ facts: CommandFacts) -> [UInt8] {
+    fileprivate func reply(_ facts: CommandMetadata) -> [UInt8] {
         switch facts.command {
         case .mget: values
         case .mset: RESPText.ok

@@ -9,28 +9,28 @@ import Wire
 /// MULTI, EXEC, DISCARD, WATCH and UNWATCH on a connection.
 enum Multi {
     static func transaction(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
-        _ words: RESPWords, on shard: inout Shard
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+        _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         switch facts.command {
         case .multi:
             if shard[.sessions][session].queue != nil {
-                shard[.redis].out.error("ERR MULTI calls can not be nested")
+                shard[.redis].out.writeError("ERR MULTI calls can not be nested")
                 return true
             }
             shard[.sessions][session].queue = CommandQueue(
                 heldBy: Sessions.memory(forRedis: connection, on: &shard))
-            shard[.redis].out.ok()
+            shard[.redis].out.writeOK()
         case .discard:
             guard shard[.sessions][session].queue != nil else {
-                shard[.redis].out.error("ERR DISCARD without MULTI")
+                shard[.redis].out.writeError("ERR DISCARD without MULTI")
                 return true
             }
             shard[.sessions][session].discardTransaction()
-            shard[.redis].out.ok()
+            shard[.redis].out.writeOK()
         case .unwatch:
             shard[.sessions][session].unwatch()
-            shard[.redis].out.ok()
+            shard[.redis].out.writeOK()
         case .watch: return watch(connection, session, words, on: &shard)
         default: return exec(connection, session, on: &shard)
         }
@@ -39,26 +39,28 @@ enum Multi {
 
     /// Queues a command after MULTI. False: the command must run now.
     static func queue(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        on shard: inout Shard
     ) -> Bool {
         switch facts.command {
         case .multi, .exec, .discard, .watch, .quit, .reset: return false
         case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
             .sunsubscribe, .save, .monitor:
             shard[.sessions][session].queue?.isBroken = true
-            shard[.redis].out.error("ERR Command not allowed inside a transaction")
+            shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
             return true
         case .hello:
-            for place in 2..<max(2, words.count) where words[place].isOption("auth") {
+            for place in 2..<max(2, words.count) where words[place].equalsOption("auth") {
                 shard[.sessions][session].queue?.isBroken = true
-                shard[.redis].out.error("ERR Command not allowed inside a transaction")
+                shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
                 return true
             }
         case .select where RESPDatabases.isName(words[1]):
             shard[.sessions][session].queue?.selectsByName += 1
             if shard[.sessions][session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
                 shard[.sessions][session].queue?.isBroken = true
-                shard[.redis].out.error("ERR a transaction selects at most 1024 tables by name")
+                shard[.redis].out.writeError(
+                    "ERR a transaction selects at most 1024 tables by name")
                 return true
             }
         default: break
@@ -68,7 +70,7 @@ enum Multi {
             shard[.sessions][session].queue?.entries.count == Weighing.commandsMax
         {
             shard[.sessions][session].queue?.isBroken = true
-            shard[.redis].out.error("ERR a transaction takes at most 250000 commands")
+            shard[.redis].out.writeError("ERR a transaction takes at most 250000 commands")
             return true
         }
         shard.replyMemory.dropUnusedTexts(for: 2 * words.packedBytes)
@@ -85,27 +87,27 @@ enum Multi {
             refuseToHold(shard[.sessions][session].queue?.held, on: &shard)
             return true
         }
-        shard[.redis].out.simple("QUEUED")
+        shard[.redis].out.writeSimpleString("QUEUED")
         return true
     }
 
     private static func refuseToHold(_ held: HeldBytes?, on shard: inout Shard) {
         if held?.isOverShare == true {
-            return shard[.redis].out.error(
+            return shard[.redis].out.writeError(
                 "OOM The open transactions of this user hold their share of --client-memory")
         }
         shard.replyMemory.callForRoom()
-        shard[.redis].out.error(RedisError.outOfRoom)
+        shard[.redis].out.writeError(RedisError.outOfRoom)
     }
 
     // MARK: WATCH
 
     private static func watch(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         if shard[.sessions][session].queue != nil {
-            shard[.redis].out.error("ERR WATCH inside MULTI is not allowed")
+            shard[.redis].out.writeError("ERR WATCH inside MULTI is not allowed")
             return true
         }
         let context = shard[.sessions][session].context
@@ -131,20 +133,20 @@ enum Multi {
             let key = words[place]
             guard key.count <= Key.bytesMax else { continue }
             guard let stamp = shard.store.stamp(key, context.table, for: context.caller) else {
-                shard[.redis].out.error(RedisError.noPermission)
+                shard[.redis].out.writeError(RedisError.noPermission)
                 return true
             }
             watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
         }
         shard[.sessions][session].watched += watched
-        shard[.redis].out.ok()
+        shard[.redis].out.writeOK()
         return true
     }
 
     /// Reserves client memory for more watched keys. False: client memory is full. A name that is
     /// too long for a key can never exist or change, so nothing is stored for it.
     static func mayWatch(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         var bytes = 0
@@ -167,14 +169,15 @@ enum Multi {
     ) -> Bool {
         let state = unsafe shard.address(of: .redis)
         guard var queue = shard[.sessions][session].queue else {
-            shard[.redis].out.error("ERR EXEC without MULTI")
+            shard[.redis].out.writeError("ERR EXEC without MULTI")
             return true
         }
         let watched = shard[.sessions][session].watched
         let watchedBytes = shard[.sessions][session].watchedBytes
         shard[.sessions][session].discardTransaction()
         if queue.isBroken {
-            shard[.redis].out.error("EXECABORT Transaction discarded because of previous errors.")
+            shard[.redis].out.writeError(
+                "EXECABORT Transaction discarded because of previous errors.")
             return true
         }
         assignContexts(&queue, session, on: &shard)
@@ -211,12 +214,12 @@ enum Multi {
                 one.key.bytes, one.table, for: shard[.sessions][session].context.caller)
             if stamp != one.stamp {
                 shard[.redis].out.version = shard[.sessions][session].context.version
-                shard[.redis].out.nullArray()
+                shard[.redis].out.writeNullArray()
                 return true
             }
         }
         shard[.redis].out.version = shard[.sessions][session].context.version
-        shard[.redis].out.array(queue.entries.count)
+        shard[.redis].out.beginArray(queue.entries.count)
         shard[.redis].scratch.isInTransaction = true
         defer { shard[.redis].scratch.isInTransaction = false }
         let writes = queue.writes
@@ -227,7 +230,7 @@ enum Multi {
                 switch facts.command {
                 case .select, .client, .hello, .acl:
                     SessionCommands.sessionCommand(connection, session, facts, words, on: &shard)
-                case .unwatch: shard[.redis].out.ok()
+                case .unwatch: shard[.redis].out.writeOK()
                 default:
                     shard[.redis].out.version = shard[.sessions][session].context.version
                     unsafe Execution.execute(

@@ -10,10 +10,10 @@ enum RemoteKeys {
     /// Unions, intersections and the like: the sources are sent as blocks to the shard of the first
     /// key, which runs the whole command.
     static func sendLending(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let keys = facts.keys(words)
+        let keys = facts.keyIndices(in: words)
         guard let first = keys.first else { return true }
         let home = shard.store.shard(of: words[first], in: context.table)
         switch transaction.step {
@@ -48,10 +48,10 @@ enum RemoteKeys {
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { all.append(Array(words[place])) }
             for part in transaction.parts {
-                let blocks = RESPText.elements(part.reply)
+                let blocks = RESPText.splitElements(part.reply)
                 for (place, block) in zip(part.words, blocks) {
                     all.append(Array(words[place]))
-                    all.append(RESPText.bulk(block) ?? [])
+                    all.append(RESPText.parseBulk(block) ?? [])
                 }
             }
             transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
@@ -68,7 +68,7 @@ enum RemoteKeys {
 
     /// Runs a command that arrives together with its lent source records.
     static func executeWithLent(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         let command = LentRecords.command(in: words)
@@ -83,7 +83,8 @@ enum RemoteKeys {
 
     /// Whether a command with lent records must run in slices.
     static func isLongWithLent(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        on shard: inout Shard
     ) -> Bool {
         guard facts.slices == .members else { return false }
         let command = LentRecords.command(in: words)
@@ -97,13 +98,13 @@ enum RemoteKeys {
     /// LMPOP and ZMPOP: asks the shard of each key in turn until one returns elements. The blocking
     /// forms do the same as long as a key has elements.
     static func sendInTurn(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let keys = facts.keys(words)
+        let keys = facts.keyIndices(in: words)
         guard let first = keys.first else { return true }
         let step = transaction.step
-        let next = keys.dropped(before: first + step).first
+        let next = keys.dropping(before: first + step).first
         if step > 0 {
             let reply = transaction.parts[0].reply
             let isNothing = RESPText.kind(of: reply) == .null
@@ -135,7 +136,8 @@ enum RemoteKeys {
     // MARK: SMOVE
 
     static func sendMember(
-        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext, _ words: RESPWords,
+        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext,
+        _ words: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         let source = Array(words[1])
@@ -167,7 +169,7 @@ enum RemoteKeys {
             CommandParts.sendPart(transaction, 4, add, checked, [name, target], on: &shard)
             return false
         case 1:
-            let counts = transaction.parts.map { RESPText.number($0.reply) }
+            let counts = transaction.parts.map { RESPText.parseInteger($0.reply) }
             // If the source does not exist, Redis does not check the target.
             if counts[0] == 0 { return CommandParts.answered(transaction, number, none) }
             if let refusal = CommandParts.firstError(transaction) {

@@ -8,9 +8,9 @@ import Wire
 /// SORT with keys on several shards.
 enum SortingAcross {
     /// Whether BY or GET reads keys derived from the elements. Those keys may be on any shard.
-    static func sortsByOtherKeys(_ words: RESPWords) -> Bool {
+    static func sortsByOtherKeys(_ words: RESPArguments) -> Bool {
         for place in 2..<max(2, words.count - 1)
-        where words[place].isOption("by") || words[place].isOption("get") {
+        where words[place].equalsOption("by") || words[place].equalsOption("get") {
             if words[place + 1].contains(UInt8(ascii: "*")) { return true }
         }
         return false
@@ -20,10 +20,10 @@ enum SortingAcross {
     /// or that of the source key if there is no STORE. The named keys are not locked: they are not
     /// known when locks are taken.
     static func sendSorting(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let keys = facts.keys(words)
+        let keys = facts.keyIndices(in: words)
         guard let first = keys.first else { return true }
         var asked = context
         asked.step = .lend
@@ -66,10 +66,10 @@ enum SortingAcross {
             let named = namedKeys(kept, context, words, on: &shard) ?? []
             let replies = [kept] + transaction.parts.map(\.reply)
             for (keys, reply) in zip([[source]] + named.map(\.keys), replies) {
-                let blocks = RESPText.elements(reply)
+                let blocks = RESPText.splitElements(reply)
                 for (key, block) in zip(keys, blocks) {
                     all.append(key)
-                    all.append(RESPText.bulk(block) ?? [])
+                    all.append(RESPText.parseBulk(block) ?? [])
                 }
             }
             let home = shard.store.shard(of: words[first], in: context.table)
@@ -85,11 +85,11 @@ enum SortingAcross {
 
     /// The keys that the patterns of a command name for a lent collection, by shard; nil: too many.
     private static func namedKeys(
-        _ lent: [UInt8], _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ lent: [UInt8], _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> [(shard: Int, keys: [[UInt8]])]? {
-        let blocks = RESPText.elements(lent)
+        let blocks = RESPText.splitElements(lent)
         guard let block = blocks.first,
-            let value = RESPText.bulk(block),
+            let value = RESPText.parseBulk(block),
             let elements = unsafe value.withUnsafeBytes({ bytes in
                 let (value, _) = unsafe RecordBlock.read(bytes)
                 return unsafe SortOrder.elements(
@@ -101,7 +101,7 @@ enum SortingAcross {
         var budget = SortBudget(valueBytesMax: shard.store.limits.valueBytesMax)
         var seen = Set([Array(words[1])])
         for place in 2..<max(2, words.count - 1)
-        where words[place].isOption("by") || words[place].isOption("get") {
+        where words[place].equalsOption("by") || words[place].equalsOption("get") {
             let pattern = SortPattern(words[place + 1])
             for element in elements {
                 let key = pattern.key(for: element)

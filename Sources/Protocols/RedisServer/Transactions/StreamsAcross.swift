@@ -17,10 +17,10 @@ struct StreamsAcross {
 /// that a command which fails has delivered nothing.
 extension StreamsAcross {
     static func sendStreamReads(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let keys = StreamReadPlaces(words).keys
+        let keys = StreamReadIndices(words).keys
         let step = transaction.step
         let nothing = RESPText.nullArray(version: context.version)
         if transaction.isParked {
@@ -36,10 +36,10 @@ extension StreamsAcross {
         } else {
             let reply = transaction.parts[0].reply
             if step <= keys.count {
-                transaction.streams.ids.append(RESPText.bulk(reply) ?? [])
+                transaction.streams.ids.append(RESPText.parseBulk(reply) ?? [])
             } else if RESPText.kind(of: reply) != .null {
                 transaction.streams.count += 1
-                transaction.streams.text += RESPText.contents(reply).bytes
+                transaction.streams.text += RESPText.splitArrayHead(reply).bytes
             }
         }
         guard step < 2 * keys.count else {
@@ -59,8 +59,8 @@ extension StreamsAcross {
     }
 
     private static func endStreamReads(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts,
-        _ context: RESPContext, _ words: RESPWords, _ keys: Range<Int>, on shard: inout Shard
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
+        _ context: RESPContext, _ words: RESPArguments, _ keys: Range<Int>, on shard: inout Shard
     ) -> Bool {
         let read = transaction.streams
         transaction.streams = StreamsAcross()
@@ -71,7 +71,7 @@ extension StreamsAcross {
             return CommandParts.answered(transaction, number, head + read.text)
         }
         let nothing = RESPText.nullArray(version: context.version)
-        guard facts.blocks(words), transaction.kind == .single,
+        guard facts.mayBlock(words), transaction.kind == .single,
             !transaction.queue.runsScripts
         else { return CommandParts.answered(transaction, number, nothing) }
         // The retry must look for entries after the ids of now.

@@ -15,7 +15,9 @@ enum TransactionJournal {
     /// Whether a command that `writesSeveralKeys` names more than one, and is not part of a
     /// transaction already.
     @inline(never)
-    static func mayWriteSeveral(_ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard)
+    static func mayWriteSeveral(
+        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+    )
         -> Bool
     {
         guard shard.store.journalRange.transaction == 0 else { return false }
@@ -49,9 +51,10 @@ enum TransactionJournal {
         _ kind: RESPTransaction.Kind, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard kind == .exec else {
-            return out.error(RedisError.refusal(.unwritable, isInCluster: shard.store.isInCluster))
+            return out.writeError(
+                RedisError.refusal(.unwritable, isInCluster: shard.store.isInCluster))
         }
-        out.error(
+        out.writeError(
             "EXECABORT Transaction discarded because of: MISCONF The node cannot write to its disk, so it refuses writes; see /ready"
         )
     }

@@ -79,7 +79,7 @@ extension Weighing {
     /// Counts the work that follows from a command's words and from the commands before it. True:
     /// the shards of its keys must add the work that follows from their values.
     private static func countWork(
-        _ entry: CommandQueue.Entry, _ words: RESPWords, _ weighing: inout Weighing,
+        _ entry: CommandQueue.Entry, _ words: RESPArguments, _ weighing: inout Weighing,
         of queue: CommandQueue, on shard: inout Shard
     ) -> Bool {
         let facts = entry.facts
@@ -99,7 +99,7 @@ extension Weighing {
             weighing.doubtUs += Execution.effort(facts, words, entry.context, on: shard)
         }
         guard queue.isCostly, !KeyBatches.isDivided(facts, words) || facts.flags.contains(.denyoom),
-            let first = facts.keys(words).first
+            let first = facts.keyIndices(in: words).first
         else { return false }
         if facts.command == .del || facts.command == .unlink {
             if words.count == 2 { weighing.grown[hash(1)] = nil }
@@ -119,7 +119,7 @@ extension Weighing {
         let target = facts.targetPlace(words)
         guard facts.flags.contains(.costly) else {
             guard facts.flags.contains(.denyoom) else { return false }
-            for place in facts.keys(words) {
+            for place in facts.keyIndices(in: words) {
                 let own = facts.keyStep == 2 && place + 1 < words.count
                 let size = own ? ValueSize(bytes: words[place + 1].count) : sent
                 weighing.grown[hash(place), default: ValueSize()].add(size)
@@ -127,7 +127,7 @@ extension Weighing {
             return false
         }
         var added = ValueSize()
-        for place in facts.keys(words) where place != target {
+        for place in facts.keyIndices(in: words) where place != target {
             added.add(weighing.grown[hash(place)] ?? ValueSize())
         }
         let addedUs = added.bytes > 0 ? facts.effort(words, on: added) : 0
@@ -152,14 +152,14 @@ extension Weighing {
     }
 
     private static func askWeight(
-        _ transaction: RESPTransaction, _ entry: CommandQueue.Entry, _ words: RESPWords,
+        _ transaction: RESPTransaction, _ entry: CommandQueue.Entry, _ words: RESPArguments,
         on shard: inout Shard
     ) {
         var context = entry.context
         context.transaction = transaction.id
         context.step = .weigh
         var shards = Set<Int>()
-        for place in entry.facts.keys(words) {
+        for place in entry.facts.keyIndices(in: words) {
             shards.insert(shard.store.shard(of: words[place], in: context.table))
         }
         for index in shards {
@@ -176,7 +176,7 @@ extension Weighing {
     }
 
     static func replyWeight(
-        _ head: Message.Command, _ words: RESPWords, to target: Int, on shard: inout Shard
+        _ head: Message.Command, _ words: RESPArguments, to target: Int, on shard: inout Shard
     ) {
         let facts = head.facts
         var weight = Weight(effortUs: Execution.effort(facts, words, head.context, on: shard) - 1)

@@ -21,7 +21,7 @@ extension Shard {
     private mutating func askWhetherOwnUser(_ connection: Connection) -> Bool {
         if let carrier = transport.carrier(of: connection) { return isOwnUser(carrier) }
         do throws(SystemError) {
-            return try PeerUser.isOwn(transport.fd(of: connection))
+            return try PeerUser.isCurrentUser(socket: transport.fd(of: connection))
         } catch {
             if !nodeState.hasWarnedOfPeerUser.exchange(true, ordering: .relaxed) {
                 log.warn(

@@ -26,26 +26,26 @@ extension Shard {
             ).exchanged
         else { return (dueMs, memory.withLock { $0.isOverMargin }) }
 
-        let startNs = Clock.processorNs()
+        let startNs = Clock.threadCPUTimeNs()
         let (records, heap) = explainedBytes()
         var check = memory.withLock { $0 }
         let refusedBefore = check.refuses
         let trims = check.sample(
-            residentExcess: (Memory.resident() ?? .max / 2) - records - heap,
-            heapExcess: { Memory.heapInUse() - heap }, nowMs: turn.nowMs)
+            residentExcess: (Memory.residentBytes() ?? .max / 2) - records - heap,
+            heapExcess: { Memory.heapBytesInUse() - heap }, nowMs: turn.nowMs)
         memory.withLock { [check] in $0 = check }
-        if trims { Memory.giveBackFreed() }
-        nextMs += Self.samplingPart * (Clock.processorNs() - startNs) / 1_000_000
+        if trims { Memory.trimHeap() }
+        nextMs += Self.samplingPart * (Clock.threadCPUTimeNs() - startNs) / 1_000_000
         nodeState.checks.nextSampleMs.store(nextMs, ordering: .relaxed)
         nodeState.checks.refusesForMemory.store(check.refuses, ordering: .relaxed)
         if check.refuses {
             nodeState.checks.restrict(untilMs: nextMs + MemoryCheck.patienceMs)
-            problems.begin(
+            problems.raise(
                 .unexplainedMemory,
                 "The node cannot account for \(check.unexplainedBytes >> 20) MiB of its memory, "
                     + "so it refuses users' requests.")
         } else if refusedBefore {
-            problems.end(.unexplainedMemory)
+            problems.clear(.unexplainedMemory)
         }
         return (nextMs, check.isOverMargin)
     }

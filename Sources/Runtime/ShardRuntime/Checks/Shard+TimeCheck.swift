@@ -10,8 +10,8 @@ package import Wire
 
 /// Feeds `TimeCheck`, and logs slow turns with the request that caused them.
 ///
-/// Code that works for a request notes `Clock.ticks()` before, and calls `charge` afterwards if
-/// `tookLong`. Such pairs may be nested: the inner one takes its time from the outer one.
+/// Code that works for a request notes `Clock.cycleCount()` before, and calls `charge` afterwards
+/// if `tookLong`. Such pairs may be nested: the inner one takes its time from the outer one.
 extension Shard {
     @inline(__always)
     package var turnNsMax: UInt64 { metrics.checks.time.turnNsMax }
@@ -30,7 +30,7 @@ extension Shard {
 
     @inline(never)
     private mutating func runChecks() {
-        problems.checkSoon()
+        problems.scheduleCheck()
         closeSessionsOverLimit()
         recountBuffers()
         let (dueMs, isUrgent) = checkMemory()
@@ -39,7 +39,7 @@ extension Shard {
     }
 
     private static func reading(ns: UInt64) -> TimeCheck.Reading {
-        TimeCheck.Reading(ticks: Clock.ticks(), ns: ns, processorNs: Clock.processorNs())
+        TimeCheck.Reading(ticks: Clock.cycleCount(), ns: ns, processorNs: Clock.threadCPUTimeNs())
     }
 
     /// The longest sleep that the shard has planned since the last call. For tests.
@@ -51,11 +51,11 @@ extension Shard {
 
     @inlinable @inline(__always)
     package func tookLong(since start: UInt64) -> Bool {
-        Clock.ticks() &- start > TimeCheck.longTicksMin
+        Clock.cycleCount() &- start > TimeCheck.longTicksMin
     }
 
-    /// If an operation of a connection has taken long since these `Clock.ticks`, charges it to its caller
-    /// and to the connection's share of the turn.
+    /// If an operation of a connection has taken long since these `Clock.cycleCount`, charges it to
+    /// its caller and to the connection's share of the turn.
     public mutating func chargeIfLong(
         _ operation: @autoclosure () -> String, of connection: Connection, since start: UInt64,
         to caller: Caller, at address: IPAddress
@@ -94,7 +94,7 @@ extension Shard {
         let name = caller.isSignedIn ? principalName(caller) : address?.text ?? "-"
         metrics.checks.time.charge(
             ns.lowerBound,
-            to: caller.isBackend ? nil : address.map { Payer(caller, network: $0.network).number },
+            to: caller.isBackend ? nil : address.map { Tenant(caller, network: $0.network).number },
             principal: name,
             request: request(), turn: turn.number)
     }
@@ -116,7 +116,7 @@ extension Shard {
     @inline(never)
     mutating func endLongTurn() {
         guard !isLoading, !acceptsNoMoreRequests else { return }
-        switch metrics.checks.time.endTurn(turn.number, processorNs: Clock.processorNs()) {
+        switch metrics.checks.time.endTurn(turn.number, processorNs: Clock.threadCPUTimeNs()) {
         case .fast: break
         case .admin(let ns, let request):
             log.info("slow turn of the admin", ("ms", ns / 1_000_000), ("request", request))
@@ -126,7 +126,7 @@ extension Shard {
                 "slow turn", ("ms", ns / 1_000_000), ("request", dearest?.request ?? "-"),
                 ("principal", dearest?.principal ?? "-"),
                 ("request_ms", (dearest?.ns ?? 0) / 1_000_000))
-            problems.begin(
+            problems.raise(
                 .slowTurn, "A shard was busy for \(ns / 1_000_000) ms while clients waited.",
                 forMs: Problem.recentMs)
         }

@@ -23,7 +23,7 @@ extension Shard {
         let isAwaited = journal.value.isAwaited
         if isAwaited != store.isSyncing {
             store.isSyncing = isAwaited
-            transport.driver.sendInSlices(isAwaited)
+            transport.driver.setSendsInSlices(isAwaited)
         }
         store.noteJournalGrowth()
         noteTrouble()
@@ -140,7 +140,7 @@ extension Shard {
         guard let journal = store.journal,
             let failure = journal.value.writer.failure
         else { return "" }
-        return "\(failure.call.rawValue): \(SystemError.text(of: failure.errno))"
+        return "\(failure.call.rawValue): \(SystemError.message(for: failure.errno))"
     }
 
     /// Passes the store's changed keys on to notifications, blocked clients and tracking. It follows
@@ -152,7 +152,7 @@ extension Shard {
 
     @usableFromInline @inline(never)
     mutating func announceChangedKeys() {
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         defer { chargeNobody(since: start) }
         while let changed = store.nextChangedKey() {
             switch changed.reason {

@@ -86,7 +86,8 @@ extension Shard {
     /// From its next byte on, the handler serves the connection.
     public mutating func install(_ handler: any ConnectionHandler, on connection: Connection) {
         invariant(connection.handlerID == nil, "a connection gets a second handler")
-        connection.session = .handler(handlers.insertWithinLimit(HandlerSlot(handler: handler)))
+        connection.session = .handler(
+            handlers.insertAssumingCapacity(HandlerSlot(handler: handler)))
         // `Connection: close` applied only to HTTP.
         connection.flags.remove(.closeAfterReply)
         countSpareSlots()

@@ -38,7 +38,7 @@ public struct ExtensionPoints {
         flows[kind] = handler
     }
 
-    /// Lets the shard take a share of this pool back for another payer, by closing connections.
+    /// Lets the shard take a share of this pool back for another tenant, by closing connections.
     public mutating func addPool(_ pool: Guarded<Pool>, named name: PoolName) { pools[name] = pool }
 
     /// Calls `notify` each time that this happens.

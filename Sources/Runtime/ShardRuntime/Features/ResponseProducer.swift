@@ -34,7 +34,7 @@ extension Shard {
     public mutating func beginResponse(_ producer: any ResponseProducer, on connection: Connection)
     {
         connection.phase = .streaming
-        connection.stream = .produced(producers.insertWithinLimit(producer))
+        connection.stream = .produced(producers.insertAssumingCapacity(producer))
     }
 
     /// Lets the connection go on with its next request.

@@ -53,7 +53,7 @@ extension Shard {
     ) -> UInt64 {
         let operation = PendingOperation(id: id, handler: handler, connection: connection.number)
         return mail.pending.ticket(
-            in: slot, for: .operation(mail.operations.insertWithinLimit(operation)))
+            in: slot, for: .operation(mail.operations.insertAssumingCapacity(operation)))
     }
 
     @inline(never)

@@ -55,10 +55,10 @@ import Pools
         package internal(set) var table: TableNumber
         package internal(set) var hash: UInt64
         var ticket: UInt64
-        var payer: Payer
-        /// The payer of the client's connection. nil: the work is the node's own, and never waits
+        var payer: Tenant
+        /// The tenant of the client's connection. nil: the work is the node's own, and never waits
         /// for a turn.
-        var client: Payer?
+        var client: Tenant?
         var ttlMs: Int64
         package internal(set) var keyCount: UInt32
         /// -1: the request has no such field.

@@ -48,7 +48,8 @@ extension ByteWriter {
     /// Adds a part to a message, and returns the place for its bytes.
     @inlinable @inline(__always)
     package mutating func addPart(ticket: UInt64, count: Int) -> UnsafeMutableRawPointer {
-        let part = unsafe UnsafeMutableRawPointer(reserve(MessageParts.headBytes &+ count))
+        let part = unsafe UnsafeMutableRawPointer(
+            appendUninitialized(MessageParts.headBytes &+ count))
         unsafe part.storeBytes(of: ticket, as: UInt64.self)
         unsafe part.storeBytes(
             of: UInt32(truncatingIfNeeded: count), toByteOffset: 8, as: UInt32.self)

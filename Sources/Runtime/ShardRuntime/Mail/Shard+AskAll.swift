@@ -6,7 +6,7 @@ import Storage
 private final class ShardSurvey: @unchecked Sendable {
     let caller: Int
     /// nil: the node asks by itself.
-    let payer: Payer?
+    let payer: Tenant?
     /// Returns a closure that does one turn's steps.
     let begin: @Sendable () -> (inout Shard) -> JobStep<any Sendable>
     /// Only the caller calls this.
@@ -14,7 +14,7 @@ private final class ShardSurvey: @unchecked Sendable {
     let answers: Guarded<[(any Sendable)?]>
 
     init(
-        caller: Int, payer: Payer?, shards: Int,
+        caller: Int, payer: Tenant?, shards: Int,
         _ begin: @escaping @Sendable () -> (inout Shard) -> JobStep<any Sendable>,
         _ then: @escaping (inout Shard, [(any Sendable)?]) -> Void
     ) {
@@ -65,9 +65,10 @@ extension Shard {
         runOnAllShards(job, for: payer, then: then)
     }
 
-    /// The job waits behind the payer's earlier mail, and its further steps take that payer's turns.
+    /// The job waits behind the tenant's earlier mail, and its further steps take that tenant's
+    /// turns.
     package mutating func runOnAllShards<Job: ShardJob>(
-        _ job: Job, for payer: Payer?, then: @escaping (inout Shard, [Job.Output]) -> Void
+        _ job: Job, for payer: Tenant?, then: @escaping (inout Shard, [Job.Output]) -> Void
     ) {
         let survey = ShardSurvey(caller: number, payer: payer, shards: store.shardCount) {
             var job = job

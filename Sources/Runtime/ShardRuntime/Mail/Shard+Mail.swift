@@ -31,7 +31,7 @@ extension Shard {
 
     private mutating func hasRoomInMailboxes() -> Bool {
         for target in 0..<shardCount where target != number {
-            if !mailbox(to: target).hasRoom(Message.requestBytesMax) { return false }
+            if !mailbox(to: target).hasCapacity(for: Message.requestBytesMax) { return false }
         }
         return true
     }
@@ -74,7 +74,7 @@ extension Shard {
     mutating func waitForLease(_ work: TableWork, _ connection: Connection, ticket: UInt64) {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         let message = unsafe keep(work, ticket: ticket, from: connection)
-        let payer = Payer(work.caller)
+        let payer = Tenant(work.caller)
         clientMemory.hold(message.count, for: payer)
         let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
         unsafe asLeader(group, pausing: connection, awaitsRules: awaitsLogRules(work)) {
@@ -102,7 +102,7 @@ extension Shard {
         -> Message.Work
     {
         let client = (connection ?? client(awaiting: ticket)).map { self.payer(of: $0) }
-        let payer = work.caller.isSignedIn ? Payer(work.caller) : replyMemory.payer
+        let payer = work.caller.isSignedIn ? Tenant(work.caller) : replyMemory.payer
         return unsafe Message.Work(
             work: work.kind, form: work.form, contentType: work.contentType,
             needsSync: work.needsSync, isHead: work.isHead, argument: work.argument.kind,
@@ -114,7 +114,7 @@ extension Shard {
     }
 
     @inline(never)
-    private func copyValue(_ value: RawSpan, for payer: Payer) -> Unmanaged<OwnedBytes> {
+    private func copyValue(_ value: RawSpan, for payer: Tenant) -> Unmanaged<OwnedBytes> {
         clientMemory.hold(value.count, for: payer)
         return unsafe .passRetained(OwnedBytes(copying: value))
     }
@@ -251,7 +251,7 @@ extension Shard {
     }
 
     private mutating func wakeIfAsleep(_ target: Int) {
-        guard nodeState.wakeFlags[target].claimWake() else { return }
+        guard nodeState.wakeFlags[target].tryClaimWake() else { return }
         metrics.counters.wakeUps &+= 1
         nodeState.wakers[target].wake()
     }
@@ -300,7 +300,7 @@ extension Shard {
         }
     }
 
-    /// In a busy turn, the messages of one payer that follow each other are timed together.
+    /// In a busy turn, the messages of one tenant that follow each other are timed together.
     @inline(never)
     private mutating func read(_ reader: Mailbox.Reader, from shard: Int) {
         // Reads that follow each other are answered together.
@@ -317,7 +317,7 @@ extension Shard {
             {
                 answerReads(&asked, from: shard)
                 chargeStep(to: stepLine.take()?.payer)
-                stepTicks = Clock.ticks()
+                stepTicks = Clock.cycleCount()
                 if let line, postponeMail(message, from: shard, in: line) { continue }
                 stepLine = line
             }
@@ -333,7 +333,7 @@ extension Shard {
         }
         answerReads(&asked, from: shard)
         endStep(of: stepLine?.payer)
-        reader.consume()
+        reader.releaseReadMessages()
         if nodeState.isWaiting[shard].load(ordering: .relaxed) { wakeIfAsleep(shard) }
     }
 
@@ -343,12 +343,12 @@ extension Shard {
     }
 
     /// Whose turn a message waits for while the shard is busy. All that a connection sends about keys
-    /// has one payer, so it keeps its order. nil: the message never waits, and may overtake.
-    private mutating func payer(of message: MessageView) -> Payer? {
+    /// has one tenant, so it keeps its order. nil: the message never waits, and may overtake.
+    private mutating func payer(of message: MessageView) -> Tenant? {
         switch message.kind {
         case .work: return message.head(as: Message.Work.self).client
         case .read, .list: return requestServer.payer(of: message)
-        case .lock: return Payer(message.head(as: Message.Lock.self).user)
+        case .lock: return Tenant(message.head(as: Message.Lock.self).user)
         case .task: return message.head(as: Message.Task.self).payer
         case .command: return commandServer?.line(of: message)?.payer
         case .ask: return streamServer.payer(of: message)
@@ -362,7 +362,7 @@ extension Shard {
         count = 0
     }
 
-    /// Runs a message that has waited for its payer's turn.
+    /// Runs a message that has waited for its tenant's turn.
     mutating func receivePostponed(_ message: MessageView, from shard: Int) {
         takeNewRules()
         guard message.kind != .read else {
@@ -432,7 +432,7 @@ extension Shard {
             needsSync: head.needsSync, isHead: head.isHead, caller: head.caller, table: head.table,
             hash: head.hash, ttlMs: head.ttlMs, key: key, value: value, ifMatch: ifMatch)
         unsafe work.argument = argument
-        let start = Clock.ticks()
+        let start = Clock.cycleCount()
         var outcome = unsafe runWork(work)
         if tookLong(since: start) { unsafe charge(work, since: start) }
         if outcome.mustWait {

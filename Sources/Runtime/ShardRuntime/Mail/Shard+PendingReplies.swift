@@ -111,7 +111,7 @@ extension Shard {
     }
 
     /// Who pays for a pending reply.
-    package mutating func payer(of ticket: UInt64) -> Payer {
+    package mutating func payer(of ticket: UInt64) -> Tenant {
         guard let connection = connection(of: ticket) else { return replyMemory.payer }
         return payer(of: connection)
     }

@@ -11,7 +11,7 @@ extension Message {
     @safe struct Task: MessageHead {
         static var kind: Kind { .task }
         let kind = Self.kind
-        var payer: Payer?
+        var payer: Tenant?
         var task: Unmanaged<ShardTask>
     }
 }
@@ -19,10 +19,10 @@ extension Message {
 /// Runs a closure on another shard. That allocates and does not wait for room in the mailbox, so
 /// the caller must bound how many are in flight.
 extension Shard {
-    /// Runs `task` at once if `target` is this shard. With a `payer` it may wait for that payer's
+    /// Runs `task` at once if `target` is this shard. With a `tenant` it may wait for that tenant's
     /// turn, and other tasks may overtake it.
     public mutating func run(
-        on target: Int, for payer: Payer? = nil, _ task: @escaping (inout Shard) -> Void
+        on target: Int, for payer: Tenant? = nil, _ task: @escaping (inout Shard) -> Void
     ) {
         guard target != number else { return task(&self) }
         let message = unsafe Message.Task(payer: payer, task: .passRetained(ShardTask(task)))
@@ -31,7 +31,7 @@ extension Shard {
 
     /// Like `run`, but never before this call has returned.
     public mutating func runLater(
-        on target: Int, for payer: Payer? = nil, _ task: @escaping (inout Shard) -> Void
+        on target: Int, for payer: Tenant? = nil, _ task: @escaping (inout Shard) -> Void
     ) {
         guard target == number else { return run(on: target, for: payer, task) }
         mail.postponed.append(task)

@@ -25,5 +25,5 @@ struct LogOrder {
         lastDivertedWrites[hash] != nil || (writes && lastRequests[hash]?.role == .diverted)
     }
 
-    func hasRequest(_ hash: UInt64, of payer: Payer) -> Bool { lastRequests[hash]?.payer == payer }
+    func hasRequest(_ hash: UInt64, of payer: Tenant) -> Bool { lastRequests[hash]?.payer == payer }
 }

@@ -60,7 +60,7 @@ import Storage
     /// The time of day for which each member was last out of reach.
     var absences: [Origin: ClosedRange<Int64>] = [:]
 
-    /// Strong requests, each payer's oldest first. The last draft covers a prefix of this list.
+    /// Strong requests, each tenant's oldest first. The last draft covers a prefix of this list.
     var requests: [StrongRequest] = []
     var wantsRound = false
     /// The last draft had no room for all of them.

@@ -14,7 +14,7 @@ extension Shard {
     /// The size and time limits after which a draft accepts no more requests.
     private static var draftBytesMax: Int { 768 << 10 }
     private static var draftNsMax: UInt64 { 3_000_000 }
-    /// So much of each payer's requests is drafted before more of another's.
+    /// So much of each tenant's requests is drafted before more of another's.
     private static var promptBytesMax: Int { 32 << 10 }
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
@@ -25,7 +25,7 @@ extension Shard {
 
     /// Hands a request to the shard of its keys, behind the connection's earlier requests.
     package mutating func propose(
-        _ request: StrongRequest, bytes: Int, for payer: Payer, on target: Int
+        _ request: StrongRequest, bytes: Int, for payer: Tenant, on target: Int
     ) {
         request.payer = payer
         request.held = HeldBytes(countedIn: clientMemory, for: payer)
@@ -153,9 +153,10 @@ extension Shard {
         return count
     }
 
-    /// Lets each payer's first requests pass the others' later ones. A payer's own keep their order.
+    /// Lets each tenant's first requests pass the others' later ones. A tenant's own keep their
+    /// order.
     private mutating func putLargeBacklogsLast() {
-        var bytes: [Payer: Int] = [:]
+        var bytes: [Tenant: Int] = [:]
         var first: [StrongRequest] = []
         var later: [StrongRequest] = []
         for request in peers.requests {

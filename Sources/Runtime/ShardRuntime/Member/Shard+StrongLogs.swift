@@ -44,7 +44,7 @@ extension Shard {
             // A WebSocket does not wait for the append that makes the log.
             let followsAppend =
                 unsafe record == nil && !work.readsFirst
-                && peers.logOrder.hasRequest(work.hash, of: Payer(work.caller))
+                && peers.logOrder.hasRequest(work.hash, of: Tenant(work.caller))
             guard unsafe followsAppend || mustDivert(key, writes: true) else { return false }
             return unsafe accessRefusal(work, record) == nil
         }

@@ -77,7 +77,7 @@ extension Shard {
             work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key.bytes)
             unsafe shard.propose(work, ticket: ticket)
         })
-        propose(request, bytes: kept.byteCount, for: Payer(work.caller), on: number)
+        propose(request, bytes: kept.byteCount, for: Tenant(work.caller), on: number)
         return true
     }
 
@@ -105,7 +105,7 @@ extension Shard {
             request.role = .logWrite
         }
         propose(
-            request, bytes: kept.byteCount, for: Payer(work.caller),
+            request, bytes: kept.byteCount, for: Tenant(work.caller),
             on: unsafe store.shard(of: work.key.bytes, in: work.table))
     }
 

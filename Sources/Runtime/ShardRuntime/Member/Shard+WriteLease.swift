@@ -68,7 +68,7 @@ extension Shard {
     @inline(never)
     package static func reportRefusal(_ block: WriteBlock?) {
         guard block == .noMajority || block == .noMajorityOfGroup else { return }
-        problems.begin(
+        problems.raise(
             .noMajority, "Writes were refused for lack of a majority in the last minute.",
             forMs: Problem.recentMs)
     }

@@ -50,7 +50,7 @@ package final class StrongRequest {
     package var role = Role.plain
     /// It runs although the key's head is in doubt, because it ends that doubt.
     var resolvesConflict = false
-    var payer = Payer.backend
+    var payer = Tenant.backend
     /// Counts the request as client memory.
     var held: HeldBytes?
     var endMs: UInt64 = 0

@@ -64,9 +64,9 @@ package final class ProblemCheck: @unchecked Sendable {
             let isMember = exchange.view.withLock { $0 != nil }
             checkSyncs(&seen, isMember: isMember)
             let reason = whyNotReady
-            problems.set(.notReady, reason.map { "Not ready. " + $0.string + "." })
+            problems.raiseOrClear(.notReady, reason.map { "Not ready. " + $0.string + "." })
             // This may end without a turn of any shard. On a member it may also begin so.
-            if reason != nil || isMember { problems.checkSoon() }
+            if reason != nil || isMember { problems.scheduleCheck() }
             for shard in seen.indices { check(shard, &seen[shard]) }
             checkPools()
             checkTCPMemory()
@@ -81,14 +81,14 @@ package final class ProblemCheck: @unchecked Sendable {
         }
         for shard in seen.indices {
             let number = state.value.metrics[shard].counters.pendingSync
-            if number != 0 { problems.checkSoon() }
+            if number != 0 { problems.scheduleCheck() }
             waitedMs = max(waitedMs, seen[shard].journalSync.waitedMs(number, at: nowMs))
         }
         let limitMs = isMember ? Self.memberSyncMsMax : Problem.stallMs
         let isStalled = waitedMs >= limitMs
         exchange.isDiskStalled.store(isStalled && isMember, ordering: .relaxed)
-        guard isStalled else { return problems.end(.syncStalled) }
-        problems.begin(
+        guard isStalled else { return problems.clear(.syncStalled) }
+        problems.raise(
             .syncStalled,
             "A sync has taken over \(limitMs / 1000) s, so new writes are not on the disk.")
     }
@@ -98,7 +98,7 @@ package final class ProblemCheck: @unchecked Sendable {
             let count = pool.counters.unfairRefusals
             let before = unfairRefusals.withLock { $0.updateValue(count, forKey: pool) } ?? 0
             guard count > before else { continue }
-            problems.begin(
+            problems.raise(
                 Self.problem(of: pool),
                 "The pool \(pool.rawValue) was full in the last minute: the node refused or "
                     + "delayed a backend, or a client within its share.",
@@ -115,26 +115,26 @@ package final class ProblemCheck: @unchecked Sendable {
     }
 
     private func checkTCPMemory() {
-        guard KernelBuffers.isUnderPressure else { return problems.end(.tcpMemoryPressure) }
-        problems.begin(
+        guard KernelBuffers.isUnderPressure else { return problems.clear(.tcpMemoryPressure) }
+        problems.raise(
             .tcpMemoryPressure,
             "The machine's TCP memory is under pressure, which slows all its connections.")
         // This may end without a turn of any shard.
-        problems.checkSoon()
+        problems.scheduleCheck()
     }
 
     private func checkDiskSpace() {
         let wasSnapshotRunning = durability.signals.isRunning
         guard let disk = DiskUsage(of: state.value.facts.directory) else { return }
         let free = "The disk has \(disk.freeBytes >> 20) MiB free"
-        problems.set(.diskLow, disk.isNearlyFull ? "\(free), which is under 5 %." : nil)
+        problems.raiseOrClear(.diskLow, disk.isNearlyFull ? "\(free), which is under 5 %." : nil)
         let neededBytes = nextSnapshotBytes
         let lacksSpace = disk.freeBytes < neededBytes
         // This may end without a turn of any shard.
-        if disk.isNearlyFull || lacksSpace { problems.checkSoon() }
+        if disk.isNearlyFull || lacksSpace { problems.scheduleCheck() }
         // A running snapshot has already taken a part of what it needs.
         if lacksSpace, wasSnapshotRunning || durability.signals.isRunning { return }
-        problems.set(
+        problems.raiseOrClear(
             .diskLow,
             lacksSpace
                 ? "\(free), and the next snapshot may need \(neededBytes >> 20 + 1) MiB." : nil,
@@ -157,12 +157,12 @@ package final class ProblemCheck: @unchecked Sendable {
         let counters = state.value.metrics[shard].counters
         let evicts = state.value.options.evicts
         let isFull = counters.memoryLimitReached != 0 && !evicts
-        problems.set(
+        problems.raiseOrClear(
             .memoryFull, isFull ? "Memory is full, so writes are refused. Reads still work." : nil,
             source: shard)
         if counters.refusedForMemory != seen.refusedForMemory {
             seen.refusedForMemory = counters.refusedForMemory
-            problems.begin(
+            problems.raise(
                 .memoryFull, "Writes were refused for lack of memory in the last minute.",
                 source: -1, forMs: Problem.recentMs)
         }
@@ -170,7 +170,7 @@ package final class ProblemCheck: @unchecked Sendable {
         guard counters.oldestLock != seen.oldestLock else { return }
         seen.oldestLock = counters.oldestLock
         let message = "Keys have been locked for over 30 s, and their requests wait."
-        problems.set(
+        problems.raiseOrClear(
             .lockStalled, counters.oldestLock == 0 ? nil : message, source: shard,
             afterMs: Problem.stallMs)
     }

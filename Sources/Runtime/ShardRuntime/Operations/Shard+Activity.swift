@@ -153,8 +153,8 @@ extension Shard {
 
     // MARK: Describing
 
-    /// The client of a connection, as far as it is known without a request. The connection's payer does not
-    /// count: a proxy or a backend sends the requests of many users on one connection.
+    /// The client of a connection, as far as it is known without a request. The connection's tenant
+    /// does not count: a proxy or a backend sends the requests of many users on one connection.
     public mutating func describe(_ connection: Connection) -> ActivityEvent {
         var event: ActivityEvent
         if let address = handler(of: connection)?.client(of: connection).address {

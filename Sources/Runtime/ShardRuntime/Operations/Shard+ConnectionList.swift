@@ -120,14 +120,16 @@ extension Shard {
                 "last_event": subscriber.lastEventMs == 0 ? JSONText.null : subscriber.lastEventMs,
                 "token_expires": expiresMs == .max ? JSONText.null : expiresMs,
             ])
-            text = text.adding(times)
+            text = text.addingFields(of: times)
             if !search.isEmpty {
-                text = text.adding(lists(of: subscriber.credential.caller(atMs: turn.wallMs))?.json)
+                text = text.addingFields(
+                    of: lists(of: subscriber.credential.caller(atMs: turn.wallMs))?.json)
             }
         }
         let topics = topics(of: connection, foundBy: search).prefix(Self.shownTopicsMax)
         let shown = topics.map { JSONText(string: $0) }
-        return text.adding(JSONText(["topic_count": topicCount, "topics": shown])).bytes + ",".utf8
+        return text.addingFields(of: JSONText(["topic_count": topicCount, "topics": shown])).bytes
+            + ",".utf8
     }
 }
 

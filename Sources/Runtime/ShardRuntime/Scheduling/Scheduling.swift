@@ -1,7 +1,7 @@
 package import Pools
 import Safety
 
-/// Work that waits for its payer's turn.
+/// Work that waits for its tenant's turn.
 package enum ScheduledWork {
     /// A connection's handshake, input or output.
     case connection(WaitingConnections.Ticket)
@@ -21,8 +21,8 @@ package struct Scheduling: ~Copyable {
     /// and those have limits.
     private var work = Slab<ScheduledWork>(countMax: Int(Int32.max))
 
-    mutating func add(_ new: ScheduledWork, as kind: Scheduler.Kind, for payer: Payer) {
-        scheduler.add(work.insertWithinLimit(new).rawValue, as: kind, for: payer)
+    mutating func add(_ new: ScheduledWork, as kind: Scheduler.Kind, for payer: Tenant) {
+        scheduler.enqueue(work.insertAssumingCapacity(new).rawValue, as: kind, for: payer)
     }
 
     /// Takes out the work that the scheduler has named.

@@ -7,7 +7,7 @@ package import Pools
 ///
 /// A turn begins by serving everything in the order of arrival, and only reads the cycle counter.
 /// When it has taken about a millisecond it is *busy*. From then on each step is timed and charged,
-/// and a payer without budget waits. Work for a payer stands between `beginStep` and `endStep`.
+/// and a tenant without budget waits. Work for a tenant stands between `beginStep` and `endStep`.
 extension Shard {
     /// A turn becomes busy after this many ticks. They take 0.5 to 2 ms, depending on the processor.
     private static var busyTicks: UInt64 { 1 << 21 }
@@ -20,7 +20,7 @@ extension Shard {
 
     @inline(__always)
     mutating func beginScheduling(isIdle: Bool) {
-        turn.startTicks = Clock.ticks()
+        turn.startTicks = Clock.cycleCount()
         turn.isIdle = isIdle
         if scheduling.isActive || nodeState.quota.isPacing { continueScheduling() }
     }
@@ -52,15 +52,15 @@ extension Shard {
     mutating func schedulingWaitMs() -> UInt64? {
         let scheduler = scheduling.scheduler
         if let untilNs = scheduling.pause.untilNs {
-            if scheduler.hasReadyWork(where: \.isOfNewClient) { return 0 }
+            if scheduler.hasReadyWork(where: \.isFromNewClient) { return 0 }
             let isAwaited =
                 scheduler.count > 0 || streamServer.hasPausedTopics(on: &self) || hasSnapshotWork
                 || commandServer?.hasLongCommands(on: &self) == true
             return isAwaited ? Self.waitMs(untilNs: untilNs) : nil
         }
-        guard scheduler.hasReadyWork() else { return scheduler.restEndNs.map(Self.waitMs) }
+        guard scheduler.hasReadyWork() else { return scheduler.cooldownEndNs.map(Self.waitMs) }
         guard lacksRoom else { return 0 }
-        return scheduler.hasReadyWork { $0.isMail || $0.isOfNewClient } ? 0 : 1
+        return scheduler.hasReadyWork { $0.isMail || $0.isFromNewClient } ? 0 : 1
     }
 
     /// Requests that are resumed would only find again that they have to wait.
@@ -94,22 +94,22 @@ extension Shard {
     }
 
     @inline(__always)
-    package mutating func endStep(of payer: Payer?) {
+    package mutating func endStep(of payer: Tenant?) {
         turn.stepDepth &-= 1
         if isCharging { chargeStep(to: payer) }
     }
 
     @inline(__always)
-    var isCharging: Bool { turn.isBusy || Clock.ticks() &- turn.startTicks > Self.busyTicks }
+    var isCharging: Bool { turn.isBusy || Clock.cycleCount() &- turn.startTicks > Self.busyTicks }
 
-    /// Charges the time since the step began. `payer` is nil for the node's own work.
+    /// Charges the time since the step began. `tenant` is nil for the node's own work.
     @inline(never)
-    mutating func chargeStep(to payer: Payer?, addingNs: UInt64 = 0) {
+    mutating func chargeStep(to payer: Tenant?, addingNs: UInt64 = 0) {
         let nowNs = Clock.monotonicNs()
         var ns = nowNs &- turn.stepStartNs
         if !turn.isBusy {
             // This step has made the turn busy. It pays for the time beyond that point.
-            let ticks = max(Clock.ticks() &- turn.startTicks, Self.busyTicks)
+            let ticks = max(Clock.cycleCount() &- turn.startTicks, Self.busyTicks)
             let part = Double(ticks - Self.busyTicks) / Double(ticks)
             ns = UInt64(part * Double(nowNs &- turn.startNs))
             turn.isBusy = true
@@ -119,27 +119,28 @@ extension Shard {
         guard let payer else { return }
         if ns > Scheduler.longStepNs {
             // Nobody pays for time in which the thread did not run.
-            ns = min(ns, metrics.checks.time.usedInTurnNs(processorNs: Clock.processorNs()))
+            ns = min(ns, metrics.checks.time.usedInTurnNs(processorNs: Clock.threadCPUTimeNs()))
         }
         scheduling.scheduler.charge(ns + addingNs, to: payer, atNs: nowNs)
     }
 
-    /// For work that waits elsewhere than in the scheduler. False: its payer rests after a long step.
+    /// For work that waits elsewhere than in the scheduler. False: its tenant rests after a long
+    /// step.
     @inline(__always)
-    package mutating func mayTakeStep(for payer: Payer) -> Bool {
-        !turn.isBusy || scheduling.scheduler.endRest(of: payer, isIdle: isIdle)
+    package mutating func mayTakeStep(for payer: Tenant) -> Bool {
+        !turn.isBusy || scheduling.scheduler.tryEndCooldown(of: payer, isIdle: isIdle)
     }
 
     // MARK: Waiting
 
     package mutating func schedule(
-        _ work: ScheduledWork, as kind: Scheduler.Kind, for payer: Payer
+        _ work: ScheduledWork, as kind: Scheduler.Kind, for payer: Tenant
     ) {
         if !turn.isBusy { chargeStep(to: payer) }
         scheduling.add(work, as: kind, for: payer)
     }
 
-    /// Whether a connection's input has to wait for its payer's turn. It stays unread until then.
+    /// Whether a connection's input has to wait for its tenant's turn. It stays unread until then.
     @inline(never)
     package mutating func postponeInput(of connection: Connection, isFirst: Bool = false) -> Bool {
         guard !scheduling.scheduler.hasBudget(payer(of: connection)) else { return false }
@@ -161,7 +162,7 @@ extension Shard {
 
     /// A connection that is `runnable` is resumed anyway.
     package mutating func postpone(
-        _ connection: Connection, as kind: Scheduler.Kind, for payer: Payer? = nil
+        _ connection: Connection, as kind: Scheduler.Kind, for payer: Tenant? = nil
     ) {
         guard !connection.flags.contains(.runnable) else { return }
         connection.flags.formUnion([.runnable, .scheduled])
@@ -196,8 +197,10 @@ extension Shard {
         return true
     }
 
-    /// Calls `then` once the other shards have run all that waits there in the payer's ordinary line.
-    package mutating func awaitEarlierMail(of payer: Payer, then: @escaping (inout Shard) -> Void) {
+    /// Calls `then` once the other shards have run all that waits there in the tenant's ordinary
+    /// line.
+    package mutating func awaitEarlierMail(of payer: Tenant, then: @escaping (inout Shard) -> Void)
+    {
         runOnAllShards(SingleStep { _ in true }, for: payer) { shard, _ in then(&shard) }
     }
 
@@ -225,17 +228,17 @@ extension Shard {
         let scheduler = scheduling.scheduler
         let isPaused = turn.isPaused
         while scheduler.count > 0,
-            let (number, payer) = scheduler.next(
-                isIdle: isIdle, where: { !isPaused || $0.isOfNewClient })
+            let (number, payer) = scheduler.grantNext(
+                isIdle: isIdle, where: { !isPaused || $0.isFromNewClient })
         {
             beginStep()
             perform(scheduling.remove(number), for: payer)
             endStep(of: payer)
-            scheduler.finish()
+            scheduler.finishGrant()
         }
     }
 
-    private mutating func perform(_ work: ScheduledWork, for payer: Payer) {
+    private mutating func perform(_ work: ScheduledWork, for payer: Tenant) {
         switch work {
         case .connection(let ticket):
             guard scheduling.connections.isValid(ticket) else { return }

@@ -14,14 +14,14 @@ package final class SharedQuota: Sendable {
         var throttling = CPUQuota.Throttling()
 
         mutating func takeSample(atNs nowNs: UInt64) {
-            let new = CPUQuota.usedNs()
+            let new = CPUQuota.cpuTimeUsedNs()
             // A NATS that was restarted begins at 0.
             let childNs = new.child - min(new.child, sample.child)
             let ns = new.own - min(new.own, sample.own) + childNs
             sample = new
             sampledNs = nowNs
             usedNs += ns
-            pacer?.charge(ns, atNs: nowNs)
+            pacer?.chargeCPUTime(ns, atNs: nowNs)
         }
     }
 
@@ -39,8 +39,8 @@ package final class SharedQuota: Sendable {
     /// Reads the cgroup's files again: an operator may change the quota at any time.
     package func refresh() {
         let quota = CPUQuota.current()
-        let throttling = quota?.throttling()
-        let limit = quota.flatMap { $0.thousandths < 1000 * CPU.allowed() ? $0 : nil }
+        let throttling = quota?.readThrottling()
+        let limit = quota.flatMap { $0.thousandths < 1000 * CPU.affinityCount() ? $0 : nil }
         state.withLock { state in
             if quota != nil { state.takeSample(atNs: Clock.monotonicNs()) }
             if quota != state.quota {
@@ -56,7 +56,7 @@ package final class SharedQuota: Sendable {
     func resumeNs(atNs nowNs: UInt64) -> UInt64? {
         state.withLock { state in
             if nowNs > state.sampledNs + Self.sampleAgeNsMax { state.takeSample(atNs: nowNs) }
-            return state.pacer?.resumeNs(atNs: nowNs)
+            return state.pacer?.pausedUntilNs(atNs: nowNs)
         }
     }
 

@@ -3,20 +3,20 @@ package import Pools
 /// Keeps count of the messages of other shards that wait in the scheduler.
 ///
 /// A mailbox slows its writer when it is full. Messages that have left it do not, so the writer is
-/// asked to block their payer instead.
+/// asked to block their tenant instead.
 package struct WaitingMail {
     /// Messages that keep their order.
     package struct Line: Hashable {
-        let payer: Payer
+        let payer: Tenant
         let kind: Scheduler.Kind
 
-        package init(of payer: Payer, isLocking: Bool = false) {
+        package init(of payer: Tenant, isLocking: Bool = false) {
             self.payer = payer
             kind = isLocking && Self.letsLocksOvertake(payer) ? .lockingMail : .mail
         }
 
         /// Backends are trusted. Their transactions are spared `awaitEarlierMail`.
-        package static func letsLocksOvertake(_ payer: Payer) -> Bool { payer != .backend }
+        package static func letsLocksOvertake(_ payer: Tenant) -> Bool { payer != .backend }
     }
 
     package struct Message {
@@ -32,7 +32,8 @@ package struct WaitingMail {
         var blockingShards: [Int] = []
     }
 
-    /// With more than this, a payer is blocked on the shards that send its mail, until half is left.
+    /// With more than this, a tenant is blocked on the shards that send its mail, until half is
+    /// left.
     private static let bytesMax = 1 << 20
 
     private var backlogs: [Line: Backlog] = [:]
@@ -46,7 +47,7 @@ package struct WaitingMail {
         backlogs.values.allSatisfy { $0.numbers.first ?? number >= number }
     }
 
-    /// True: the message's shard has to block the payer.
+    /// True: the message's shard has to block the tenant.
     mutating func add(_ message: Message) -> Bool {
         var backlog = backlogs.removeValue(forKey: message.line) ?? Backlog()
         defer { backlogs[message.line] = backlog }
@@ -60,7 +61,7 @@ package struct WaitingMail {
         return true
     }
 
-    /// Takes the oldest message of a line out. Returns the shards that may unblock the payer.
+    /// Takes the oldest message of a line out. Returns the shards that may unblock the tenant.
     mutating func remove(_ message: Message) -> [Int] {
         guard var backlog = backlogs.removeValue(forKey: message.line) else { return [] }
         backlog.numbers.removeFirst()

@@ -101,11 +101,11 @@ package struct CommandSession {
     /// A command waits in the connection's input until its topic has room.
     package let waitsToPublish: Bool
     /// Who pays for the subscriptions, and who for the watched keys. The client may have had another user then.
-    package let payers: (subscriptions: Payer?, watchedKeys: Payer?)
+    package let payers: (subscriptions: Tenant?, watchedKeys: Tenant?)
 
     package init(
         credential: Credential, subscriptionCount: Int, bodyBytes: Int, waitsToPublish: Bool,
-        payers: (subscriptions: Payer?, watchedKeys: Payer?)
+        payers: (subscriptions: Tenant?, watchedKeys: Tenant?)
     ) {
         self.credential = credential
         self.subscriptionCount = subscriptionCount

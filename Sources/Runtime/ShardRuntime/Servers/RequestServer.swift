@@ -55,7 +55,7 @@ package protocol RequestServer: Conversation, KeyFinder {
     /// Takes a message of the kind `list` or `readAnswer`.
     static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard)
     /// For whose turn a message of the kind `read` or `list` waits on a busy shard.
-    static func payer(of message: MessageView) -> Payer
+    static func payer(of message: MessageView) -> Tenant
     /// Queues the reads of a message behind `earlier` ones, and returns how many are queued now.
     static func queueReads(
         of message: MessageView, after earlier: Int, from sender: Int, on shard: inout Shard

@@ -51,7 +51,7 @@ package protocol StreamServer {
     /// Takes a message of the kind `listen`, `ask`, `event` or `lost`.
     static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard)
     /// For whose turn a message of the kind `ask` waits on a busy shard; nil: it never waits.
-    static func payer(of message: MessageView) -> Payer?
+    static func payer(of message: MessageView) -> Tenant?
     /// The subscription that has sent a message of the kind `ask`.
     static func subscription(of message: MessageView) -> SubscriptionID
 
@@ -99,8 +99,8 @@ package protocol StreamServer {
 
     // MARK: Memory
 
-    /// Whether a payer has taken some of the stream's memory.
-    static func isCharged(_ stream: SubscriberID, to payer: Payer, on shard: inout Shard) -> Bool
+    /// Whether a tenant has taken some of the stream's memory.
+    static func isCharged(_ stream: SubscriberID, to payer: Tenant, on shard: inout Shard) -> Bool
     /// Counts the events that the stream has not sent yet.
     static func addBuffers(
         of stream: SubscriberID, to count: inout BufferCount, on shard: inout Shard)

@@ -135,7 +135,8 @@ package import Synchronization
                 .requestBodies, capacity: min(bodyBytesMax, clientBytesMax), itemMax: valueBytesMax)
         )
         let sessionMemory = SessionMemory(
-            machineBytes: Memory.available(), shardBytes: ShardMemory.bytes(shards: shardCount))
+            machineBytes: Memory.availableBytes(), shardBytes: ShardMemory.bytes(shards: shardCount)
+        )
         self.sessionMemory = sessionMemory
         sessions = Guarded(
             ConnectionLimit(.sessions, capacity: 0, reserve: sessionMemory.reserveBytes))
@@ -185,9 +186,9 @@ package import Synchronization
 extension NodeState {
     package var socketCount: Int { sockets.withLock { $0.all.count } }
 
-    package func releaseBody(_ bytes: Int, of payer: Payer) {
+    package func releaseBody(_ bytes: Int, of payer: Tenant) {
         guard bytes > 0 else { return }
-        bodies.withLock { $0.give(bytes, from: payer) }
+        bodies.withLock { $0.release(bytes, from: payer) }
         clientMemory.give(bytes, from: payer)
     }
 }

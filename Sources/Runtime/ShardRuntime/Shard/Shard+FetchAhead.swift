@@ -49,7 +49,7 @@ extension KeyFinder {
             let completion = batch[index]
             guard completion.kind == .received else { continue }
             let connection = shard.transport.connection(completion.index)
-            let start = unsafe shard.transport.driver.bytes(ofBuffer: completion.buffer)
+            let start = unsafe shard.transport.driver.address(ofBuffer: completion.buffer)
             let bytes = unsafe UnsafeRawBufferPointer(start: start, count: Int(completion.result))
             guard let hash = unsafe hashOfFirstKey(from: connection, in: bytes.bytes, on: shard)
             else { continue }

@@ -83,7 +83,7 @@ extension Shard {
             connection.flags.insert(.needsTLS)
         }
         let speaksRESP = connection.flags.contains(.respListener)
-        let text = speaksRESP ? .inlineRESP : FirstLine(bytes, transport.commandNames)
+        let text = speaksRESP ? .inlineRESP : DetectedProtocol(bytes, transport.commandNames)
         switch text {
         case .undecided: return 0
         case .http: connection.session = .http

@@ -32,7 +32,7 @@ public import Wire
     @usableFromInline let sharedState: Immortal<NodeState>
     /// The clock of this turn.
     public package(set) var turn: Turn
-    /// Work that waits for its payer's turn, or for the CPU quota.
+    /// Work that waits for its tenant's turn, or for the CPU quota.
     package internal(set) var scheduling = Scheduling()
     /// Sockets, their input and their output.
     public var transport: Transport
@@ -181,7 +181,7 @@ public import Wire
 
     mutating func startAccepting(_ fd: Int32, listener: UInt32) {
         transport.listenerFDs[Int(listener)] = fd
-        transport.driver.accept(listener: listener, fd: fd)
+        transport.driver.startAccepting(listener: listener, fd: fd)
     }
 
     /// Serves until the node has drained.
@@ -190,9 +190,9 @@ public import Wire
         while !hasEnded() {
             let sleepMs = prepareToWait()
             metrics.checks.longestSleepMs = max(metrics.checks.longestSleepMs, sleepMs ?? .max)
-            let completions = unsafe transport.driver.wait(timeoutMs: sleepMs)
+            let completions = unsafe transport.driver.waitForCompletions(timeoutMs: sleepMs)
             let batch = unsafe completions.span
-            nodeState.wakeFlags[number].wakeUp()
+            nodeState.wakeFlags[number].markAwake()
             beginTurn(isIdle: batch.isEmpty)
             if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
             fetchAhead(batch)
@@ -235,7 +235,7 @@ public import Wire
             if transport.isPaced { chargeBandwidth() }
             commandServer?.endTurn(on: &self)
             if peers.hasQueued {
-                transport.driver.submit()
+                transport.driver.submitQueuedSends()
                 wakeClusterThread()
             }
             giveMemoryBack(hasSpareFrames: streamServer.endTurn(on: &self))
@@ -268,7 +268,7 @@ public import Wire
         var timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         if scheduling.isActive { timeout = earlier(timeout, schedulingWaitMs()) }
         guard shardCount > 1 else { return timeout }
-        nodeState.wakeFlags[number].fallAsleep()
+        nodeState.wakeFlags[number].markAsleep()
         for from in 0..<shardCount where from != number {
             if !nodeState.mailboxes[from * shardCount + number].reader.isEmpty {
                 return 0
@@ -310,7 +310,7 @@ public import Wire
             transport.acceptRetryMs = nil
             for listener in 0..<Transport.listenersMax where transport.isAccepting {
                 let fd = transport.listenerFDs[listener]
-                if fd >= 0 { transport.driver.accept(listener: UInt32(listener), fd: fd) }
+                if fd >= 0 { transport.driver.startAccepting(listener: UInt32(listener), fd: fd) }
             }
         }
         if transport.claims.arePending { settleClaims() }
@@ -379,8 +379,8 @@ public import Wire
             return
         }
         guard turn.nowMs >= due else { return }
-        let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
-        let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
+        let buffersLeft = transport.driver.releaseUnusedMemory(limit: Self.releasedPerTurnMax)
+        let blocksLeft = transport.pool.releaseUnusedMemory(limit: Self.releasedPerTurnMax)
         let framesLeft = streamServer.releaseMemory(most: Self.releasedPerTurnMax * 4, on: &self)
         if buffersLeft || blocksLeft || framesLeft {
             transport.giveBackDueMs = turn.nowMs + 1
@@ -391,11 +391,11 @@ public import Wire
         transport.giveBackDueMs = hasMore ? turn.nowMs + Self.giveBackAfterMs : nil
         guard transport.freedFrames > 0 else { return }
         transport.freedFrames = 0
-        Memory.giveBackFreed()
+        Memory.trimHeap()
     }
 
     private var mayGiveBack: Bool {
-        transport.driver.mayGiveBack || transport.pool.mayGiveBack
+        transport.driver.hasUnusedMemory || transport.pool.hasUnusedMemory
 
     }
 

@@ -19,15 +19,15 @@ package enum ShardMemory {
 
     /// What the shards leave of the machine; nil: its memory is not known.
     package static func bytesLeft(shards: Int) -> Int? {
-        Memory.available().map { max(0, $0 - bytes(shards: shards)) }
+        Memory.availableBytes().map { max(0, $0 - bytes(shards: shards)) }
     }
 
     /// The value of `--shards`, or its default.
     package static func shardCount(_ configuration: Configuration) throws(SystemError) -> Int {
-        let machine = Memory.available() ?? .max
+        let machine = Memory.availableBytes() ?? .max
         guard let asked = configuration.shards else {
             let byRecords = (configuration.memoryBytesMax ?? .max) / defaultRecordBytesMin
-            return count(upTo: min(CPU.available(), byRecords), in: machine / defaultPart)
+            return count(upTo: min(CPU.availableCount(), byRecords), in: machine / defaultPart)
         }
         // A limit that is not given shrinks by itself. One that is given may exceed the machine.
         let promised = (configuration.memoryBytesMax ?? 0) + (configuration.clientBytesMax ?? 0)

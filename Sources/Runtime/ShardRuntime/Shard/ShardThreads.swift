@@ -70,8 +70,8 @@ package struct ShardStart: @unchecked Sendable {
             let driver =
                 switch choice {
                 case .uring(let features):
-                    try Driver.uring(limits: limits, features: features, waker: waker)
-                case .epoll: try Driver.epoll(limits: limits, waker: waker)
+                    try Driver.makeUring(limits: limits, features: features, waker: waker)
+                case .epoll: try Driver.makeEpoll(limits: limits, waker: waker)
                 }
             defer { unsafe driver.destroy() }
             var shard = try Shard.make(self, driver: driver)

@@ -21,7 +21,7 @@ public struct Turn {
     var isIdle = false
     /// How many steps are in progress, one inside the other.
     var stepDepth: UInt8 = 0
-    /// In a busy turn: the start of the time that no payer has been charged for yet.
+    /// In a busy turn: the start of the time that no tenant has been charged for yet.
     var stepStartNs: UInt64 = 0
     /// New work is refused for memory (see `Checks`), or the node is not fit to serve.
     public internal(set) var isRestricted = false

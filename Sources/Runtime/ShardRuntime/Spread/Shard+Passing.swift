@@ -16,7 +16,7 @@ package final class Passing {
         let caller: Caller
         let isWrite: Bool
 
-        var payer: Payer { Payer(caller) }
+        var payer: Tenant { Tenant(caller) }
         /// The owner whose quota the reply may show.
         var quotaOwner: UInt32 { caller.principal.rawValue }
     }

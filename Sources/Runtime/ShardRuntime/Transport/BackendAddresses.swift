@@ -10,20 +10,20 @@ package final class BackendAddresses: Sendable {
 
     private let path: String
     /// The latest is last.
-    private let list: Guarded<[Payer]>
-    private let saved: Set<Payer>
+    private let list: Guarded<[Tenant]>
+    private let saved: Set<Tenant>
 
     init(directory: String) {
         path = directory + "/backend-addresses"
-        let lines = (FileBytes.text(path) ?? "").split(separator: "\n").suffix(Self.countMax)
-        let addresses = lines.compactMap { UInt64($0, radix: 16) }.map(Payer.address)
+        let lines = (FileBytes.readText(path) ?? "").split(separator: "\n").suffix(Self.countMax)
+        let addresses = lines.compactMap { UInt64($0, radix: 16) }.map(Tenant.address)
         list = Guarded(addresses)
         saved = Set(addresses)
     }
 
-    func contains(_ address: Payer) -> Bool { list.withLock { $0.contains(address) } }
+    func contains(_ address: Tenant) -> Bool { list.withLock { $0.contains(address) } }
 
-    func insert(_ address: Payer) {
+    func insert(_ address: Tenant) {
         list.withLock { list in
             list.removeAll { $0 == address }
             list.append(address)

@@ -34,7 +34,7 @@ package final class Certificates: Sendable {
     var context: TLSContext { state.withLock { $0.context } }
 
     /// When the certificate expires, in seconds since 1970.
-    var endsS: Int64 { state.withLock { $0.loaded.identity.endsS } }
+    var endsS: Int64 { state.withLock { $0.loaded.identity.notAfterS } }
 
     /// nil: no certificate was given.
     package static func open(_ configuration: Configuration, log: Logger) throws(CertificateFailure)
@@ -52,7 +52,7 @@ package final class Certificates: Sendable {
         let files = source.fileStates()
         let loaded = try source.load()
         let context = try loaded.context(tickets)
-        let endsS = loaded.identity.endsS
+        let endsS = loaded.identity.notAfterS
         let nowS = Int64(time(nil))
         state = Guarded(
             State(
@@ -76,7 +76,7 @@ package final class Certificates: Sendable {
     private func renewTicketKey(nowS: Int64) {
         let before = state.withLock { $0 }
         guard nowS - before.ticketsRenewedS >= Self.ticketKeyS else { return }
-        let tickets = before.tickets.renewed(random: Randomness.bytes(TicketKeys.randomBytesCount))
+        let tickets = before.tickets.rotated(random: Randomness.bytes(TicketKeys.randomBytesCount))
         guard let context = try? before.loaded.context(tickets) else { return }
         state.withLock {
             $0.context = context
@@ -94,7 +94,7 @@ package final class Certificates: Sendable {
                 $0.loaded = loaded
                 $0.files = files
             }
-            let days = Int((loaded.identity.endsS - nowS) / 86_400)
+            let days = Int((loaded.identity.notAfterS - nowS) / 86_400)
             log.info("certificate loaded", ("certificate", source.name), ("days_left", days))
         } catch {
             // While the two files are being replaced, the key may not match the certificate. The
@@ -108,14 +108,14 @@ package final class Certificates: Sendable {
 
     private func reportExpiry(nowS: Int64) {
         let (beginsS, endsS) = state.withLock {
-            ($0.loaded.identity.beginsS, $0.loaded.identity.endsS)
+            ($0.loaded.identity.notBeforeS, $0.loaded.identity.notAfterS)
         }
         let leftS = endsS - nowS
         guard leftS <= 0 || leftS < (endsS - beginsS) / Self.lastPart else {
-            return problems.end(.certificateExpiring)
+            return problems.clear(.certificateExpiring)
         }
         let left = leftS < 2 * 86_400 ? "\(leftS / 3600) h" : "\(leftS / 86_400) days"
-        problems.begin(
+        problems.raise(
             .certificateExpiring,
             leftS > 0 ? "The certificate expires in \(left)." : "The certificate has expired.")
     }
@@ -206,12 +206,12 @@ private struct Source: Sendable {
             let chain = try read(certificate, "--tls-cert")
             let secret = try read(key, "--tls-key")
             identity = try named("--tls-cert \(certificate)") { () throws(TLSFailure) in
-                try TLSIdentity.pem(certificates: chain, key: secret)
+                try TLSIdentity.fromPEM(certificates: chain, key: secret)
             }
         case .pkcs12(let file, let password):
             let bytes = try read(file, "--tls-p12")
             identity = try named("--tls-p12 \(file)") { () throws(TLSFailure) in
-                try TLSIdentity.pkcs12(bytes, password: password)
+                try TLSIdentity.fromPKCS12(bytes, password: password)
             }
         }
         var authorities: [UInt8]?

@@ -10,7 +10,7 @@ import Wire
 ///
 /// Each piece is a chunk of the body (RFC 9112 7.1).
 final class CodedPart {
-    private let reply: CodedReply
+    private let reply: CompressedReply
     private let clientMemory: ClientMemory
     private var at: Int
     private let end: Int
@@ -19,7 +19,7 @@ final class CodedPart {
     private(set) var chunk: OwnedBytes?
 
     init(
-        _ range: Range<Int>, of reply: CodedReply, endsReply: Bool,
+        _ range: Range<Int>, of reply: CompressedReply, endsReply: Bool,
         countedIn clientMemory: ClientMemory
     ) {
         self.reply = reply
@@ -48,10 +48,10 @@ final class CodedPart {
         let room = unsafe OwnedBytes(uninitializedCount: chunkBytes)
         chunk = room
         var writer = unsafe ByteWriter(room.start, capacity: chunkBytes)
-        HTTPChunkWriter.head(piece.count, into: &writer)
+        HTTPChunkWriter.writeChunkHead(piece.count, into: &writer)
         unsafe writer.write(piece)
         writer.writeLineEnd()
-        if isLast { HTTPChunkWriter.last(into: &writer) }
+        if isLast { HTTPChunkWriter.writeLastChunk(into: &writer) }
         return writer.count
     }
 
@@ -78,7 +78,7 @@ extension Shard {
 
     /// Adds a text and the long values in it as a compressed body, or as the next part of one.
     package mutating func append(
-        _ connection: Connection, _ text: LongText, of reply: CodedReply, endsReply: Bool
+        _ connection: Connection, _ text: LongText, of reply: CompressedReply, endsReply: Bool
     ) -> Bool {
         let plain = text.text
         let copy = SharedBytes(plain.count, countedIn: clientMemory) { $0.write(plain.bytes) }

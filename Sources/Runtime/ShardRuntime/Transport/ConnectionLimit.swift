@@ -32,30 +32,30 @@ package struct ConnectionLimit {
         listeners.capacity = capacity - reserve
     }
 
-    mutating func take(_ amount: Int, for payer: Payer, toListen: Bool) -> Bool {
-        toListen ? listeners.take(amount, for: payer) : all.take(amount, for: payer)
+    mutating func take(_ amount: Int, for payer: Tenant, toListen: Bool) -> Bool {
+        toListen ? listeners.tryAcquire(amount, for: payer) : all.tryAcquire(amount, for: payer)
     }
 
-    mutating func stopListening(_ amount: Int, for payer: Payer) {
-        listeners.give(amount, from: payer)
+    mutating func stopListening(_ amount: Int, for payer: Tenant) {
+        listeners.release(amount, from: payer)
     }
 
     mutating func close(_ amount: Int, of bill: Bill) {
-        all.give(amount, from: bill.payer)
+        all.release(amount, from: bill.payer)
         if bill.isListener { stopListening(amount, for: bill.payer) }
     }
 
-    mutating func move(_ amount: Int, of bill: Bill, to payer: Payer) {
+    mutating func move(_ amount: Int, of bill: Bill, to payer: Tenant) {
         close(amount, of: bill)
-        all.hold(amount, for: payer)
-        if bill.isListener { listeners.hold(amount, for: payer) }
+        all.forceAcquire(amount, for: payer)
+        if bill.isListener { listeners.forceAcquire(amount, for: payer) }
     }
 }
 
 /// Who pays for a connection, and for what.
 struct Bill {
     /// The peer's address, until the client has said who it is.
-    var payer = Payer.backend
+    var payer = Tenant.backend
     /// The memory of its TLS and HTTP/2 sessions.
     var sessionBytes: Int32 = 0
     /// False: it was refused, or has given its places back.

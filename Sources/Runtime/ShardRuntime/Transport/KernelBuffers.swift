@@ -6,7 +6,8 @@ import Machine
 package enum KernelBuffers {
     /// The kernel's own verdict. A container can read it, but not `tcp_mem`.
     static var isUnderPressure: Bool {
-        let rows = FileBytes.text("/proc/net/protocols")?.utf8.split(separator: UInt8(ascii: "\n"))
+        let rows = FileBytes.readText("/proc/net/protocols")?.utf8.split(
+            separator: UInt8(ascii: "\n"))
         guard let row = rows?.first(where: { $0.starts(with: "TCP ".utf8) }) else { return false }
         // The columns are protocol, size, sockets, memory and press.
         let press = row.split(separator: UInt8(ascii: " ")).dropFirst(4).first

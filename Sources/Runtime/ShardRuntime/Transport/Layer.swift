@@ -59,7 +59,7 @@ extension Transport {
         switch layers[layer].kind {
         case .secure(let session):
             // A failed TLS session accepts no bytes, and its connection is about to close.
-            guard unsafe session.write(UnsafeRawBufferPointer(start: bytes, count: count)) else {
+            guard unsafe session.encrypt(UnsafeRawBufferPointer(start: bytes, count: count)) else {
                 return true
             }
             layers[layer].sendWaits = true
@@ -67,7 +67,7 @@ extension Transport {
         case .stream:
             let stream = unsafe streams[Int(connection.number)]!
             unsafe stream.send(bytes, count: count)
-            unsafe awaitFrames(of: stream.carrier)
+            unsafe awaitFrames(of: stream.parentConnection)
             return false
         case .guest(let flow):
             flow.post(
@@ -83,45 +83,47 @@ extension Transport {
         switch layers[layer].kind {
         case .secure(let session):
             // TLS `close_notify` must be sent before the socket's sending direction is shut down.
-            session.finish()
+            session.queueCloseNotify()
             layers[layer].finishes = true
             _ = flushEncrypted(connection, layer)
         case .stream:
             let stream = unsafe streams[Int(connection.number)]!
             unsafe stream.finishSending()
-            unsafe awaitFrames(of: stream.carrier)
+            unsafe awaitFrames(of: stream.parentConnection)
         case .guest: awaitFrames(of: connection.number)
         }
     }
 
     mutating func pause(_ connection: Connection) {
         if let stream = unsafe stream(of: connection) {
-            return unsafe stream.pause()
+            return unsafe stream.pauseReceiving()
         }
         if let flow = flow(of: connection) { return flow.isPaused = true }
-        driver.pause(connection.number)
+        driver.pauseReceiving(connection.number)
     }
 
     /// Begins to read from a connection, or resumes that.
     public mutating func receive(_ connection: Connection) {
         if let stream = unsafe stream(of: connection) {
-            unsafe stream.receive()
-            return unsafe awaitFrames(of: stream.carrier)
+            unsafe stream.resumeReceiving()
+            return unsafe awaitFrames(of: stream.parentConnection)
         }
         if let flow = flow(of: connection) {
             flow.isPaused = false
             return awaitFrames(of: connection.number)
         }
-        driver.receive(connection.number)
+        driver.startReceiving(connection.number)
     }
 
-    /// For the connection of a listening socket; see `Driver.awaitClient`.
-    public func awaitClient(_ connection: Connection) { driver.awaitClient(connection.number) }
+    /// For the connection of a listening socket; see `Driver.watchForPendingClient`.
+    public func awaitClient(_ connection: Connection) {
+        driver.watchForPendingClient(connection.number)
+    }
 
     mutating func close(_ connection: Connection) {
         if let stream = unsafe stream(of: connection) {
             unsafe stream.close()
-            return unsafe awaitFrames(of: stream.carrier)
+            return unsafe awaitFrames(of: stream.parentConnection)
         }
         if flow(of: connection) != nil { return awaitFrames(of: connection.number) }
         driver.close(connection.number)
@@ -146,7 +148,7 @@ extension Transport {
     /// stream this is its carrier's socket, and for a guest -1.
     public func fd(of connection: Connection) -> Int32 {
         if let stream = unsafe stream(of: connection) {
-            return unsafe driver.fd(of: stream.carrier)
+            return unsafe driver.fd(of: stream.parentConnection)
         }
         return flow(of: connection) == nil ? driver.fd(of: connection.number) : -1
     }
@@ -185,7 +187,7 @@ extension Transport {
                 to: UInt8.self)
             if connection.flags.contains(.paced) { pacer.countSend(bytes.count) }
             if unsafe driver.send(connection.number, start, count: bytes.count) {
-                session.outputSent()
+                session.didSendOutput()
                 if isLast { hasLeft = true }
             } else {
                 layers[layer].isSending = true
@@ -202,7 +204,7 @@ extension Transport {
     /// Called when the driver has sent encrypted bytes. True: this completed the connection's own send.
     mutating func releaseEncrypted(_ connection: Connection, _ layer: LayerID) -> Bool {
         guard case .secure(let session) = layers[layer].kind else { return false }
-        session.outputSent()
+        session.didSendOutput()
         layers[layer].isSending = false
         let hasLeft = layers[layer].coversSend
         layers[layer].coversSend = false
@@ -231,7 +233,7 @@ extension Transport {
 
     /// The HTTP/2 connection that carries a connection; nil if the connection is no stream.
     package func carrier(of connection: Connection) -> Connection? {
-        unsafe stream(of: connection).map { unsafe self.connection($0.carrier) }
+        unsafe stream(of: connection).map { unsafe self.connection($0.parentConnection) }
     }
 
     /// Queues an HTTP/2 connection that has frames to send or stream events, or a guest. It is

@@ -4,7 +4,7 @@ package import Pools
 ///
 /// A connection needs *credit* for each send. It gets that at once for a short send, from a topic
 /// for that topic's events, or else in its own turn. Connections and topics wait in lanes. The lanes get
-/// equal numbers of bytes, and within a lane the payers take turns.
+/// equal numbers of bytes, and within a lane the tenants take turns.
 package final class Pacer {
     package enum Sender {
         case connection(UInt32)
@@ -29,7 +29,7 @@ package final class Pacer {
 
         init(index: Int) { self.index = index }
 
-        init(_ kind: Kind, _ payer: Payer) {
+        init(_ kind: Kind, _ payer: Tenant) {
             index = 2 * kind.rawValue + (payer == .backend ? 0 : 1)
         }
 
@@ -41,7 +41,7 @@ package final class Pacer {
         /// Of a connection's account.
         var generation: UInt32 = 0
         let sinceNs: UInt64
-        /// It is a backend's, or waits behind nothing of its own payer.
+        /// It is a backend's, or waits behind nothing of its own tenant.
         let isWithinShare: Bool
     }
 
@@ -94,7 +94,7 @@ package final class Pacer {
     }
 
     /// How many of `count` bytes a connection may send now. nil: it waits for its turn.
-    func admit(_ count: Int, of connection: UInt32, for payer: Payer, atNs nowNs: UInt64) -> Int? {
+    func admit(_ count: Int, of connection: UInt32, for payer: Tenant, atNs nowNs: UInt64) -> Int? {
         var account = accounts[Int(connection)]
         defer { accounts[Int(connection)] = account }
         account.wanted = 0
@@ -139,7 +139,7 @@ package final class Pacer {
 
     // MARK: Waiting
 
-    package func add(_ sender: Sender, as kind: Kind, for payer: Payer, atNs nowNs: UInt64) {
+    package func add(_ sender: Sender, as kind: Kind, for payer: Tenant, atNs nowNs: UInt64) {
         let lane = Lane(kind, payer)
         var waiter = Waiter(
             sender: sender, sinceNs: nowNs,
@@ -148,7 +148,7 @@ package final class Pacer {
             waiter.generation = accounts[Int(connection)].generation
         }
         served[lane.index] = max(served[lane.index], lastServed)
-        lanes[lane.index].add(paid: waiter, for: payer)
+        lanes[lane.index].enqueue(alreadyCounted: waiter, for: payer)
     }
 
     /// When `next` has more to give; nil if nobody waits.
@@ -160,7 +160,7 @@ package final class Pacer {
     /// Who may send now, and at most how much. The caller then calls `spend`.
     func next(atNs nowNs: UInt64) -> (sender: Sender, bytes: Int)? {
         while let lane = nextLane, hasBudget(atNs: nowNs) {
-            guard let waiter = lanes[lane.index].next(where: { leave(lane, $0) }) else {
+            guard let waiter = lanes[lane.index].popNext(where: { leave(lane, $0) }) else {
                 continue
             }
             if nowNs > waiter.sinceNs + Self.delayNs {

@@ -38,8 +38,8 @@ extension Shard {
         }
         if listener == ListenerKind.operations.rawValue { connection.flags.insert(.operations) }
         if logsRefusals { connection.flags.insert(.logsRefusals) }
-        transport.driver.open(connection.number, fd: fd)
-        transport.driver.receive(connection.number)
+        transport.driver.adoptSocket(connection.number, fd: fd)
+        transport.driver.startReceiving(connection.number)
         guard let kind = ListenerKind(rawValue: listener), kind.belongsToFeature else { return }
         guard let begin = extensions.listeners[kind] else { return close(connection) }
         begin(connection, &self)
@@ -53,7 +53,7 @@ extension Shard {
             Glibc.close(fd)
             return nil
         }
-        transport.driver.open(connection.number, fd: fd)
+        transport.driver.adoptSocket(connection.number, fd: fd)
         guard !connection.flags.contains(.refused) else {
             close(connection)
             return nil
@@ -113,7 +113,7 @@ extension Shard {
     mutating func acceptStopped(_ listener: UInt32, _ result: Int32) {
         if !transport.isAccepting || result == -ECANCELED { return closeListener(listener) }
         log.warn(
-            "accept paused", ("error", SystemError.text(of: -result)),
+            "accept paused", ("error", SystemError.message(for: -result)),
             ("hint", "the node retries; if it is out of files, raise LimitNOFILE or ulimit -n"))
         transport.acceptRetryMs = turn.nowMs + Self.acceptRetryAfterMs
     }

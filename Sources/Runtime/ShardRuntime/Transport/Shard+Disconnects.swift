@@ -37,7 +37,7 @@ extension Shard {
     @inline(never)
     mutating func settleClaims() {
         guard turn.nowMs >= transport.claims.nextMs else { return }
-        let startNs = Clock.processorNs()
+        let startNs = Clock.threadCPUTimeNs()
         let claims = PoolCounters.allClaims
         transport.claims.seenInAll = claims
         // The largest holder's connections may be on shards that sleep.
@@ -55,7 +55,7 @@ extension Shard {
 
     /// How long to wait after a look at all connections, which began at this processor time.
     static func pauseMs(afterLookSince startNs: UInt64) -> UInt64 {
-        claimsTimePart * (Clock.processorNs() - startNs) / 1_000_000
+        claimsTimePart * (Clock.threadCPUTimeNs() - startNs) / 1_000_000
     }
 
     /// Says for each pool who holds too much, and how much of that each connection holds.
@@ -123,8 +123,8 @@ extension Shard {
         return streamServer.summary(of: stream, on: &self).subscriptionCount
     }
 
-    /// What a client took before its last login is still charged to the payer of that time.
-    private mutating func isCharged(_ connection: Connection, to payer: Payer, in name: PoolName)
+    /// What a client took before its last login is still charged to the tenant of that time.
+    private mutating func isCharged(_ connection: Connection, to payer: Tenant, in name: PoolName)
         -> Bool
     {
         if self.payer(of: connection) == payer { return true }
@@ -138,8 +138,8 @@ extension Shard {
         return transport.carrierMemory[connection.number]?.payer == payer
     }
 
-    /// Closes as large a part of the payer's connections as it must give back. Each shard does that for its own,
-    /// but one that `isAlone` frees the whole amount.
+    /// Closes as large a part of the tenant's connections as it must give back. Each shard does
+    /// that for its own, but one that `isAlone` frees the whole amount.
     private mutating func disconnect(
         _ excess: Pool.Excess?, in name: PoolName, isAlone: Bool = false,
         weight: (inout Shard, Connection) -> Int
@@ -151,7 +151,7 @@ extension Shard {
         // Neighbours in the slots are neighbours in the heap, so whole pages become free.
         for number in transport.connectionNumbers.reversed() {
             let connection = transport.connection(number)
-            guard connection.state != .free, isCharged(connection, to: excess.payer, in: name),
+            guard connection.state != .free, isCharged(connection, to: excess.tenant, in: name),
                 case let own = weight(&self, connection), own > 0
             else { continue }
             total += own
@@ -206,7 +206,7 @@ extension Shard {
     }
 
     /// For the log.
-    private mutating func name(of payer: Payer) -> String {
+    private mutating func name(of payer: Tenant) -> String {
         if let number = payer.principal {
             return principalName(Caller(Principal(rawValue: number)))
         }
@@ -217,7 +217,7 @@ extension Shard {
 
     /// Records come first: when they need the memory of sessions, connections with one are closed.
     mutating func closeSessionsOverLimit() {
-        if transport.claims.hasClosedSessions { Memory.giveBackFreed() }
+        if transport.claims.hasClosedSessions { Memory.trimHeap() }
         transport.claims.hasClosedSessions = false
         guard metrics.counters.sessionBytes > 0 else { return }
         let limit = withLimit(.sessions) { $0.overdraft > 0 ? $0 : nil }
@@ -226,7 +226,7 @@ extension Shard {
         let largest = limit.all.largestHolder.flatMap {
             limit.all.isWithinShare(0, for: $0) ? nil : $0
         }
-        let sparesBackends = limit.all.count - limit.all.held(by: .backend) >= limit.overdraft
+        let sparesBackends = limit.all.count - limit.all.amountHeld(by: .backend) >= limit.overdraft
         var wanted = limit.overdraft / store.shardCount
         var closed = 0
         for number in transport.connectionNumbers.reversed() {
@@ -248,7 +248,8 @@ extension Shard {
 
     // MARK: Buffers
 
-    /// Charges each payer for the buffers that its connections refer to, and returns the bytes of each connection.
+    /// Charges each tenant for the buffers that its connections refer to, and returns the bytes of
+    /// each connection.
     ///
     /// Buffers come and go with every request, and many connections may share one. So they are counted
     /// only while memory is short.
@@ -260,7 +261,7 @@ extension Shard {
             if connection.state != .free { addBuffers(of: connection, to: &count) }
         }
         let ofConnections = count.bytes(frameBytes: streamServer.frameBytes(on: &self))
-        var ofPayers: [Payer: Int] = [:]
+        var ofPayers: [Tenant: Int] = [:]
         for (number, bytes) in ofConnections {
             ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
         }
@@ -365,7 +366,7 @@ extension Shard {
         for number in transport.connectionNumbers {
             let connection = transport.connection(number)
             guard connection.state != .free else { continue }
-            pool.hold(weight(&self, connection), for: payer(of: connection))
+            pool.forceAcquire(weight(&self, connection), for: payer(of: connection))
         }
         let isStuck = min(pool.count, used) >= capacity - capacity / 8
         // The rest is in brief use.

@@ -11,14 +11,14 @@ import Wire
 /// connection's own.
 extension Shard {
     mutating func received(_ connection: Connection, buffer: UInt16, count: Int) {
-        let start = unsafe transport.driver.bytes(ofBuffer: buffer)
+        let start = unsafe transport.driver.address(ofBuffer: buffer)
         let bytes = unsafe UnsafeRawBufferPointer(start: start, count: count).bytes
         if let layer = connection.layer {
             receivedSecured(connection, layer, bytes)
         } else {
             received(connection, bytes)
         }
-        transport.driver.recycle(buffer)
+        transport.driver.recycleBuffer(buffer)
     }
 
     /// Passes bytes from the socket, TLS or HTTP/2 to the protocol.
@@ -157,7 +157,7 @@ extension Shard {
             let block = takeInputBlock()
         {
             connection.input = unsafe Input(
-                base: transport.pool.bytes(of: block), capacity: UInt32(BlockPool.blockBytes),
+                base: transport.pool.address(of: block), capacity: UInt32(BlockPool.blockBytes),
                 block: block)
             return true
         }
@@ -186,18 +186,18 @@ extension Shard {
     /// A block of the pool for bytes that have arrived; nil: input has used up its part of the pool.
     package mutating func takeInputBlock() -> UInt32? {
         guard transport.inputBlocks < transport.pool.capacity / ShardSettings.inputShare,
-            let block = transport.pool.take(mayUseReserve: false)
+            let block = transport.pool.allocate(mayUseReserve: false)
         else { return nil }
         transport.inputBlocks += 1
         return block
     }
 
     package func start(ofInputBlock block: UInt32) -> UnsafeMutablePointer<UInt8> {
-        unsafe transport.pool.bytes(of: block)
+        unsafe transport.pool.address(of: block)
     }
 
     package mutating func releaseInputBlock(_ block: UInt32) {
-        transport.pool.give(block)
+        transport.pool.release(block)
         transport.inputBlocks -= 1
     }
 

@@ -217,7 +217,7 @@ extension Shard {
     @inline(__always)
     mutating func drop(_ number: UInt32) -> UInt32 {
         guard Int(number) >= transport.pool.capacity else {
-            transport.pool.give(number)
+            transport.pool.release(number)
             return 1
         }
         return dropLong(number)
@@ -311,7 +311,7 @@ final class ElementsText {
         // Each use of a property would cost an exclusivity check.
         var at = self.at
         var written = self.written
-        while at < end, writer.hasRoom(headBytesMax) {
+        while at < end, writer.hasCapacity(headBytesMax) {
             let (bytes, next) = unsafe list.element(at: at)
             if written == 0 {
                 writer.write(byte: UInt8(ascii: "$"))

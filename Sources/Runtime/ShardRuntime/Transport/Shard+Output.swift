@@ -38,7 +38,7 @@ extension Shard {
         if !transport.pool.isExhausted { return true }
         guard connection.blockCount == 0 else { return false }
         return transport.hasSocket(connection)
-            ? transport.pool.canTake(mayUseReserve: true) : transport.pool.hasHalfItsReserve
+            ? transport.pool.canAllocate(mayUseReserve: true) : transport.pool.hasHalfReserveFree
     }
 
     @inlinable @inline(__always)
@@ -52,10 +52,11 @@ extension Shard {
 
     @inline(always)
     private mutating func addBlock(_ connection: Connection) -> Bool {
-        guard mayTakeBlock(connection), let block = transport.pool.take(mayUseReserve: true) else {
+        guard mayTakeBlock(connection), let block = transport.pool.allocate(mayUseReserve: true)
+        else {
             return false
         }
-        let start = BlockPool.firstByte(of: block)
+        let start = BlockPool.dataOffset(of: block)
         transport.pool[link: block] = BlockPool.Link(
             next: ConnectionSlot.noBlock, start: start, end: start)
         chain(connection, block, weight: 1)
@@ -101,7 +102,7 @@ extension Shard {
         let last = connection.lastBlock
         let end = Int(transport.pool[link: last].end)
         return unsafe ByteWriter(
-            transport.pool.bytes(of: last) + end, capacity: BlockPool.blockBytes - end)
+            transport.pool.address(of: last) + end, capacity: BlockPool.blockBytes - end)
     }
 
     /// Adds what was written to the reply.
@@ -274,7 +275,7 @@ extension Shard {
             let count = link.end &- link.start
             guard admitSend(connection, count: count) else { return false }
             hasLeft = unsafe transport.sendBytes(
-                connection, UnsafePointer(transport.pool.bytes(of: block) + Int(link.start)),
+                connection, UnsafePointer(transport.pool.address(of: block) + Int(link.start)),
                 count: Int(connection.sendCount))
         } else {
             let (bytes, count) = unsafe nextBytes(ofLong: block, in: connection)

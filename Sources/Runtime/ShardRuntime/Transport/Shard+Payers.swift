@@ -4,11 +4,11 @@ import Machine
 import Monitoring
 public import Pools
 
-/// Charges each connection to its payer, in the node's `ConnectionLimit`s.
+/// Charges each connection to its tenant, in the node's `ConnectionLimit`s.
 extension Shard {
     /// Who is charged for what the connection holds.
     @inline(__always)
-    public mutating func payer(of connection: Connection) -> Payer {
+    public mutating func payer(of connection: Connection) -> Tenant {
         transport.bills[Int(connection.number)].payer
     }
 
@@ -69,7 +69,7 @@ extension Shard {
     }
 
     /// The client of a connection has said who it is.
-    public mutating func setPayer(_ payer: Payer, of connection: Connection) {
+    public mutating func setPayer(_ payer: Tenant, of connection: Connection) {
         let bill = transport.bills[Int(connection.number)]
         guard payer != bill.payer, bill.isCounted else { return }
         if payer == .backend, transport.hasSocket(connection), transport.isSecure(connection) {
@@ -85,7 +85,7 @@ extension Shard {
     }
 
     /// Whether a connection may stay open to listen. If not, the caller refuses and ends it.
-    public mutating func mayListen(_ connection: Connection, as payer: Payer) -> Bool {
+    public mutating func mayListen(_ connection: Connection, as payer: Tenant) -> Bool {
         if transport.bills[Int(connection.number)].isListener { return true }
         guard transport.bills[Int(connection.number)].isCounted else { return false }
         setPayer(payer, of: connection)
@@ -110,12 +110,12 @@ extension Shard {
 
     /// A burst of clients may come faster than the shards settle claims. Then this shard makes room at once.
     private mutating func take(
-        _ amount: Int, of name: PoolName, for payer: Payer, toListen: Bool = false
+        _ amount: Int, of name: PoolName, for payer: Tenant, toListen: Bool = false
     ) -> Bool {
         let excess = withLimit(name) {
-            (toListen ? $0.listeners : $0.all).excess(inWayOf: amount, for: payer)
+            (toListen ? $0.listeners : $0.all).excessToReclaim(blocking: amount, for: payer)
         }
-        if let excess, excess.payer != payer {
+        if let excess, excess.tenant != payer {
             freePlaces(excess, in: name, ofListeners: toListen, isAlone: true)
         }
         return withLimit(name) { $0.take(amount, for: payer, toListen: toListen) }

@@ -8,7 +8,7 @@ public import Storage
 /// Handles the exhaustion of client memory.
 ///
 /// A request for a long value waits a few seconds and is then refused with 503. A stream waits for
-/// its first record until its client leaves. Nobody waits behind another payer who has no room.
+/// its first record until its client leaves. Nobody waits behind another tenant who has no room.
 /// Meanwhile connections with long replies that have stopped reading are closed.
 extension Shard {
     /// The account of the memory that the node holds for clients.
@@ -22,17 +22,17 @@ extension Shard {
 
     /// An empty reservation for a caller's work.
     package func memory(for caller: Caller) -> HeldBytes {
-        HeldBytes(countedIn: clientMemory, for: Payer(caller))
+        HeldBytes(countedIn: clientMemory, for: Tenant(caller))
     }
 
     /// A message about a key of this shard that can't be answered yet.
     package struct RoomWaiter {
         package let message: KeptMessage
         package let from: Int
-        package let payer: Payer
+        package let payer: Tenant
         package let sinceMs: UInt64
 
-        package init(message: KeptMessage, from: Int, payer: Payer, sinceMs: UInt64) {
+        package init(message: KeptMessage, from: Int, payer: Tenant, sinceMs: UInt64) {
             self.message = message
             self.from = from
             self.payer = payer
@@ -97,8 +97,8 @@ extension Shard {
         }
     }
 
-    /// Tries each payer's waiting messages again, in order, until one finds no memory. Payers take
-    /// turns: those that were served move behind the others.
+    /// Tries each tenant's waiting messages again, in order, until one finds no memory. Tenants
+    /// take turns: those that were served move behind the others.
     mutating func resumeRoomWaiters() {
         guard turn.nowMs >= replyMemory.retryMs else { return }
         replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
@@ -109,8 +109,8 @@ extension Shard {
         refuseLateWork()
         let waiters = transport.room.waiters
         transport.room.waiters = []
-        var served = Set<Payer>()
-        var stopped = Set<Payer>()
+        var served = Set<Tenant>()
+        var stopped = Set<Tenant>()
         var isTurnUsed = false
         for waiter in waiters {
             guard !isTurnUsed, !stopped.contains(waiter.payer), mayTakeStep(for: waiter.payer)
@@ -159,7 +159,7 @@ extension Shard {
     }
 
     /// Whether received bytes may be kept.
-    mutating func admitsInput(_ bytes: Int, for payer: Payer) -> Bool {
+    mutating func admitsInput(_ bytes: Int, for payer: Tenant) -> Bool {
         replyMemory.dropUnusedTexts(for: bytes)
         if !clientMemory.hasRoom(bytes + clientMemory.reserveBytes) { replyMemory.callForRoom() }
         return clientMemory.admitsInput(bytes, for: payer)
@@ -167,13 +167,15 @@ extension Shard {
 
     /// Counts memory for a request that is still arriving. Such requests also have a pool of their
     /// own, so that they leave memory for replies.
-    public mutating func reserveBody(_ bytes: Int, for payer: Payer) -> Bool {
+    public mutating func reserveBody(_ bytes: Int, for payer: Tenant) -> Bool {
         guard admitsInput(bytes, for: payer) else { return false }
         // A buffer grows by doubling. The longest value must fit even if the budget is small.
         let oneBodyMax = min(2 * (store.limits.valueBytesMax + 64 * 1024), settings.bodyBudgetBytes)
         let isTaken = nodeState.bodies.withLock { bodies in
-            guard bodies.count + bytes <= oneBodyMax else { return bodies.take(bytes, for: payer) }
-            bodies.hold(bytes, for: payer)
+            guard bodies.count + bytes <= oneBodyMax else {
+                return bodies.tryAcquire(bytes, for: payer)
+            }
+            bodies.forceAcquire(bytes, for: payer)
             return true
         }
         if isTaken { clientMemory.hold(bytes, for: payer) }
@@ -181,15 +183,15 @@ extension Shard {
     }
 
     /// Gives back what `reserveBody` has counted.
-    public func releaseBody(_ bytes: Int, of payer: Payer) {
+    public func releaseBody(_ bytes: Int, of payer: Tenant) {
         nodeState.releaseBody(bytes, of: payer)
     }
 
     /// Closes a connection that is stuck with a long reply, so that others can be answered: at most one
-    /// every few milliseconds. It is that of the payer with the most such connections.
+    /// every few milliseconds. It is that of the tenant with the most such connections.
     mutating func closeMostStalled() {
         guard turn.nowMs >= transport.stalledCheckMs else { return }
-        let startNs = Clock.processorNs()
+        let startNs = Clock.threadCPUTimeNs()
         defer {
             let pauseMs = max(Self.exhaustedRetryMs, Self.pauseMs(afterLookSince: startNs))
             transport.stalledCheckMs = turn.nowMs + pauseMs
@@ -201,7 +203,7 @@ extension Shard {
         let wantsBlocks = transport.pool.isExhausted
         guard wantsBlocks || wantsMemory else { return }
         let name: PoolName = wantsBlocks ? .replyBlocks : .clientMemory
-        var stuck: [Payer: [Connection]] = [:]
+        var stuck: [Tenant: [Connection]] = [:]
         for number in transport.connectionNumbers {
             let connection = transport.connection(number)
             // A connection that has accepted no bytes for a second is stuck; others are merely slow.
@@ -211,7 +213,7 @@ extension Shard {
             else { continue }
             stuck[payer(of: connection), default: []].append(connection)
         }
-        // While one payer holds too much memory, no other loses for it.
+        // While one tenant holds too much memory, no other loses for it.
         if !wantsBlocks, let largest = clientMemory.largestAboveShare {
             stuck = stuck.filter { $0.key == largest }
         }

@@ -47,7 +47,7 @@ extension Shard {
         guard turn.isBusy || connection.flags.contains(.holdsHandshake) else {
             return continueHandshake(connection, with: bytes)
         }
-        postponeHandshake(connection, as: .begunHandshake)
+        postponeHandshake(connection, as: .startedHandshake)
         received(connection, bytes)
     }
 
@@ -60,7 +60,7 @@ extension Shard {
     }
 
     /// A client says who it is only after its handshake.
-    private mutating func handshakePayer(of connection: Connection) -> Payer {
+    private mutating func handshakePayer(of connection: Connection) -> Tenant {
         let payer = payer(of: connection)
         return nodeState.backendAddresses.contains(payer) ? .backend : payer
     }
@@ -94,16 +94,16 @@ extension Shard {
     private mutating func decrypt(
         _ connection: Connection, _ layer: LayerID, _ session: TLSSession, _ bytes: RawSpan
     ) {
-        unsafe session.receive(bytes.unsafeBuffer)
+        unsafe session.feedCiphertext(bytes.unsafeBuffer)
         let room = unsafe transport.plainRoom.memory
         while connection.state == .open {
-            let count = unsafe session.read(into: room)
+            let count = unsafe session.decrypt(into: room)
             if count == 0 { break }
             unsafe received(connection, UnsafeRawBufferPointer(room).bytes.extracting(0..<count))
         }
         // The connection may have closed before all input was consumed. Detach the buffer, which returns
         // to the driver.
-        unsafe session.receive(UnsafeRawBufferPointer(start: nil, count: 0))
+        unsafe session.feedCiphertext(UnsafeRawBufferPointer(start: nil, count: 0))
         guard connection.state == .open else { return }
         if transport.flushEncrypted(connection, layer) { sent(connection, result: 0) }
         switch session.phase {

@@ -100,7 +100,7 @@ package import Wire
         nowMs: UInt64
     ) throws(SystemError) -> Transport {
         let pool = try BlockPool.make(
-            byteCountMax: capacities.blockPoolBytes, furtherLinks: capacities.longParts)
+            byteCountMax: capacities.blockPoolBytes, extraLinks: capacities.longParts)
         let timers = try TimerWheel(capacity: slotCount, nowMs: nowMs)
         let connections = try unsafe ImmortalArray<ConnectionSlot>(zeroes: slotCount)
         let freeSlots = try unsafe ImmortalArray<UInt32>(zeroes: slotCount)

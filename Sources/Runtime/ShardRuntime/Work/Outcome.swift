@@ -157,14 +157,14 @@ public import Wire
         case .json(let text): text.count
         case .text(let text): text.utf8CodeUnitCount
         case .count(let count):
-            #"{"count":}"#.utf8.count + ByteWriter.decimalDigits(of: UInt64(count))
+            #"{"count":}"#.utf8.count + ByteWriter.decimalDigitCount(of: UInt64(count))
         case .offset: #"{"offset":}"#.utf8.count + LogOffset.quotedBytes
         case .logWithOffset(let record, _):
             unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
                 + #","offset":"#.utf8.count + LogOffset.quotedBytes
         case .logWithCount(let record, let count):
             unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
-                + #","after":"#.utf8.count + ByteWriter.decimalDigits(of: UInt64(count))
+                + #","after":"#.utf8.count + ByteWriter.decimalDigitCount(of: UInt64(count))
         case .entries(let page): page.value.byteCount
         case .error(let message): ErrorText.bodyCount(message)
         case .message(let message): unsafe ErrorText.bodyCount(message.bytes)
@@ -234,7 +234,7 @@ public import Wire
     private static let replicasName: StaticString = ",\"replicas\":"
 
     @unsafe var byteCount: Int {
-        unsafe Self.opening.utf8CodeUnitCount + LooseText.byteCount(key.bytes)
+        unsafe Self.opening.utf8CodeUnitCount + LossyJSONString.encodedCount(key.bytes)
             + Self.middle.utf8CodeUnitCount + node.count + Self.replicasName.utf8CodeUnitCount
             + "0}".utf8.count
     }
@@ -244,7 +244,7 @@ public import Wire
     @unsafe func write(replicas: Int = 0, into writer: inout ByteWriter) {
         invariant(replicas < 10, "byteCount leaves room for one digit")
         writer.write(Self.opening)
-        unsafe LooseText.write(key.bytes, into: &writer)
+        unsafe LossyJSONString.write(key.bytes, into: &writer)
         writer.write(Self.middle)
         unsafe writer.write(node)
         writer.write(Self.replicasName)

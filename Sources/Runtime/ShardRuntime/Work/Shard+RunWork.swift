@@ -55,7 +55,7 @@ extension Shard {
 
         // The reply contains the record, so there must be memory for it before anything is written.
         if work.valueCount > ReplyMemory.inlineBytesMax,
-            !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.caller))
+            !clientMemory.admitsReply(to: work.valueCount, for: Tenant(work.caller))
         {
             replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
@@ -258,7 +258,7 @@ extension Shard {
             )
         }
         if unsafe record.mayBeLongText { unsafe replyMemory.countRendering(record.valueCount) }
-        let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value.bytes)
+        let most = unsafe JSONMergePatch.resultBytesMax(patch: patch, target: record.value.bytes)
         return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) {
             [command] room in
             unsafe merge(patch, into: record, command, room: room)

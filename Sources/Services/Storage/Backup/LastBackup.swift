@@ -37,7 +37,7 @@ public final class LastBackup: Sendable {
     private func expectNext(afterS lastS: Int) {
         time.withLock { $0 = lastS }
         let ageMs = UInt64(clamping: Int(Clock.wallMs() / 1000) - lastS) * 1000
-        problems.begin(
+        problems.raise(
             .backupOverdue, "The last backup of this node is more than two days old.",
             afterMs: Self.overdueMs - min(ageMs, Self.overdueMs))
     }

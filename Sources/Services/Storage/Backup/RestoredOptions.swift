@@ -12,7 +12,7 @@ public enum RestoredOptions {
     public static let required: [SharedOption] = [.tableRead, .tableWrite, .consistency]
 
     public static func contents(_ rules: [String]) -> [UInt8] {
-        let starts = SharedOption.allCases.map { $0.rule("") }
+        let starts = SharedOption.allCases.map { $0.rule(forValue: "") }
         return rules.filter { starts.contains(where: $0.hasPrefix) }.flatMap { ($0 + "\n").utf8 }
     }
 
@@ -34,12 +34,12 @@ public enum RestoredOptions {
     public static func apply(
         _ disk: FileDisk, in directory: String, to configuration: inout Configuration
     ) throws(LoadFailure) {
-        for rule in try read(disk, in: directory) where !configuration.setDefault(rule) {
+        for rule in try read(disk, in: directory) where !configuration.applyRuleAsDefault(rule) {
             throw LoadFailure(
                 "\(directory)/\(FileNames.options) has a line that this version does not know, for "
                     + "\(rule.prefix { $0 != " " }); correct it, or update Needletail")
         }
-        if let conflict = configuration.contradiction() {
+        if let conflict = configuration.findConflict() {
             throw LoadFailure("with \(directory)/\(FileNames.options): \(conflict)")
         }
     }

@@ -26,7 +26,7 @@ public enum DiskTrouble: UInt64 {
             case .stuck: "The journal can't grow, so writes are refused. Reads still work."
             case .failed: "The disk reported an error. The node refuses writes until a restart."
             }
-        problems.begin(
+        problems.raise(
             .diskRefusesWrites, message, source: shard,
             forMs: trouble == nil ? Problem.recentMs : nil)
     }

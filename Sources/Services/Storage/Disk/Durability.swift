@@ -50,7 +50,7 @@ public struct Durability: @unchecked Sendable {
         // them. If a step has to wait for a shard's turn on a single processor, the disk is idle.
         // So these threads run promptly.
         let workers = try WorkerPool.start(
-            name: "disk", threads: wakers.count + 1, queuedJobsMax: jobsMax, turns: .promptly)
+            name: "disk", threads: wakers.count + 1, queuedJobsMax: jobsMax, policy: .urgent)
         return Durability(
             disk: disk, policy: configuration.fsync,
             snapshotAfterBytes: UInt64(configuration.snapshotAfterBytes),
@@ -81,7 +81,7 @@ public struct Durability: @unchecked Sendable {
         do throws(SystemError) {
             worker = try WorkerPool.start(
                 name: "snapshot", threads: 1, queuedJobsMax: Self.snapshotJobsMax,
-                turns: .inBackground)
+                policy: .background)
         } catch {
             throw LoadFailure("\(error)")
         }

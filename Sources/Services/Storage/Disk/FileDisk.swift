@@ -122,7 +122,7 @@ public struct FileDisk: Disk {
         // write, and a second call would report success.
         guard fdatasync(file.number) == 0 else { throw DiskFailure(.sync, "", errno: errno) }
         // Syncing a deleted file succeeds, but its data is lost.
-        guard FileName.isThere(file.number) else {
+        guard OpenFile.isLinked(file.number) else {
             throw DiskFailure(.sync, "", errno: ENOENT)
         }
     }

@@ -26,7 +26,7 @@ struct JobInbox<Work: BackgroundJob>: Sendable {
         let job = unsafe Job(inbox: inbox) {
             unsafe $0.assumingMemoryBound(to: Envelope.self).pointee.work.run()
         }
-        let envelope = Envelope.Place.allocate(capacity: 1)
+        let envelope = Envelope.Pointer.allocate(capacity: 1)
         unsafe envelope.initialize(to: Envelope(job: job, work: work))
         if unsafe workers.submit(Envelope.asJob(envelope)) { return true }
         unsafe Envelope.free(envelope)
@@ -39,7 +39,7 @@ struct JobInbox<Work: BackgroundJob>: Sendable {
         var next = unsafe inbox.drain()
         while let job = unsafe next {
             unsafe next = job.pointee.next
-            let envelope = unsafe Envelope.of(job)
+            let envelope = unsafe Envelope.pointer(from: job)
             unsafe returned.append(unsafeDowncast(envelope.pointee.work, to: Work.self))
             unsafe Envelope.free(envelope)
         }

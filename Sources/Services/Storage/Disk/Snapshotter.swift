@@ -117,7 +117,7 @@ public final class Snapshotter: @unchecked Sendable {
     /// Call under the lock, so that a late call can't follow the end of the snapshot.
     private func noteProgress(_ state: State) {
         guard state.run != nil else { return }
-        problems.begin(
+        problems.raise(
             .snapshotStalled, "The snapshot has made no progress for 30 s, so the journal grows.",
             afterMs: Problem.stallMs)
         if state.isBackupWaiting || state.run?.backup != nil, state.backup != nil {
@@ -128,7 +128,7 @@ public final class Snapshotter: @unchecked Sendable {
     // MARK: Backups
 
     private static func noteBackupProgress() {
-        problems.begin(
+        problems.raise(
             .backupStalled, "A backup has made no progress for 30 s.", afterMs: Problem.stallMs)
     }
 
@@ -151,7 +151,7 @@ public final class Snapshotter: @unchecked Sendable {
             guard $0.backup === backup else { return }
             $0.backup = nil
             $0.isBackupWaiting = false
-            problems.end(.backupStalled)
+            problems.clear(.backupStalled)
         }
     }
 
@@ -251,8 +251,8 @@ public final class Snapshotter: @unchecked Sendable {
         count(then: .syncing)
     }
 
-    /// Called when a shard's journal is synced up to its `end`. With `journalFailure` the journal's content is
-    /// unknown, so the snapshot fails.
+    /// Called when a shard's journal is synced up to its `clear`. With `journalFailure` the
+    /// journal's content is unknown, so the snapshot fails.
     func synced(journalFailure: DiskFailure?) {
         let isLast = state.withLock { state in
             if let journalFailure { state.run?.failure = journalFailure }
@@ -322,7 +322,7 @@ public final class Snapshotter: @unchecked Sendable {
         let isFirst = file.footer.records == 0
         // The code that begins a snapshot has run by now and is not needed again soon, so its
         // memory pages are released. This happens only once per snapshot.
-        defer { if isFirst { StartupPages.forget() } }
+        defer { if isFirst { StartupPages.release() } }
         do throws(DiskFailure) {
             try file.add(rows)
         } catch {
@@ -350,7 +350,7 @@ public final class Snapshotter: @unchecked Sendable {
     }
 
     private func finish() {
-        defer { StartupPages.forget() }
+        defer { StartupPages.release() }
         let nowMs = Clock.monotonicMs()
         guard let run = state.withLock({ $0.run }) else { return }
         var failure = run.failure
@@ -397,8 +397,8 @@ public final class Snapshotter: @unchecked Sendable {
                 state.retryMs = nowMs + Self.retryAfterMs
             }
             state.run = nil
-            problems.end(.snapshotStalled)
-            problems.set(
+            problems.clear(.snapshotStalled)
+            problems.raiseOrClear(
                 .snapshotFailed,
                 state.metrics.lastFailed ? "The last snapshot was not written." : nil)
             // Under the lock, so that this cannot overwrite the stage of the next snapshot.

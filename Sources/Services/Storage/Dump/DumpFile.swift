@@ -62,7 +62,7 @@ public struct DumpFile {
         let code = errno
         throw LoadFailure(
             "some of \(path) can't be imported, and the file can't be kept as \(other): "
-                + "\(SystemError.text(of: code)); move it away and import it with 'needletail import'"
+                + "\(SystemError.message(for: code)); move it away and import it with 'needletail import'"
         )
     }
 
@@ -78,6 +78,6 @@ public struct DumpFile {
     }
 
     private func failure(_ call: String, _ code: Int32) -> LoadFailure {
-        LoadFailure("cannot \(call) \(path): \(SystemError.text(of: code))")
+        LoadFailure("cannot \(call) \(path): \(SystemError.message(for: code))")
     }
 }

@@ -206,7 +206,7 @@ public struct DumpImport {
             return (.set, bytes)
         case .hash(let parts, let endsMs):
             var fields = MemberBuffer()
-            fields.begin(.hash, seed: Randomness.word())
+            fields.begin(.hash, seed: Randomness.uint64())
             for place in 0..<parts.count / 2 {
                 let endMs = endsMs.isEmpty ? 0 : endsMs[place]
                 let name = parts[2 * place]
@@ -229,7 +229,7 @@ public struct DumpImport {
         _ kind: ValueKind, _ fill: ((RawSpan, Double) -> Void) -> Void
     ) -> [UInt8] {
         var members = MemberBuffer()
-        members.begin(kind, seed: Randomness.word())
+        members.begin(kind, seed: Randomness.uint64())
         fill { name, score in
             members.put(name, score: score)
         }
@@ -260,8 +260,8 @@ extension SnapshotFile {
     /// The snapshot of a new node with one shard.
     public static func ofNewNode(_ disk: FileDisk) throws(DiskFailure) -> SnapshotFile {
         let epoch = Epoch(
-            node: NodeID(high: Randomness.word(), low: Randomness.word()), number: 1,
-            salt: Randomness.word(), shards: 1)
+            node: NodeID(high: Randomness.uint64(), low: Randomness.uint64()), number: 1,
+            salt: Randomness.uint64(), shards: 1)
         return try SnapshotFile(disk, SnapshotHeader(epoch: epoch, number: 1, starts: [0]))
     }
 

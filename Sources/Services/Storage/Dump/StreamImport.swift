@@ -77,7 +77,7 @@ struct StreamImport: ~Copyable {
     private let nowMs: Int64
 
     init(nowMs: Int64) throws(LoadFailure) {
-        guard let made = try? Keyspace.make(Keyspace.Settings(seed: Randomness.word())) else {
+        guard let made = try? Keyspace.make(Keyspace.Settings(seed: Randomness.uint64())) else {
             throw LoadFailure("there is no address space for an import: raise ulimit -v")
         }
         keyspace = made

@@ -42,7 +42,7 @@ public struct HookedChange {
     }
 
     /// A record does not say whether its owner is a backend, so every owner has a user's share.
-    var payer: Payer { .user(owner.rawValue) }
+    var payer: Tenant { .user(owner.rawValue) }
 
     /// A scan for the changes since this time finds all of this one.
     public var sinceMs: Int64 { min((expiry ?? stamp).milliseconds, entries?.firstMs ?? .max) }
@@ -68,8 +68,8 @@ public struct HookedChanges {
         let bytes = Self.changeBytes + change.key.count
         pool.capacity = bytesMax
         if change.isFound || change.table == ReservedTable.hooks {
-            pool.hold(bytes, for: change.payer)
-        } else if !pool.take(bytes, for: change.payer) {
+            pool.forceAcquire(bytes, for: change.payer)
+        } else if !pool.tryAcquire(bytes, for: change.payer) {
             missed[change.owner] = min(change.sinceMs, missed[change.owner] ?? .max)
             return
         }
@@ -78,7 +78,7 @@ public struct HookedChanges {
 
     public mutating func removeFirst() {
         let change = changes.removeFirst()
-        pool.give(Self.changeBytes + change.key.count, from: change.payer)
+        pool.release(Self.changeBytes + change.key.count, from: change.payer)
         if changes.isEmpty { changes = [] }
     }
 }

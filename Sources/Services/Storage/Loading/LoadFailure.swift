@@ -17,7 +17,7 @@ public struct LoadFailure: Error, CustomStringConvertible {
     public init(_ failure: DiskFailure, in directory: String) {
         let path = failure.path.isEmpty ? directory : "\(directory)/\(failure.path)"
         self.init(
-            "cannot \(failure.call.rawValue) \(path): \(SystemError.text(of: failure.errno)); "
+            "cannot \(failure.call.rawValue) \(path): \(SystemError.message(for: failure.errno)); "
                 + "check the disk and the permissions of the directory")
     }
 }

@@ -80,8 +80,12 @@ public struct Loading: Sendable {
         // second pass does not evict what they protect.
         var second = self
         for rule in loaders.flatMap({ $0.value.found.rules }) {
-            if rule == SharedOption.eviction.rule("lru") { second.keyspace.eviction = .lru }
-            if rule == SharedOption.eviction.rule("none") { second.keyspace.eviction = .none }
+            if rule == SharedOption.eviction.rule(forValue: "lru") {
+                second.keyspace.eviction = .lru
+            }
+            if rule == SharedOption.eviction.rule(forValue: "none") {
+                second.keyspace.eviction = .none
+            }
         }
         let evicts = second.keyspace.eviction == .lru
         if loaders.contains(where: { $0.value.mayHaveLost(ifEvicting: evicts) }) {

@@ -22,9 +22,9 @@ public final class RunFiles: Sendable {
         _ disk: FileDisk, after recovery: Recovery, _ verdicts: [[JournalSource.Verdict]],
         shards: Int, zeroed isZeroed: Bool
     ) {
-        let node = recovery.node ?? NodeID(high: Randomness.word(), low: Randomness.word())
+        let node = recovery.node ?? NodeID(high: Randomness.uint64(), low: Randomness.uint64())
         epoch = Epoch(
-            node: node, number: recovery.nextEpoch, salt: Randomness.word(), shards: shards)
+            node: node, number: recovery.nextEpoch, salt: Randomness.uint64(), shards: shards)
         manifest = recovery.manifest(verdicts, beginning: epoch)
         self.disk = disk
         earlier = Guarded((recovery, verdicts))

@@ -189,7 +189,7 @@ public struct ShardLoader: ~Copyable {
                 return
             }
             if let (option, value) = SharedOption.stored(key, value) {
-                return loader.found.rules.append(option.rule(value))
+                return loader.found.rules.append(option.rule(forValue: value))
             }
             guard let settings = loader.parseSettings(Array(value)),
                 let table = loader.registry.number(

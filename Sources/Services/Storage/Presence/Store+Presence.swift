@@ -46,7 +46,7 @@ extension Store {
         let bytes = Presence.ownBytes + name.key.count + terms.value.count
         guard events.presences[hash]?.held == nil else { return true }
         let user = terms.principal
-        let payer: Payer =
+        let payer: Tenant =
             isTrusted || user == .system || user.isPartOfNode ? .backend : .user(user.rawValue)
         var held = HeldBytes(countedIn: replyMemory.client, keptBy: payer)
         if !held.grow(by: bytes, isNeeded: isNeeded) {

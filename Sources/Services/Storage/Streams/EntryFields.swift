@@ -96,7 +96,7 @@ public struct EntryFields: ~Escapable {
     public var jsonCount: Int {
         var rest = self
         var total = max(2, count + 1)
-        for _ in 0..<count { total += LooseText.byteCount(rest.next()) }
+        for _ in 0..<count { total += LossyJSONString.encodedCount(rest.next()) }
         return total
     }
 
@@ -106,7 +106,7 @@ public struct EntryFields: ~Escapable {
         writer.write(byte: UInt8(ascii: "{"))
         for place in 0..<count {
             if place > 0 { writer.write(byte: UInt8(ascii: place % 2 == 1 ? ":" : ",")) }
-            LooseText.write(rest.next(), into: &writer)
+            LossyJSONString.write(rest.next(), into: &writer)
         }
         writer.write(byte: UInt8(ascii: "}"))
     }

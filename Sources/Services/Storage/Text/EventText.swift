@@ -77,8 +77,8 @@ public import Wire
     @unsafe public var byteCount: Int {
         var count =
             unsafe Self.eventName.utf8CodeUnitCount + word.utf8CodeUnitCount
-            + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table.bytes)
-            + Self.keyName.utf8CodeUnitCount + LooseText.byteCount(key.bytes) + 1
+            + Self.tableName.utf8CodeUnitCount + LossyJSONString.encodedCount(table.bytes)
+            + Self.keyName.utf8CodeUnitCount + LossyJSONString.encodedCount(key.bytes) + 1
         if isInitial { count += Self.initial.utf8CodeUnitCount }
         if unsafe !edits.isEmpty {
             unsafe count +=
@@ -90,7 +90,7 @@ public import Wire
                 Self.valueName.utf8CodeUnitCount
                 + RecordText.byteCount(record, owner: owner.bytes, detail)
         } else {
-            count += Self.versionName.utf8CodeUnitCount + ByteWriter.decimalDigits(of: version)
+            count += Self.versionName.utf8CodeUnitCount + ByteWriter.decimalDigitCount(of: version)
         }
         return count
     }
@@ -102,9 +102,9 @@ public import Wire
         writer.write(Self.eventName)
         writer.write(word)
         writer.write(Self.tableName)
-        unsafe LooseText.write(table.bytes, into: &writer)
+        unsafe LossyJSONString.write(table.bytes, into: &writer)
         writer.write(Self.keyName)
-        unsafe LooseText.write(key.bytes, into: &writer)
+        unsafe LossyJSONString.write(key.bytes, into: &writer)
         if isInitial { writer.write(Self.initial) }
         if unsafe !edits.isEmpty {
             writer.write(Self.changesName)
@@ -120,7 +120,8 @@ public import Wire
         writer.write(byte: 0x7D)
         let written = unsafe UnsafeMutableRawBufferPointer(
             mutating: UnsafeRawBufferPointer(writer.written))
-        unsafe EventStream.flatten(UnsafeMutableRawBufferPointer(rebasing: written[start...]))
+        unsafe EventStream.replaceLineBreaks(
+            in: UnsafeMutableRawBufferPointer(rebasing: written[start...]))
     }
 }
 
@@ -137,7 +138,7 @@ public enum LongEvent {
         writer.write("data: ")
         text(&writer)
         writer.write("\n\n")
-        HTTPChunkWriter.tail(into: &writer)
+        HTTPChunkWriter.writeChunkEnd(into: &writer)
     }
 
     /// The part that a stream of Server-Sent Events sends.

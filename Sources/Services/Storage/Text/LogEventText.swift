@@ -85,8 +85,8 @@ public struct LogEventHead: BitwiseCopyable {
         if logHead.kind == .wake { return 0 }
         let count =
             unsafe Self.eventName.utf8CodeUnitCount + Self.word(logHead.kind).utf8CodeUnitCount
-            + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table.bytes)
-            + Self.keyName.utf8CodeUnitCount + LooseText.byteCount(key.bytes)
+            + Self.tableName.utf8CodeUnitCount + LossyJSONString.encodedCount(table.bytes)
+            + Self.keyName.utf8CodeUnitCount + LossyJSONString.encodedCount(key.bytes)
             + Self.offsetName.utf8CodeUnitCount + LogOffset.quotedBytes + 1
         guard let entry else {
             return logHead.kind == .appended ? count + Self.tooLong.utf8CodeUnitCount : count
@@ -100,9 +100,9 @@ public struct LogEventHead: BitwiseCopyable {
         writer.write(Self.eventName)
         writer.write(Self.word(logHead.kind))
         writer.write(Self.tableName)
-        unsafe LooseText.write(table.bytes, into: &writer)
+        unsafe LossyJSONString.write(table.bytes, into: &writer)
         writer.write(Self.keyName)
-        unsafe LooseText.write(key.bytes, into: &writer)
+        unsafe LossyJSONString.write(key.bytes, into: &writer)
         writer.write(Self.offsetName)
         logHead.after.writeQuoted(into: &writer)
         if let entry {
@@ -132,9 +132,10 @@ extension LogEntry {
             return
         }
         let count = unsafe bytes.count
-        let line = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
+        let line = unsafe UnsafeMutableRawBufferPointer(
+            start: writer.appendUninitialized(count), count: count)
         unsafe line.copyMemory(from: bytes)
-        unsafe EventStream.flatten(line)
+        unsafe EventStream.replaceLineBreaks(in: line)
     }
 }
 
@@ -143,7 +144,7 @@ extension LogOffset {
 
     public func writeQuoted(into writer: inout ByteWriter) {
         writer.write(byte: 0x22)
-        unsafe write(to: writer.reserve(Self.textBytes))
+        unsafe write(to: writer.appendUninitialized(Self.textBytes))
         writer.write(byte: 0x22)
     }
 }

@@ -5,8 +5,8 @@ import Wire
 /// A hash, a set or a sorted set as JSON: an object, an array of strings, an array of
 /// `{"member":"alice","score":1500}` with the lowest score first.
 ///
-/// As in a list, all strings are shown in base64 if one of them is not text. `LooseText` writes the
-/// field names of a hash, as it does keys.
+/// As in a list, all strings are shown in base64 if one of them is not text. `LossyJSONString`
+/// writes the field names of a hash, as it does keys.
 enum MembersText {
     private static let memberName: StaticString = "{\"member\":"
     private static let scoreName: StaticString = ",\"score\":"
@@ -28,7 +28,7 @@ enum MembersText {
                     looseBytes += member.name.count
                 }
                 if looseBytes > looseBytesMax { return }
-                count += LooseText.byteCount(member.name) + 1
+                count += LossyJSONString.encodedCount(member.name) + 1
                 count += stringCount(member.value, isText)
             case .sortedSet:
                 count += memberName.utf8CodeUnitCount + scoreName.utf8CodeUnitCount + 1
@@ -52,7 +52,7 @@ enum MembersText {
             isFirst = false
             switch members.kind {
             case .hash:
-                LooseText.write(member.name, into: &writer)
+                LossyJSONString.write(member.name, into: &writer)
                 writer.write(byte: UInt8(ascii: ":"))
                 writeString(member.value, isText, into: &writer)
             case .sortedSet:
@@ -76,12 +76,12 @@ enum MembersText {
         writer.write(byte: UInt8(ascii: "{"))
         var place = 0
         while let edit = MemberEdits.edit(edits, kind, at: &place) {
-            LooseText.write(edit.member.name, into: &writer)
+            LossyJSONString.write(edit.member.name, into: &writer)
             writer.write(byte: UInt8(ascii: ":"))
             if edit.isRemoval {
                 writer.write(removed)
             } else if kind == .hash {
-                LooseText.write(edit.member.value, into: &writer)
+                LossyJSONString.write(edit.member.value, into: &writer)
             } else if kind == .sortedSet {
                 withScore(edit.member.score) { writer.write($0) }
             } else {
@@ -96,11 +96,11 @@ enum MembersText {
         var count = bracesCount
         var place = 0
         while let edit = MemberEdits.edit(edits, kind, at: &place) {
-            count += LooseText.byteCount(edit.member.name) + 1
+            count += LossyJSONString.encodedCount(edit.member.name) + 1
             if edit.isRemoval {
                 count += removed.utf8CodeUnitCount
             } else if kind == .hash {
-                count += LooseText.byteCount(edit.member.value)
+                count += LossyJSONString.encodedCount(edit.member.value)
             } else if kind == .sortedSet {
                 withScore(edit.member.score) { count += $0.count }
             } else {
@@ -138,7 +138,7 @@ enum MembersText {
     /// JSON has no infinite numbers: they are strings.
     private static func withScore(_ score: Double, _ body: (RawSpan) -> Void) {
         if abs(score) < 0x1p53, score == score.rounded(.towardZero) {
-            return RESPNumber.text(score, body)
+            return RESPNumber.withText(of: score, body)
         }
         guard score.isInfinite else {
             // The shortest digits that give the number back. printf takes several times as long.

@@ -50,23 +50,23 @@ enum PublishedText {
             if message.isJSON {
                 message.value.count
             } else if isText {
-                LooseText.byteCount(message.value)
+                LossyJSONString.encodedCount(message.value)
             } else {
                 Base64.encodedCount(message.value.count, .standard)
             }
         let namesCount =
-            LooseText.byteCount(message.table) + LooseText.byteCount(message.key)
-            + LooseText.byteCount(message.ownerName)
+            LossyJSONString.encodedCount(message.table) + LossyJSONString.encodedCount(message.key)
+            + LossyJSONString.encodedCount(message.ownerName)
         var text = [UInt8](capacity: fixedBytesMax + namesCount + valueCount) { writer in
             writer.write("{\"event\":\"Published\",\"table\":")
-            LooseText.write(message.table, into: &writer)
+            LossyJSONString.write(message.table, into: &writer)
             writer.write(",\"key\":")
-            LooseText.write(message.key, into: &writer)
+            LossyJSONString.write(message.key, into: &writer)
             writer.write(",\"value\":{\"value\":")
             if message.isJSON {
                 writer.write(message.value)
             } else if isText {
-                LooseText.write(message.value, into: &writer)
+                LossyJSONString.write(message.value, into: &writer)
             } else {
                 writer.write("\"")
                 Base64.write(message.value, .standard, into: &writer)
@@ -78,12 +78,12 @@ enum PublishedText {
             if message.ownerName.isEmpty {
                 writer.write("null")
             } else {
-                LooseText.write(message.ownerName, into: &writer)
+                LossyJSONString.write(message.ownerName, into: &writer)
             }
             if !isText { writer.write(",\"encoding\":\"base64\"") }
             writer.write("}}")
         }
-        unsafe text.withUnsafeMutableBytes { unsafe EventStream.flatten($0) }
+        unsafe text.withUnsafeMutableBytes { unsafe EventStream.replaceLineBreaks(in: $0) }
         return text
     }
 }

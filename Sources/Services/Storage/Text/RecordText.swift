@@ -48,9 +48,9 @@ public enum RecordText {
             ? frameCount + valueCount(record) : frameCount - valueName.utf8CodeUnitCount
         if detail == .tooLong { count += tooLong.utf8CodeUnitCount }
         unsafe count +=
-            ByteWriter.decimalDigits(of: record.version)
-            + ByteWriter.decimalDigits(of: UInt64(record.timestamp.magnitude))
-        count += owner.isEmpty ? null.utf8CodeUnitCount : LooseText.byteCount(owner)
+            ByteWriter.decimalDigitCount(of: record.version)
+            + ByteWriter.decimalDigitCount(of: UInt64(record.timestamp.magnitude))
+        count += owner.isEmpty ? null.utf8CodeUnitCount : LossyJSONString.encodedCount(owner)
         let expiresAt = unsafe record.expiresAt
         if expiresAt != 0 {
             count += expiryName.utf8CodeUnitCount + decimalCount(expiresAt)
@@ -76,8 +76,8 @@ public enum RecordText {
         unsafe writer.write(decimal: record.version)
         writer.write(timestampName)
         let time = unsafe record.timestamp.magnitude
-        if DigitText.isTime(time) {
-            unsafe DigitText.writeTime(time, to: writer.reserve(13))
+        if DigitText.hasThirteenDigits(time) {
+            unsafe DigitText.writeTimestamp(time, to: writer.appendUninitialized(13))
         } else {
             writer.write(decimal: time)
         }
@@ -85,7 +85,7 @@ public enum RecordText {
         if owner.isEmpty {
             writer.write(null)
         } else {
-            LooseText.write(owner, into: &writer)
+            LossyJSONString.write(owner, into: &writer)
         }
         let expiresAt = unsafe record.expiresAt
         if expiresAt != 0 {
@@ -108,7 +108,7 @@ public enum RecordText {
     public static func plainByteCount(_ record: Record, ownerCount: Int, versionDigits: Int) -> Int?
     {
         guard unsafe record.kind == .json, unsafe record.expiresAt == 0,
-            unsafe DigitText.isTime(UInt64(bitPattern: record.timestamp))
+            unsafe DigitText.hasThirteenDigits(UInt64(bitPattern: record.timestamp))
         else { return nil }
         return unsafe frameCount &+ record.valueCount &+ ownerCount &+ versionDigits &+ 15
     }
@@ -136,7 +136,7 @@ public enum RecordText {
         unsafe version.write(decimal: record.version)
         unsafe place += version.count
         put(",\"timestamp\":")
-        unsafe DigitText.writeTime(UInt64(bitPattern: record.timestamp), to: place)
+        unsafe DigitText.writeTimestamp(UInt64(bitPattern: record.timestamp), to: place)
         unsafe place += 13
         put(",\"owner\":\"")
         if let from = owner.baseAddress {
@@ -279,6 +279,6 @@ public enum RecordText {
     }
 
     private static func decimalCount(_ number: Int64) -> Int {
-        (number < 0 ? 1 : 0) + ByteWriter.decimalDigits(of: number.magnitude)
+        (number < 0 ? 1 : 0) + ByteWriter.decimalDigitCount(of: number.magnitude)
     }
 }

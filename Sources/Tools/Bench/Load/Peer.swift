@@ -52,7 +52,7 @@ struct Peer: Sendable {
     /// Whether the address is one of this machine's. A tunnel or a proxy may still lead elsewhere.
     var isOnThisMachine: Bool {
         if address.isLoopback { return true }
-        let fd = address.openStream()
+        let fd = address.makeSocket()
         defer { close(fd) }
         return address.with(port: 0).bind(fd)
     }
@@ -94,7 +94,7 @@ struct Peer: Sendable {
     /// A connected socket, by a plain connect(2). `number` chooses the source address. Unless
     /// it `waits`, the socket is non-blocking and may still be connecting.
     func connect(number: Int, waits: Bool = true) throws(SystemError) -> Int32 {
-        let fd = address.openStream()
+        let fd = address.makeSocket()
         guard fd >= 0 else {
             throw SystemError(
                 "socket", errno, hint: "raise ulimit -n, or ask for fewer connections")
@@ -112,7 +112,7 @@ struct Peer: Sendable {
                 throw failed(fd, "bind for")
             }
         }
-        if address.connectStream(fd) { return fd }
+        if address.connect(fd) { return fd }
         if !waits, errno == EINPROGRESS { return fd }
         guard errno == EINTR, Self.isConnected(fd) else { throw failed(fd, "connect to") }
         return fd

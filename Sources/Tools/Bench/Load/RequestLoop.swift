@@ -164,7 +164,7 @@ struct RequestLoop: ~Copyable {
         }
         while true {
             if plan.rate != nil { nowNs = sendDue(nowNs) } else { sendPaced(nowNs) }
-            let batch = unsafe driver.wait(timeoutNs: waitNs(nowNs))
+            let batch = unsafe driver.waitForCompletions(timeoutNs: waitNs(nowNs))
             for place in 0..<batch.count { unsafe act(on: batch[place]) }
             nowNs = Clock.monotonicNs()
             status.progress.store(stats.replied, ordering: .relaxed)
@@ -266,7 +266,7 @@ struct RequestLoop: ~Copyable {
     private mutating func received(_ completion: Completion) {
         let index = Int(completion.index)
         // The driver lends the buffer until it is recycled.
-        let start = unsafe driver.bytes(ofBuffer: completion.buffer)
+        let start = unsafe driver.address(ofBuffer: completion.buffer)
         let bytes = unsafe RawSpan(unsafeBuffer: .init(start: start, count: Int(completion.result)))
         if let secure {
             secure.receive(completion.index, bytes)
@@ -277,7 +277,7 @@ struct RequestLoop: ~Copyable {
         } else if slots[index].state == .open {
             take(index, bytes)
         }
-        driver.recycle(completion.buffer)
+        driver.recycleBuffer(completion.buffer)
     }
 
     private mutating func take(_ index: Int, _ bytes: RawSpan) {
@@ -511,8 +511,8 @@ struct RequestLoop: ~Copyable {
     private mutating func adopt(_ fd: Int32, at index: Int) {
         slots[index] = Slot(state: .open, fd: fd)
         openCount += 1
-        driver.open(UInt32(index), fd: fd)
-        driver.receive(UInt32(index))
+        driver.adoptSocket(UInt32(index), fd: fd)
+        driver.startReceiving(UInt32(index))
     }
 
     /// If the connect fails, the next sweep retries it.

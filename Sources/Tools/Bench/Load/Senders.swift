@@ -9,10 +9,10 @@ struct DriverMaker: Sendable {
 
     init(_ choice: Settings.DriverChoice) throws(SystemError) {
         switch choice {
-        case .auto: self.choice = IOProbe.choose(allowed: .all)
-        case .epoll: self.choice = .epoll(why: "--driver epoll")
+        case .auto: self.choice = IOProbe.chooseDriver(allowed: .all)
+        case .epoll: self.choice = .epoll(reason: "--driver epoll")
         case .uring:
-            let found = IOProbe.choose(allowed: .all)
+            let found = IOProbe.chooseDriver(allowed: .all)
             if case .epoll(let why) = found {
                 throw SystemError("--driver uring", ENOSYS, hint: why)
             }
@@ -31,8 +31,8 @@ struct DriverMaker: Sendable {
         let limits = DriverLimits(socketsMax: sockets)
         switch choice {
         case .uring(let features):
-            return try Driver.uring(limits: limits, features: features, waker: waker)
-        case .epoll: return try Driver.epoll(limits: limits, waker: waker)
+            return try Driver.makeUring(limits: limits, features: features, waker: waker)
+        case .epoll: return try Driver.makeEpoll(limits: limits, waker: waker)
         }
     }
 }

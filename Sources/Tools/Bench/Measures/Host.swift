@@ -37,7 +37,7 @@ enum Host {
     }
 
     /// `/tmp` may be in memory, so the default is another folder.
-    static var temporaryDirectory: String { ProcessFacts.environment("TMPDIR") ?? "/var/tmp" }
+    static var temporaryDirectory: String { SystemInfo.environment("TMPDIR") ?? "/var/tmp" }
 
     /// A file for writing that vanishes when it is closed (`O_TMPFILE`).
     static func openUnnamedFile(in directory: String) -> Int32? {
@@ -47,7 +47,7 @@ enum Host {
     }
 
     private static func value(_ path: String, _ name: String) -> Substring? {
-        let line = FileBytes.text(path)?.split(separator: "\n").first { $0.hasPrefix(name) }
+        let line = FileBytes.readText(path)?.split(separator: "\n").first { $0.hasPrefix(name) }
         return line?.dropFirst(name.count).drop { " \t:".contains($0) }
     }
 }

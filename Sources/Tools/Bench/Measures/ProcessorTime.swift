@@ -8,9 +8,9 @@ struct ProcessorTime: Sendable {
     /// Of the calling thread, since its start.
     static func now() -> ProcessorTime {
         // "RUNNING WAITING TURNS". A kernel without scheduler statistics lacks the file.
-        let fields = FileBytes.text("/proc/thread-self/schedstat")?.split(separator: " ") ?? []
+        let fields = FileBytes.readText("/proc/thread-self/schedstat")?.split(separator: " ") ?? []
         let waitingNs = fields.dropFirst().first.flatMap { UInt64($0) }
-        return ProcessorTime(runningNs: Clock.processorNs(), waitingNs: waitingNs ?? 0)
+        return ProcessorTime(runningNs: Clock.threadCPUTimeNs(), waitingNs: waitingNs ?? 0)
     }
 
     func since(_ start: ProcessorTime) -> ProcessorTime {

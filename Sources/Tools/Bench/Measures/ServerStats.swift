@@ -30,13 +30,13 @@ struct ServerStats: Equatable {
             stats.readGroup(group, withTime: pid == nil)
         }
         stats.machineKernelMemory = kernelMemory(
-            meminfo: FileBytes.text("/proc/meminfo") ?? "",
-            sockstat: FileBytes.text("/proc/net/sockstat") ?? "")
+            meminfo: FileBytes.readText("/proc/meminfo") ?? "",
+            sockstat: FileBytes.readText("/proc/net/sockstat") ?? "")
         return stats
     }
 
     private mutating func readProcess(_ pid: Int) {
-        if let status = FileBytes.text("/proc/\(pid)/status") {
+        if let status = FileBytes.readText("/proc/\(pid)/status") {
             rss = Self.kilobytes("VmRSS:", status)
             rssMax = Self.kilobytes("VmHWM:", status)
             if let own = Self.kilobytes("RssAnon:", status) {
@@ -44,7 +44,7 @@ struct ServerStats: Equatable {
             }
         }
         // The process name in parentheses may contain any character, so parsing begins after it.
-        guard let stat = FileBytes.text("/proc/\(pid)/stat"), let end = stat.lastIndex(of: ")")
+        guard let stat = FileBytes.readText("/proc/\(pid)/stat"), let end = stat.lastIndex(of: ")")
         else { return }
         let fields = stat[stat.index(after: end)...].split(separator: " ")
         let perTick = 1_000_000_000 / UInt64(max(sysconf(Int32(_SC_CLK_TCK)), 1))
@@ -57,16 +57,16 @@ struct ServerStats: Equatable {
     private mutating func readGroup(_ group: String, withTime: Bool) {
         let path = group.hasPrefix("/") ? group : "/" + group
         func number(_ file: String) -> UInt64? {
-            FileBytes.text(file).flatMap { text in UInt64(text.prefix { $0.isNumber }) }
+            FileBytes.readText(file).flatMap { text in UInt64(text.prefix { $0.isNumber }) }
         }
         let second = "/sys/fs/cgroup\(path)"
         if let current = number("\(second)/memory.current") {
             groupMemory = current
-            if let stat = FileBytes.text("\(second)/memory.stat") {
+            if let stat = FileBytes.readText("\(second)/memory.stat") {
                 let parts = ["kernel ", "sock "].compactMap { Self.field($0, stat) }
                 groupKernelMemory = parts.compactMap { UInt64($0) }.reduce(0, +)
             }
-            if withTime, let stat = FileBytes.text("\(second)/cpu.stat") {
+            if withTime, let stat = FileBytes.readText("\(second)/cpu.stat") {
                 userNs = Self.field("user_usec", stat).flatMap { UInt64($0) }.map { $0 * 1000 }
                 systemNs = Self.field("system_usec", stat).flatMap { UInt64($0) }.map { $0 * 1000 }
             }
@@ -87,7 +87,7 @@ struct ServerStats: Equatable {
 
     /// The process's group, unless it is the root, which says nothing about one server.
     private static func memoryGroup(ofProcess pid: Int) -> String? {
-        guard let groups = FileBytes.text("/proc/\(pid)/cgroup") else { return nil }
+        guard let groups = FileBytes.readText("/proc/\(pid)/cgroup") else { return nil }
         for line in groups.split(separator: "\n") {
             let fields = line.split(separator: ":", maxSplits: 2, omittingEmptySubsequences: false)
             guard fields.count == 3, fields[2] != "/" else { continue }

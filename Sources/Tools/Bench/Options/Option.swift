@@ -45,7 +45,9 @@ struct Option: Sendable {
             name, section, "N", "a whole number from \(range.lowerBound) to \(range.upperBound)",
             doc
         ) { text, settings in
-            guard let value = ValueText.whole(text), range.contains(value) else { return false }
+            guard let value = ValueText.parseWholeNumber(text), range.contains(value) else {
+                return false
+            }
             set(value, &settings)
             return true
         }
@@ -320,7 +322,7 @@ struct Option: Sendable {
             "Pin the threads to these CPUs, in order."
         ) { text, settings in
             let pieces = text.split(separator: ",", omittingEmptySubsequences: false)
-            settings.cpus = pieces.compactMap { ValueText.whole(String($0)) }
+            settings.cpus = pieces.compactMap { ValueText.parseWholeNumber(String($0)) }
             return settings.cpus.count == pieces.count
         },
         Option(

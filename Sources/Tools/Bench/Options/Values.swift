@@ -19,7 +19,8 @@ enum Values {
     /// `100`, `4KiB`, `1MiB`, and the same with a bare letter.
     static func bytes(_ text: String) -> Int? {
         let unit = text.drop(while: \.isNumber).lowercased()
-        return ["", "b", "k", "kib", "m", "mib"].contains(unit) ? ValueText.bytes(text) : nil
+        return ["", "b", "k", "kib", "m", "mib"].contains(unit)
+            ? ValueText.parseByteSize(text) : nil
     }
 
     /// Whether the text is valid in a request line or a header: printable, one line, not empty.
@@ -31,7 +32,7 @@ enum Values {
     static func headerName(_ line: String) -> String { line.prefix { $0 != ":" }.lowercased() }
 
     static func port(_ text: some StringProtocol) -> UInt16? {
-        guard let number = ValueText.whole(text), number > 0 else { return nil }
+        guard let number = ValueText.parseWholeNumber(text), number > 0 else { return nil }
         return UInt16(exactly: number)
     }
 

@@ -106,7 +106,7 @@ struct Watch {
     /// The machine's busy CPU seconds, minus those of this process and the server.
     private func strangers(_ server: ServerStats) -> Double {
         guard settings.pid != nil, let ticks = Host.processorTicks() else { return 0 }
-        let oursNs = (server.userNs ?? 0) + (server.systemNs ?? 0) + CPUQuota.usedNs().own
+        let oursNs = (server.userNs ?? 0) + (server.systemNs ?? 0) + CPUQuota.cpuTimeUsedNs().own
         return ticks.busy / Double(max(sysconf(Int32(_SC_CLK_TCK)), 1)) - Double(oursNs) / 1e9
     }
 }
@@ -194,8 +194,8 @@ enum Output {
             throw RunError("\(SystemError("write \(path)", code, hint: hint))")
         }
         guard isRoot, created >= 0,
-            let user = ProcessFacts.environment("SUDO_UID").flatMap({ uid_t($0) }),
-            let group = ProcessFacts.environment("SUDO_GID").flatMap({ gid_t($0) })
+            let user = SystemInfo.environment("SUDO_UID").flatMap({ uid_t($0) }),
+            let group = SystemInfo.environment("SUDO_GID").flatMap({ gid_t($0) })
         else { return }
         if fchown(fd, user, group) != 0 { error("needletail-bench: \(path) belongs to root\n") }
     }

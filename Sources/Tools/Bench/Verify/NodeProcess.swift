@@ -144,7 +144,7 @@ struct NodeProcess {
     }
 
     private var lastWords: String {
-        let lines = (FileBytes.text(logPath) ?? "").split(separator: "\n")
+        let lines = (FileBytes.readText(logPath) ?? "").split(separator: "\n")
         return lines.last.map(String.init) ?? "no output"
     }
 

@@ -20,9 +20,9 @@ public struct CommandArgument: Equatable, Sendable {
     public var isMultiple = false
     public var parts: [CommandArgument] = []
 
-    public static func read(_ syntax: String) -> [CommandArgument] {
+    public static func parse(syntax: String) -> [CommandArgument] {
         var reader = Reader(Array(syntax.utf8))
-        return reader.sequence(isInside: false)
+        return reader.parseSequence(isInside: false)
     }
 
     private struct Reader {
@@ -33,7 +33,7 @@ public struct CommandArgument: Equatable, Sendable {
 
         /// Parses arguments and their alternatives, up to the closing bracket or the end of the
         /// text.
-        mutating func sequence(isInside: Bool) -> [CommandArgument] {
+        mutating func parseSequence(isInside: Bool) -> [CommandArgument] {
             var arguments: [CommandArgument] = []
             while at < text.count, text[at] != UInt8(ascii: "]") {
                 if text[at] == 0x20 {
@@ -42,7 +42,7 @@ public struct CommandArgument: Equatable, Sendable {
                 }
                 if text[at] == UInt8(ascii: "[") {
                     at += 1
-                    let inner = sequence(isInside: true)
+                    let inner = parseSequence(isInside: true)
                     at += 1
                     add(optional: inner, to: &arguments)
                     continue
@@ -53,10 +53,10 @@ public struct CommandArgument: Equatable, Sendable {
                     arguments.append(CommandArgument(name: "...", kind: .pureToken))
                     continue
                 }
-                var choices = [choice()]
+                var choices = [parseChoice()]
                 while at < text.count, text[at] == UInt8(ascii: "|") {
                     at += 1
-                    choices.append(choice())
+                    choices.append(parseChoice())
                 }
                 arguments.append(
                     choices.count == 1
@@ -70,38 +70,38 @@ public struct CommandArgument: Equatable, Sendable {
 
         private var rest: ArraySlice<UInt8> { text[at...] }
 
-        private mutating func word() -> String {
+        private mutating func readToken() -> String {
             let start = at
             while at < text.count, ![0x20, 0x5B, 0x5D, 0x7C].contains(text[at]) { at += 1 }
             return String(decoding: text[start..<at], as: UTF8.self)
         }
 
         /// Parses a keyword, a placeholder, or a keyword with its placeholders.
-        private mutating func choice() -> CommandArgument {
-            let word = word()
-            guard CommandArgument.isToken(word) else {
-                return CommandArgument(name: word, kind: CommandArgument.kind(of: word))
+        private mutating func parseChoice() -> CommandArgument {
+            let token = readToken()
+            guard CommandArgument.isKeyword(token) else {
+                return CommandArgument(name: token, kind: CommandArgument.kind(of: token))
             }
             var names: [String] = []
             while at + 1 < text.count, text[at] == 0x20, text[at + 1] != UInt8(ascii: "[") {
                 let before = at
                 at += 1
-                let next = self.word()
-                if next.isEmpty || CommandArgument.isToken(next) || next == "..." {
+                let next = self.readToken()
+                if next.isEmpty || CommandArgument.isKeyword(next) || next == "..." {
                     at = before
                     break
                 }
                 names.append(next)
             }
             if names.isEmpty {
-                return CommandArgument(name: word.lowercased(), kind: .pureToken, token: word)
+                return CommandArgument(name: token.lowercased(), kind: .pureToken, token: token)
             }
             if names.count == 1 {
                 return CommandArgument(
-                    name: names[0], kind: CommandArgument.kind(of: names[0]), token: word)
+                    name: names[0], kind: CommandArgument.kind(of: names[0]), token: token)
             }
             return CommandArgument(
-                name: word.lowercased(), kind: .block, token: word,
+                name: token.lowercased(), kind: .block, token: token,
                 parts: names.map { CommandArgument(name: $0, kind: CommandArgument.kind(of: $0)) })
         }
 
@@ -135,8 +135,8 @@ public struct CommandArgument: Equatable, Sendable {
         }
     }
 
-    private static func isToken(_ word: String) -> Bool {
-        !word.isEmpty && word.utf8.allSatisfy { (0x41...0x5A).contains($0) || $0 == 0x2D }
+    private static func isKeyword(_ text: String) -> Bool {
+        !text.isEmpty && text.utf8.allSatisfy { (0x41...0x5A).contains($0) || $0 == 0x2D }
     }
 
     private static func name(ofChoice choices: [CommandArgument]) -> String {

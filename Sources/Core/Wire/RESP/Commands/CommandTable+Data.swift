@@ -48,13 +48,13 @@ extension CommandTable {
             .append, 3, [.write, .denyoom, .fast], .one, .string, "2.0.0", "key value",
             "Appends to a string.", "O(N) for a value of N bytes"),
         CommandRow(
-            .strlen, 2, [.readonly, .fast, .walks], .one, .string, "2.2.0", "key",
+            .strlen, 2, [.readonly, .fast, .scansValue], .one, .string, "2.2.0", "key",
             "The length of a value."),
         CommandRow(
-            .getrange, 4, [.readonly, .walks], .one, .string, "2.4.0", "key start end",
+            .getrange, 4, [.readonly, .scansValue], .one, .string, "2.4.0", "key start end",
             "A part of a value.", "O(N) for N bytes returned"),
         CommandRow(
-            .substr, 4, [.readonly, .walks], .one, .string, "1.0.0", "key start end",
+            .substr, 4, [.readonly, .scansValue], .one, .string, "1.0.0", "key start end",
             "A part of a value; the old name of GETRANGE.", "O(N) for N bytes returned"),
         CommandRow(
             .setrange, 4, [.write, .denyoom], .one, .string, "2.2.0", "key offset value",
@@ -115,7 +115,7 @@ extension CommandTable {
             "O(N) for a value of N bytes",
             acrossShards: .move, slices: .members),
         CommandRow(
-            .dump, 2, [.readonly, .walks], .one, .generic, "2.6.0", "key",
+            .dump, 2, [.readonly, .scansValue], .one, .generic, "2.6.0", "key",
             "Serializes a value for RESTORE.", "O(N) for a value of N bytes"),
         CommandRow(
             .restore, -4, [.write, .denyoom, .dangerous], .one, .generic, "2.6.0",
@@ -123,7 +123,7 @@ extension CommandTable {
             "Creates a key from the output of DUMP.", "O(N) for a value of N bytes"),
         CommandRow(
             .randomkey, 1, [.readonly], .none, .generic, "1.0.0", "", "A random key.",
-            acrossShards: .ownSteps),
+            acrossShards: .custom),
         CommandRow(
             .keys, 2, [.readonly, .dangerous], .none, .generic, "1.0.0", "pattern",
             "All keys that match a pattern.", "O(N) for N keys in the database",
@@ -133,7 +133,7 @@ extension CommandTable {
             "cursor [MATCH pattern] [COUNT count] [TYPE type]",
             "Iterates over the keys, a few hundred at a time.",
             "O(1) a call, O(N) for all N keys of the server",
-            acrossShards: .ownSteps),
+            acrossShards: .custom),
         CommandRow(
             .object, -2, [], .none, .generic, "2.2.3", "", "Inspects how a value is stored.",
             "Depends on the subcommand",
@@ -213,33 +213,33 @@ extension CommandTable {
         CommandRow(
             .llen, 2, [.readonly, .fast], .one, .list, "1.0.0", "key", "The length of a list."),
         CommandRow(
-            .lrange, 4, [.readonly, .walks], .one, .list, "1.0.0", "key start stop",
+            .lrange, 4, [.readonly, .scansValue], .one, .list, "1.0.0", "key start stop",
             "A part of a list.",
             "O(S+N) for N elements that begin S from the nearer end",
             slices: .list),
         CommandRow(
-            .lindex, 3, [.readonly, .walks], .one, .list, "1.0.0", "key index",
+            .lindex, 3, [.readonly, .scansValue], .one, .list, "1.0.0", "key index",
             "An element of a list.", "O(N) for an element N from the nearer end",
             slices: .list),
         CommandRow(
-            .lset, 4, [.write, .denyoom, .walks], .one, .list, "1.0.0", "key index element",
+            .lset, 4, [.write, .denyoom, .scansValue], .one, .list, "1.0.0", "key index element",
             "Replaces an element of a list.", "O(N) for a list of N bytes; O(1) at its ends",
             slices: .list),
         CommandRow(
-            .ltrim, 4, [.write, .walks], .one, .list, "1.0.0", "key start stop",
+            .ltrim, 4, [.write, .scansValue], .one, .list, "1.0.0", "key start stop",
             "Trims a list to a range.", "O(N) for N elements removed",
             slices: .list),
         CommandRow(
-            .lrem, 4, [.write, .walks], .one, .list, "1.0.0", "key count element",
+            .lrem, 4, [.write, .scansValue], .one, .list, "1.0.0", "key count element",
             "Removes elements that equal a value.", "O(N) for a list of N elements",
             slices: .list),
         CommandRow(
-            .linsert, 5, [.write, .denyoom, .walks], .one, .list, "2.2.0",
+            .linsert, 5, [.write, .denyoom, .scansValue], .one, .list, "2.2.0",
             "key BEFORE|AFTER pivot element", "Inserts an element before or after another.",
             "O(N) for a list of N elements",
             slices: .list),
         CommandRow(
-            .lpos, -3, [.readonly, .walks], .one, .list, "6.0.6",
+            .lpos, -3, [.readonly, .scansValue], .one, .list, "6.0.6",
             "key element [RANK rank] [COUNT num-matches] [MAXLEN len]",
             "The index of an element in a list.", "O(N) for a list of N elements",
             slices: .list),

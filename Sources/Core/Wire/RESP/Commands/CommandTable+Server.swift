@@ -120,7 +120,7 @@ extension CommandTable {
         CommandRow(
             .client, -2, [], .none, .connection, "2.4.0", "", "Manages connections.",
             "Depends on the subcommand",
-            acrossShards: .ownSteps,
+            acrossShards: .custom,
             subcommands: [
                 CommandRow(
                     sub: "caching", 3, clientFlags, .connection, "6.0.0", "YES|NO",
@@ -217,7 +217,7 @@ extension CommandTable {
         CommandRow(
             .info, -1, [.loading, .stale, .dangerous], .none, .server, "1.0.0",
             "[section [section ...]]", "Server information and statistics.",
-            acrossShards: .ownSteps),
+            acrossShards: .custom),
         CommandRow(
             .config, -2, [], .none, .server, "2.0.0", "", "Reads and changes the configuration.",
             "Depends on the subcommand",

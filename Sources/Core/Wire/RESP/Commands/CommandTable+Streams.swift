@@ -22,7 +22,7 @@ extension CommandTable {
             .xread, -4, [.readonly, .blocking, .movablekeys], .afterStreams, .stream, "5.0.0",
             "[COUNT count] [BLOCK milliseconds] \(readSyntax)",
             "The entries after an id in each stream. It can wait for them.",
-            "O(log N) and O(M) for M entries", acrossShards: .ownSteps),
+            "O(log N) and O(M) for M entries", acrossShards: .custom),
         CommandRow(
             .xtrim, -4, [.write], .one, .stream, "5.0.0", "key \(trimSyntax)",
             "Drops the oldest entries of a stream.", "O(log N)"),
@@ -85,7 +85,7 @@ extension CommandTable {
             .afterStreams, .stream, "5.0.0",
             "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] \(readSyntax)",
             "Delivers new entries to one consumer of a group, or its pending ones again.",
-            "O(log N) for each entry", acrossShards: .ownSteps),
+            "O(log N) for each entry", acrossShards: .custom),
         CommandRow(
             .xack, -4, [.write, .fast], .one, .stream, "5.0.0", "key group id [id ...]",
             "Acknowledges pending entries.", "O(log N) for each id"),
@@ -107,46 +107,46 @@ extension CommandTable {
 }
 
 /// Where the parts of XREAD and XREADGROUP are. The command itself checks their values.
-public struct StreamReadPlaces {
+public struct StreamReadIndices {
     /// Empty if the command is malformed.
     public private(set) var keys = 0..<0
     /// The indices of BLOCK's timeout and of the group's name; 0 if there is none.
     public private(set) var timeout = 0
     public private(set) var group = 0
 
-    public init(_ words: RESPWords) {
-        var place = 1
-        while place + 1 < words.count {
-            let option = words[place]
-            place += 1
-            if option.isOption("streams") {
-                let rest = words.count - place
-                if rest % 2 == 0 { keys = place..<(place + rest / 2) }
+    public init(_ arguments: RESPArguments) {
+        var index = 1
+        while index + 1 < arguments.count {
+            let option = arguments[index]
+            index += 1
+            if option.equalsOption("streams") {
+                let rest = arguments.count - index
+                if rest % 2 == 0 { keys = index..<(index + rest / 2) }
                 return
-            } else if option.isOption("group") {
-                group = place
-                place += 2
-            } else if !option.isOption("noack") {
-                if option.isOption("block") { timeout = place }
-                place += 1
+            } else if option.equalsOption("group") {
+                group = index
+                index += 2
+            } else if !option.equalsOption("noack") {
+                if option.equalsOption("block") { timeout = index }
+                index += 1
             }
         }
     }
 }
 
-extension CommandFacts {
+extension CommandMetadata {
     public var readsStreams: Bool { command == .xread || command == .xreadgroup }
 
-    /// Whether these words may block their client. A read of streams does only with BLOCK.
-    public func blocks(_ words: RESPWords) -> Bool {
-        flags.contains(.blocking) && (!readsStreams || StreamReadPlaces(words).timeout > 0)
+    /// Whether these arguments may block their client. A read of streams does only with BLOCK.
+    public func mayBlock(_ arguments: RESPArguments) -> Bool {
+        flags.contains(.blocking) && (!readsStreams || StreamReadIndices(arguments).timeout > 0)
     }
 
     /// The same command, to be run like any that never blocks.
-    public var unblocking: CommandFacts {
-        CommandFacts(
+    public var nonBlocking: CommandMetadata {
+        CommandMetadata(
             command: command, arity: arity, flags: flags.subtracting(.blocking),
             firstKey: firstKey, lastKey: lastKey, keyStep: keyStep, countAt: countAt,
-            number: number)
+            rowIndex: rowIndex)
     }
 }

@@ -64,7 +64,7 @@ extension CommandTable {
     private static let storeSyntax = " [STORE key] [STOREDIST key]"
     private static let searchCost = "O(N+log(M)) for N members near the area, of M in all"
 
-    static let places: [CommandRow] = [
+    static let geo: [CommandRow] = [
         CommandRow(
             .geoadd, -5, [.write, .denyoom], .one, .geo, "3.2.0",
             "key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]",
@@ -79,30 +79,32 @@ extension CommandTable {
             .geopos, -2, [.readonly], .one, .geo, "3.2.0", "key [member [member ...]]",
             "Longitude and latitude of locations.", "O(1) for each location"),
         CommandRow(
-            .geosearch, -7, [.readonly, .walks], .one, .geo, "6.2.0",
+            .geosearch, -7, [.readonly, .scansValue], .one, .geo, "6.2.0",
             "key " + searchSyntax + " [WITHCOORD] [WITHDIST] [WITHHASH]",
             "Locations in a circle or in a rectangle.", searchCost),
         CommandRow(
-            .geosearchstore, -8, [.write, .denyoom, .walks], .two, .geo, "6.2.0",
+            .geosearchstore, -8, [.write, .denyoom, .scansValue], .two, .geo, "6.2.0",
             "destination source " + searchSyntax + " [STOREDIST]",
             "Stores locations in a circle or in a rectangle.", searchCost,
             acrossShards: .lend),
         CommandRow(
-            .georadius, -6, [.write, .denyoom, .movablekeys, .walks], .oneAndStored, .geo, "3.2.0",
+            .georadius, -6, [.write, .denyoom, .movablekeys, .scansValue], .oneAndStored, .geo,
+            "3.2.0",
             "key longitude latitude" + radiusSyntax + storeSyntax,
             "Locations in a circle; an old form of GEOSEARCH.", searchCost,
             acrossShards: .lend),
         CommandRow(
-            .georadiusRO, -6, [.readonly, .walks], .one, .geo, "3.2.10",
+            .georadiusRO, -6, [.readonly, .scansValue], .one, .geo, "3.2.10",
             "key longitude latitude" + radiusSyntax,
             "Locations in a circle; an old form of GEOSEARCH.", searchCost),
         CommandRow(
-            .georadiusbymember, -5, [.write, .denyoom, .movablekeys, .walks], .oneAndStored, .geo,
+            .georadiusbymember, -5, [.write, .denyoom, .movablekeys, .scansValue], .oneAndStored,
+            .geo,
             "3.2.0", "key member" + radiusSyntax + storeSyntax,
             "Locations near a member; an old form of GEOSEARCH.", searchCost,
             acrossShards: .lend),
         CommandRow(
-            .georadiusbymemberRO, -5, [.readonly, .walks], .one, .geo, "3.2.10",
+            .georadiusbymemberRO, -5, [.readonly, .scansValue], .one, .geo, "3.2.10",
             "key member" + radiusSyntax, "Locations near a member; an old form of GEOSEARCH.",
             searchCost),
     ]
@@ -112,17 +114,17 @@ extension CommandTable {
 
     static let sorting: [CommandRow] = [
         CommandRow(
-            .sort, -2, [.write, .denyoom, .movablekeys, .walks, .keepsValues], .oneAndStored,
+            .sort, -2, [.write, .denyoom, .movablekeys, .scansValue, .keepsValues], .oneAndStored,
             .generic, "1.0.0",
             sortSyntax + " [STORE destination]",
             "Sorts the elements of a list, set or sorted set.",
             "O(N+M*log(M)) for N elements, M of them returned",
-            acrossShards: .ownSteps),
+            acrossShards: .custom),
         CommandRow(
-            .sortRO, -2, [.readonly, .movablekeys, .walks], .oneAndStored, .generic, "7.0.0",
+            .sortRO, -2, [.readonly, .movablekeys, .scansValue], .oneAndStored, .generic, "7.0.0",
             sortSyntax, "Read-only SORT.",
             "O(N+M*log(M)) for N elements, M of them returned",
-            acrossShards: .ownSteps),
+            acrossShards: .custom),
         CommandRow(
             .move, 3, [.write, .fast, .writesSeveralKeys], .oneAndStored, .generic, "1.0.0",
             "key db",

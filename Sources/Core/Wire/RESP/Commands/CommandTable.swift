@@ -4,9 +4,9 @@ public import Safety
 public enum CommandTable {
     public static let rows: [CommandRow] =
         strings + bits + hyperLogLogs + keys + sorting + lists + moreLists + hashes + sets
-        + sortedSets + streams + consumerGroups + places + channels + transactions + scripting
+        + sortedSets + streams + consumerGroups + geo + channels + transactions + scripting
         + connection + server
-        + watching
+        + monitoring
 
     /// The row of a command by its name, in whatever case.
     public static func row(named name: String) -> CommandRow? {
@@ -25,7 +25,7 @@ public enum CommandTable {
 }
 
 extension CommandRow {
-    /// Every request copies its `CommandFacts`, so all traits share one word with the flags.
+    /// Every request copies its `CommandMetadata`, so all traits share one word with the flags.
     fileprivate var packedFlags: CommandFlags {
         var all = flags
         if isCostly { all.insert(.costly) }
@@ -45,13 +45,13 @@ extension CommandRow {
             .xack, .xclaim, .xautoclaim:
             true
         default:
-            flags.contains(.walks) || !flags.contains(.fast) && keys != CommandKeys.none
+            flags.contains(.scansValue) || !flags.contains(.fast) && keys != CommandKeys.none
         }
     }
 }
 
 /// The properties of a command that each request needs, as plain data.
-public struct CommandFacts: BitwiseCopyable, Sendable {
+public struct CommandMetadata: BitwiseCopyable, Sendable {
     public let command: RESPCommand
     public let arity: Int16
     public let flags: CommandFlags
@@ -61,11 +61,11 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
     /// The index of the key count argument. 0: there is none. See `CommandKeys` for negative ones.
     public let countAt: Int8
     /// The index of the command's row in the table.
-    public let number: UInt16
+    public let rowIndex: UInt16
 
-    /// Whether `count` words, including the command name, satisfy the arity.
+    /// Whether `count` arguments, including the command name, satisfy the arity.
     @inlinable @inline(__always)
-    public func takes(_ count: Int) -> Bool {
+    public func acceptsArgumentCount(_ count: Int) -> Bool {
         arity >= 0 ? count == Int(arity) : count >= -Int(arity)
     }
 
@@ -92,54 +92,57 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
 
     /// Whether the reply may hold values that are no longer in the store. It is never dropped.
     @inlinable @inline(__always)
-    public var takesOut: Bool { flags.intersection([.write, .keepsValues]) == .write }
+    public var returnsRemovedValues: Bool { flags.intersection([.write, .keepsValues]) == .write }
 
     /// Whether any argument is a key.
     @inlinable
     public var hasKeys: Bool { firstKey != 0 || countAt != 0 }
 
-    /// The indices of a command's keys. A key count that is too large is clamped to the words sent.
-    public func keys(_ words: RESPWords) -> KeyPlaces {
+    /// The indices of a command's keys. A key count that is too large is clamped to the arguments
+    /// sent.
+    public func keyIndices(in arguments: RESPArguments) -> KeyIndices {
         guard countAt != 0 else {
-            let last = lastKey < 0 ? words.count + Int(lastKey) : Int(lastKey)
-            return KeyPlaces(
-                place: firstKey == 0 ? 1 : Int(firstKey),
-                last: firstKey == 0 ? 0 : min(last, words.count - 1), step: max(1, Int(keyStep)))
+            let last = lastKey < 0 ? arguments.count + Int(lastKey) : Int(lastKey)
+            return KeyIndices(
+                index: firstKey == 0 ? 1 : Int(firstKey),
+                last: firstKey == 0 ? 0 : min(last, arguments.count - 1), step: max(1, Int(keyStep))
+            )
         }
-        if countAt < 0 { return movableKeys(words) }
+        if countAt < 0 { return movableKeyIndices(in: arguments) }
         let at = Int(countAt)
-        let count = at < words.count ? RESPNumber.integer(words[at]) ?? 0 : 0
-        let last = at + Int(max(0, min(count, Int64(words.count - 1 - at))))
-        return KeyPlaces(before: Int(firstKey), place: at + 1, last: last, step: 1)
+        let count = at < arguments.count ? RESPNumber.parseInteger(arguments[at]) ?? 0 : 0
+        let last = at + Int(max(0, min(count, Int64(arguments.count - 1 - at))))
+        return KeyIndices(leadingKey: Int(firstKey), index: at + 1, last: last, step: 1)
     }
 }
 
-extension CommandFacts {
+extension CommandMetadata {
     @inline(never)
-    private func movableKeys(_ words: RESPWords) -> KeyPlaces {
+    private func movableKeyIndices(in arguments: RESPArguments) -> KeyIndices {
         switch Int(countAt) {
         case CommandKeys.afterStreams.countAt:
-            let keys = StreamReadPlaces(words).keys
-            return KeyPlaces(place: keys.lowerBound, last: keys.upperBound - 1, step: 1)
+            let keys = StreamReadIndices(arguments).keys
+            return KeyIndices(index: keys.lowerBound, last: keys.upperBound - 1, step: 1)
         case CommandKeys.secondIfAny.countAt:
-            return KeyPlaces(place: 2, last: min(2, words.count - 1), step: 1)
-        default: return KeyPlaces(before: stored(words), place: 1, last: 1, step: 1)
+            return KeyIndices(index: 2, last: min(2, arguments.count - 1), step: 1)
+        default:
+            return KeyIndices(leadingKey: storeKeyIndex(in: arguments), index: 1, last: 1, step: 1)
         }
     }
 
     /// The index of the key in the last `STORE key` or `STOREDIST key`; 0 if there is none.
-    private func stored(_ words: RESPWords) -> Int {
-        var place = 2
+    private func storeKeyIndex(in arguments: RESPArguments) -> Int {
+        var index = 2
         var found = 0
-        while place + 1 < words.count {
-            let option = words[place]
-            if option.isOption("store") || option.isOption("storedist") {
-                found = place + 1
-                place += 2
-            } else if option.isOption("by") || option.isOption("get") {
-                place += 2
+        while index + 1 < arguments.count {
+            let option = arguments[index]
+            if option.equalsOption("store") || option.equalsOption("storedist") {
+                found = index + 1
+                index += 2
+            } else if option.equalsOption("by") || option.equalsOption("get") {
+                index += 2
             } else {
-                place += option.isOption("limit") ? 3 : 1
+                index += option.equalsOption("limit") ? 3 : 1
             }
         }
         return found
@@ -147,52 +150,52 @@ extension CommandFacts {
 }
 
 extension RawSpan {
-    /// Whether the word is this option, in upper or lower case. `option` must be in lower case.
+    /// Whether the argument is this option, in upper or lower case. `option` must be in lower case.
     @inlinable
-    public func isOption(_ option: StaticString) -> Bool { equalsIgnoringCase(option) }
+    public func equalsOption(_ option: StaticString) -> Bool { equalsIgnoringCase(option) }
 }
 
-/// The indices of a command's keys among its words, in order.
-public struct KeyPlaces: Sequence, IteratorProtocol, BitwiseCopyable, Sendable {
+/// The indices of a command's keys among its arguments, in order.
+public struct KeyIndices: Sequence, IteratorProtocol, BitwiseCopyable, Sendable {
     /// The index of a separate key that precedes the others; 0 if there is none.
-    var before = 0
-    var place: Int
+    var leadingKey = 0
+    var index: Int
     public let last: Int
     public let step: Int
 
     public var first: Int? {
-        if before != 0 { return before }
-        return place <= last ? place : nil
+        if leadingKey != 0 { return leadingKey }
+        return index <= last ? index : nil
     }
 
     public mutating func next() -> Int? {
-        if before != 0 {
-            defer { before = 0 }
-            return before
+        if leadingKey != 0 {
+            defer { leadingKey = 0 }
+            return leadingKey
         }
-        guard place <= last else { return nil }
-        defer { place += step }
-        return place
+        guard index <= last else { return nil }
+        defer { index += step }
+        return index
     }
 
     /// The key indices from `other` on.
-    public func dropped(before other: Int) -> KeyPlaces {
+    public func dropping(before other: Int) -> KeyIndices {
         var rest = self
-        if rest.before < other { rest.before = 0 }
-        if rest.place < other { rest.place += (other - rest.place + step - 1) / step * step }
+        if rest.leadingKey < other { rest.leadingKey = 0 }
+        if rest.index < other { rest.index += (other - rest.index + step - 1) / step * step }
         return rest
     }
 }
 
 /// Finds a command by name in a few instructions. Names are folded to lower case, packed into two
-/// words and kept in a small open-addressing table.
+/// 64-bit integers and kept in a small open-addressing table.
 ///
 /// This struct is a handle. All shards read the same table, which never changes.
 public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
     struct Entry {
         var low: UInt64 = 0
         var high: UInt64 = 0
-        var facts: CommandFacts? = nil
+        var metadata: CommandMetadata? = nil
     }
 
     private static let entriesCount = 512
@@ -206,23 +209,23 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
     public static func make() -> CommandLookup {
         let count = entriesCount + longNames.count
         let entries = ImmortalArray<Entry>(count: count) { _ in Entry() }
-        for (number, row) in CommandTable.rows.enumerated() {
+        for (rowIndex, row) in CommandTable.rows.enumerated() {
             guard let command = row.command else { continue }
-            let facts = CommandFacts(
+            let metadata = CommandMetadata(
                 command: command, arity: Int16(row.arity),
                 flags: row.packedFlags,
                 firstKey: Int8(row.keys.first), lastKey: Int8(row.keys.last),
                 keyStep: Int8(row.keys.step), countAt: Int8(row.keys.countAt),
-                number: UInt16(number))
+                rowIndex: UInt16(rowIndex))
             if let long = longNames.firstIndex(where: { $0.command == command }) {
-                entries[entriesCount + long].facts = facts
+                entries[entriesCount + long].metadata = metadata
                 continue
             }
-            let key = row.name.withBytes { pack($0) }
+            let key = row.name.withBytes { packName($0) }
             guard let key else { fatalError("the command \(row.name) has too long a name") }
-            var place = place(key.low, key.high)
-            while entries[place].low != 0 { place = (place + 1) & (entriesCount - 1) }
-            entries[place] = Entry(low: key.low, high: key.high, facts: facts)
+            var slot = homeSlot(low: key.low, high: key.high)
+            while entries[slot].low != 0 { slot = (slot + 1) & (entriesCount - 1) }
+            entries[slot] = Entry(low: key.low, high: key.high, metadata: metadata)
         }
         return CommandLookup(entries)
     }
@@ -230,57 +233,57 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
     private init(_ entries: ImmortalArray<Entry>) { self.entries = entries }
 
     @inline(__always)
-    public func find(_ name: RawSpan) -> CommandFacts? {
-        guard let key = CommandLookup.pack(name) else { return findLong(name) }
-        var place = CommandLookup.place(key.low, key.high)
+    public func find(_ name: RawSpan) -> CommandMetadata? {
+        guard let key = CommandLookup.packName(name) else { return findLongName(name) }
+        var slot = CommandLookup.homeSlot(low: key.low, high: key.high)
         while true {
-            let entry = entries[place]
+            let entry = entries[slot]
             if entry.low == key.low, entry.high == key.high {
-                return entry.facts
+                return entry.metadata
             }
             if entry.low == 0 { return nil }
-            place = (place + 1) & (CommandLookup.entriesCount - 1)
+            slot = (slot + 1) & (CommandLookup.entriesCount - 1)
         }
     }
 
     @inline(never)
-    private func findLong(_ name: RawSpan) -> CommandFacts? {
+    private func findLongName(_ name: RawSpan) -> CommandMetadata? {
         guard
-            let long = CommandLookup.longNames.firstIndex(where: { name.isOption($0.name) })
+            let long = CommandLookup.longNames.firstIndex(where: { name.equalsOption($0.name) })
         else { return nil }
-        return entries[CommandLookup.entriesCount + long].facts
+        return entries[CommandLookup.entriesCount + long].metadata
     }
 
     @inline(__always)
-    private static func place(_ low: UInt64, _ high: UInt64) -> Int {
+    private static func homeSlot(low: UInt64, high: UInt64) -> Int {
         let mixed = (low ^ high &* 0x9E37_79B9_7F4A_7C15) &* 0xD6E8_FEB8_6659_FD93
         return Int(truncatingIfNeeded: mixed >> 40) & (entriesCount - 1)
     }
 
     /// Names have 1 to 16 letters. For fewer than 16, the last byte holds the length.
     @inline(__always)
-    private static func pack(_ name: RawSpan) -> (low: UInt64, high: UInt64)? {
+    private static func packName(_ name: RawSpan) -> (low: UInt64, high: UInt64)? {
         guard name.count > 0, name.count <= 16 else { return nil }
-        if name.count <= 8 { return packShort(name) }
+        if name.count <= 8 { return packShortName(name) }
         if name.count == 16, name[15] < 0x41 { return nil }
         var low: UInt64 = 0
         var high = name.count == 16 ? 0 : UInt64(name.count) << 56
-        for place in 0..<name.count {
-            let byte = name[place]
+        for index in 0..<name.count {
+            let byte = name[index]
             let folded = UInt64(byte &- 0x41 < 26 ? byte | 0x20 : byte)
-            if place < 8 {
-                low |= folded << UInt64(place * 8)
+            if index < 8 {
+                low |= folded << UInt64(index * 8)
             } else {
-                high |= folded << UInt64((place - 8) * 8)
+                high |= folded << UInt64((index - 8) * 8)
             }
         }
         return low == 0 ? nil : (low, high)
     }
 
-    /// Fast path for names of up to one word, which is nearly all. It reads the name with two
+    /// Fast path for names of up to eight bytes, which is nearly all. It reads the name with two
     /// overlapping loads and lowercases it at once.
     @inline(__always)
-    private static func packShort(_ name: RawSpan) -> (low: UInt64, high: UInt64)? {
+    private static func packShortName(_ name: RawSpan) -> (low: UInt64, high: UInt64)? {
         let count = name.count
         var word: UInt64
         if count >= 4 {

@@ -10,27 +10,28 @@ public enum CommandsPage {
 
             """
         for group in CommandGroup.allCases {
-            text += "\n## \(title(group))\n\n"
+            text += "\n## \(title(of: group))\n\n"
             text += "| command | what it does | cost | Redis |\n|---|---|---|---|\n"
             for row in CommandTable.rows where row.group == group {
                 if row.subcommands.isEmpty {
-                    text += line(row.name.uppercased(), row)
+                    text += tableRow(name: row.name.uppercased(), row: row)
                 }
                 for sub in row.subcommands {
-                    text += line("\(row.name) \(sub.name)".uppercased(), sub)
+                    text += tableRow(name: "\(row.name) \(sub.name)".uppercased(), row: sub)
                 }
             }
         }
         return text
     }()
 
-    private static func line(_ name: String, _ row: CommandRow) -> String {
+    private static func tableRow(name: String, row: CommandRow) -> String {
         let usage = row.syntax.isEmpty ? name : "\(name) \(row.syntax)"
-        return "| `\(cell(usage))` | \(cell(row.summary)) | \(cell(row.complexity)) "
+        return
+            "| `\(escapedForCell(usage))` | \(escapedForCell(row.summary)) | \(escapedForCell(row.complexity)) "
             + "| \(row.since) |\n"
     }
 
-    private static func title(_ group: CommandGroup) -> String {
+    private static func title(of group: CommandGroup) -> String {
         switch group {
         case .string: "Strings"
         case .generic: "Keys"
@@ -52,7 +53,7 @@ public enum CommandsPage {
     }
 
     /// A bar would end the table's cell, inside code marks too.
-    private static func cell(_ text: String) -> String {
+    private static func escapedForCell(_ text: String) -> String {
         text.split(separator: "|", omittingEmptySubsequences: false).joined(separator: "\\|")
     }
 }

@@ -97,7 +97,7 @@ public struct CommandFlags: OptionSet, Sendable, BitwiseCopyable {
     /// `ADMIN_PASSWORD`, a connection from the same machine that has not sent AUTH.
     @inlinable public static var adminOnly: CommandFlags { CommandFlags(rawValue: 1 << 15) }
     /// Not a Redis flag: the command may scan a whole long list or long JSON string.
-    @inlinable public static var walks: CommandFlags { CommandFlags(rawValue: 1 << 16) }
+    @inlinable public static var scansValue: CommandFlags { CommandFlags(rawValue: 1 << 16) }
 
     /// Not a Redis flag: `--scripts everyone` opens the command to all, even if it is `adminOnly`.
     @inlinable public static var scripting: CommandFlags { CommandFlags(rawValue: 1 << 19) }
@@ -139,7 +139,7 @@ public struct CommandKeys: Equatable, Sendable, BitwiseCopyable {
     /// of the three rules below.
     public var countAt = 0
 
-    /// The first half of the arguments after the word STREAMS.
+    /// The first half of the arguments after the keyword STREAMS.
     public static let afterStreams = CommandKeys(first: 0, last: 0, step: 0, countAt: -2)
     /// The argument after a subcommand's name, if there is one.
     public static let secondIfAny = CommandKeys(first: 0, last: 0, step: 0, countAt: -3)
@@ -177,9 +177,9 @@ public enum AcrossShards: UInt32, Sendable {
     /// The same for one element of a list, as for LMOVE.
     case moveElement
     /// The keys are tried one after another, as for LMPOP.
-    case inTurn
+    case tryEachKey
     /// The coordinator has steps for this command alone.
-    case ownSteps
+    case custom
 }
 
 /// What a long command goes through, with pauses for other requests.
@@ -203,7 +203,7 @@ public struct CommandRow: Sendable {
     public let command: RESPCommand?
     /// In lower case. A subcommand's name does not include its parent's.
     public let name: String
-    /// The number of words, including the name. -N means at least N.
+    /// The number of arguments, including the name. -N means at least N.
     public let arity: Int
     public let flags: CommandFlags
     public let keys: CommandKeys
@@ -259,8 +259,10 @@ public struct CommandRow: Sendable {
         subcommands = []
     }
 
-    /// Whether `count` words, including the command name, satisfy the arity.
-    public func takes(_ count: Int) -> Bool { arity >= 0 ? count == arity : count >= -arity }
+    /// Whether `count` arguments, including the command name, satisfy the arity.
+    public func acceptsArgumentCount(_ count: Int) -> Bool {
+        arity >= 0 ? count == arity : count >= -arity
+    }
 
     /// The command's ACL categories.
     public var categories: [String] {

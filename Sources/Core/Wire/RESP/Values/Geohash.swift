@@ -1,9 +1,10 @@
 import Glibc
 
-/// A place on earth as a number of 52 bits, whose first bits name a rectangle that the place is in.
+/// A location on earth as a number of 52 bits, whose first bits name a rectangle that contains the
+/// location.
 ///
 /// The bits of longitude and latitude alternate, longitude first. Redis keeps the number as the
-/// score of a sorted set, so nearby places usually have close scores.
+/// score of a sorted set, so nearby locations usually have close scores.
 public struct Geohash: Equatable, Sendable {
     /// The coordinate ranges of the map, which excludes the poles.
     public static let longitudes = -180.0...180.0
@@ -99,8 +100,8 @@ public struct Geohash: Equatable, Sendable {
         return bits
     }
 
-    /// The half-open range of scores of all places in this rectangle.
-    var scores: Range<Double> {
+    /// The half-open range of scores of all locations in this rectangle.
+    var scoreRange: Range<Double> {
         let shift = UInt64(2 * (Self.stepsMax - steps))
         return Double(bits << shift)..<Double((bits + 1) << shift)
     }
@@ -116,20 +117,20 @@ public struct Geohash: Equatable, Sendable {
 
     var area: Area {
         let scale = Double(1 << steps)
-        func edge(_ number: UInt64, _ range: ClosedRange<Double>) -> Double {
-            range.lowerBound + Double(number) / scale * (range.upperBound - range.lowerBound)
+        func cellEdge(_ index: UInt64, _ range: ClosedRange<Double>) -> Double {
+            range.lowerBound + Double(index) / scale * (range.upperBound - range.lowerBound)
         }
         return Area(
-            west: edge(x, Self.longitudes), east: edge(x + 1, Self.longitudes),
-            south: edge(y, Self.latitudes), north: edge(y + 1, Self.latitudes))
+            west: cellEdge(x, Self.longitudes), east: cellEdge(x + 1, Self.longitudes),
+            south: cellEdge(y, Self.latitudes), north: cellEdge(y + 1, Self.latitudes))
     }
 
     /// The standard geohash of eleven letters. Its latitude range includes the poles.
-    public static func text(of point: Point) -> String {
+    public static func base32Text(of point: Point) -> String {
         let letters = Array("0123456789bcdefghjkmnpqrstuvwxyz")
         let bits = Geohash(point, steps: stepsMax, latitudes: -90...90).bits
         var text = ""
-        for place in 1...10 { text.append(letters[Int(bits >> UInt64(52 - place * 5) & 31)]) }
+        for index in 1...10 { text.append(letters[Int(bits >> UInt64(52 - index * 5) & 31)]) }
         // 52 bits fill only ten letters, so the eleventh is always 0.
         return text + "0"
     }
@@ -150,7 +151,7 @@ public struct GeoShape: Sendable {
         self.extent = extent
     }
 
-    /// Meters from the center; nil: the place is outside.
+    /// Meters from the center; nil: the location is outside.
     public func distance(to point: Geohash.Point) -> Double? {
         switch extent {
         case .circle(let radiusM):
@@ -167,18 +168,20 @@ public struct GeoShape: Sendable {
     /// Each range of scores costs two searches in the sorted set. More would fit the shape closer.
     static let rangesMax = 9
 
-    /// Ranges of scores that hold every place in the shape, and no place twice.
+    /// Ranges of scores that hold every location in the shape, and no location twice.
     ///
     /// They are the cells that the shape's bounds touch, on the finest grid that needs no more than
-    /// `rangesMax`. Those around the center are first, so `COUNT n ANY` begins with near places.
-    public var scores: [Range<Double>] {
+    /// `rangesMax`. Those around the center are first, so `COUNT n ANY` begins with nearby
+    /// locations.
+    public var scoreRanges: [Range<Double>] {
         let corners = bounds.map { area in
             (
-                low: Self.cell(area.west, area.south), high: Self.cell(area.east, area.north)
+                low: Self.cell(longitude: area.west, latitude: area.south),
+                high: Self.cell(longitude: area.east, latitude: area.north)
             )
         }
         // Dropping the last bit of both coordinates joins four cells into one.
-        func count(dropping bits: Int) -> UInt64 {
+        func cellCount(dropping bits: Int) -> UInt64 {
             var count: UInt64 = 0
             for (low, high) in corners {
                 let columns: UInt64 = (high.x >> bits) - (low.x >> bits) + 1
@@ -188,25 +191,25 @@ public struct GeoShape: Sendable {
             return count
         }
         var bits = 0
-        while count(dropping: bits) > Self.rangesMax { bits += 1 }
+        while cellCount(dropping: bits) > Self.rangesMax { bits += 1 }
         let steps = Geohash.stepsMax - bits
         var cells: [Range<Double>] = []
         for (low, high) in corners {
             for x in (low.x >> bits)...(high.x >> bits) {
                 for y in (low.y >> bits)...(high.y >> bits) {
-                    let scores = Geohash(steps: steps, x: x, y: y).scores
+                    let scores = Geohash(steps: steps, x: x, y: y).scoreRange
                     if !cells.contains(scores) { cells.append(scores) }
                 }
             }
         }
         cells.sort { $0.lowerBound < $1.lowerBound }
         // The center's cell on the next coarser grid, but never the whole map.
-        let near = Geohash(center, steps: max(steps - 1, 1)).scores
+        let near = Geohash(center, steps: max(steps - 1, 1)).scoreRange
         return cells.filter { near.overlaps($0) } + cells.filter { !near.overlaps($0) }
     }
 
     /// The smallest cell at a point, or at the nearest edge of the map.
-    private static func cell(_ longitude: Double, _ latitude: Double) -> Geohash {
+    private static func cell(longitude: Double, latitude: Double) -> Geohash {
         let point = Geohash.Point(
             longitude: Geohash.clamp(longitude, Geohash.longitudes),
             latitude: Geohash.clamp(latitude, Geohash.latitudes))
@@ -231,7 +234,7 @@ public struct GeoShape: Sendable {
         }
     }
 
-    /// How far north or south of the center a place in the shape can be, in radians.
+    /// How far north or south of the center a location in the shape can be, in radians.
     private var latitudeReach: Double {
         switch extent {
         case .circle(let radiusM): radiusM / earthRadiusM
@@ -239,7 +242,7 @@ public struct GeoShape: Sendable {
         }
     }
 
-    /// How far east or west of the center a place in the shape can be, in radians.
+    /// How far east or west of the center a location in the shape can be, in radians.
     private var longitudeReach: Double {
         let latitude = radians(abs(center.latitude))
         switch extent {

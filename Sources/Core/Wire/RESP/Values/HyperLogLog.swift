@@ -20,7 +20,7 @@ public struct HyperLogLog {
     private static let staleBit: UInt64 = 1 << 63
 
     /// Why bytes are not a valid HyperLogLog.
-    public enum Damage: Error { case otherValue, corrupted }
+    public enum DecodingError: Error { case otherValue, corrupted }
 
     public private(set) var registers: [UInt8]
     public private(set) var isDense = false
@@ -32,43 +32,45 @@ public struct HyperLogLog {
     // MARK: Reading
 
     /// Whether a value has a HyperLogLog head and the right length for its form.
-    public static func isOne(_ bytes: RawSpan) -> Bool {
+    public static func hasValidHead(_ bytes: RawSpan) -> Bool {
         guard bytes.count >= headBytes, bytes[0] == 0x48, bytes[1] == 0x59,
             bytes[2] == 0x4C, bytes[3] == 0x4C, bytes[4] <= 1
         else { return false }
         return bytes[4] == 1 || bytes.count == denseBytes
     }
 
-    public init(_ bytes: RawSpan) throws(Damage) {
-        guard Self.isOne(bytes) else { throw .otherValue }
+    public init(_ bytes: RawSpan) throws(DecodingError) {
+        guard Self.hasValidHead(bytes) else { throw .otherValue }
         self.init()
         isDense = bytes[4] == 0
-        lastEstimate = Self.head(of: bytes) & ~Self.staleBit
+        lastEstimate = Self.rawEstimateField(in: bytes) & ~Self.staleBit
         if isDense {
-            for number in 0..<Self.registersCount {
-                let bit = number * 6
+            for index in 0..<Self.registersCount {
+                let bit = index * 6
                 let at = Self.headBytes + bit / 8
                 let next = at + 1 < bytes.count ? bytes[at + 1] : 0
                 let pair = UInt16(bytes[at]) | UInt16(next) << 8
-                registers[number] = UInt8(pair >> UInt16(bit % 8) & 63)
+                registers[index] = UInt8(pair >> UInt16(bit % 8) & 63)
             }
             return
         }
-        var number = 0
+        var index = 0
         var isWhole = true
-        Self.runs(bytes) { count, value in
-            guard number + count <= Self.registersCount else {
+        Self.forEachSparseRun(in: bytes) { count, value in
+            guard index + count <= Self.registersCount else {
                 isWhole = false
                 return
             }
-            for place in number..<(number + count) { registers[place] = value }
-            number += count
+            for register in index..<(index + count) { registers[register] = value }
+            index += count
         }
-        guard isWhole, number == Self.registersCount else { throw .corrupted }
+        guard isWhole, index == Self.registersCount else { throw .corrupted }
     }
 
     /// The runs of a sparse form: how many registers have which value.
-    public static func runs(_ bytes: RawSpan, _ body: (_ count: Int, _ value: UInt8) -> Void) {
+    public static func forEachSparseRun(
+        in bytes: RawSpan, _ body: (_ count: Int, _ value: UInt8) -> Void
+    ) {
         var at = headBytes
         while at < bytes.count {
             let first = bytes[at]
@@ -87,13 +89,13 @@ public struct HyperLogLog {
     }
 
     /// The estimate cached in the head, unless it is stale.
-    public static func keptEstimate(_ bytes: RawSpan) -> UInt64? {
+    public static func cachedEstimate(in bytes: RawSpan) -> UInt64? {
         guard bytes.count >= headBytes else { return nil }
-        let kept = head(of: bytes)
+        let kept = rawEstimateField(in: bytes)
         return kept & staleBit == 0 ? kept : nil
     }
 
-    private static func head(of bytes: RawSpan) -> UInt64 {
+    private static func rawEstimateField(in bytes: RawSpan) -> UInt64 {
         UInt64(littleEndian: bytes.integer(at: 8, as: UInt64.self))
     }
 
@@ -102,18 +104,18 @@ public struct HyperLogLog {
     /// Returns true if a register changed.
     public mutating func add(_ element: RawSpan) -> Bool {
         let hash = Self.hash(element)
-        let number = Int(hash & UInt64(Self.registersCount - 1))
+        let index = Int(hash & UInt64(Self.registersCount - 1))
         let rest = hash >> 14 | 1 << UInt64(Self.runMax)
         let run = UInt8(rest.trailingZeroBitCount + 1)
-        guard run > registers[number] else { return false }
-        registers[number] = run
+        guard run > registers[index] else { return false }
+        registers[index] = run
         return true
     }
 
     public mutating func merge(_ other: HyperLogLog) {
         isDense = isDense || other.isDense
-        for number in registers.indices where other.registers[number] > registers[number] {
-            registers[number] = other.registers[number]
+        for index in registers.indices where other.registers[index] > registers[index] {
+            registers[index] = other.registers[index]
         }
     }
 
@@ -194,22 +196,22 @@ public struct HyperLogLog {
     // MARK: Writing
 
     /// The bytes to store. `estimate` is cached in the head; nil marks the cache as stale.
-    public mutating func written(estimate: UInt64? = nil) -> [UInt8] {
-        if !isDense, let sparse = sparse { return head(1, estimate) + sparse }
+    public mutating func encode(estimate: UInt64? = nil) -> [UInt8] {
+        if !isDense, let sparse = sparse { return encodeHead(form: 1, estimate: estimate) + sparse }
         isDense = true
-        var bytes = head(0, estimate)
+        var bytes = encodeHead(form: 0, estimate: estimate)
         bytes += repeatElement(0, count: Self.denseBytes - Self.headBytes)
-        for number in registers.indices {
-            let bit = number * 6
+        for index in registers.indices {
+            let bit = index * 6
             let at = Self.headBytes + bit / 8
-            let pair = UInt16(registers[number]) << UInt16(bit % 8)
+            let pair = UInt16(registers[index]) << UInt16(bit % 8)
             bytes[at] |= UInt8(truncatingIfNeeded: pair)
             if pair > 255 { bytes[at + 1] |= UInt8(pair >> 8) }
         }
         return bytes
     }
 
-    private func head(_ form: UInt8, _ estimate: UInt64?) -> [UInt8] {
+    private func encodeHead(form: UInt8, estimate: UInt64?) -> [UInt8] {
         var bytes: [UInt8] = [0x48, 0x59, 0x4C, 0x4C, form, 0, 0, 0]
         let kept = estimate ?? (lastEstimate | Self.staleBit)
         for byte in 0..<8 { bytes.append(UInt8(truncatingIfNeeded: kept >> UInt64(8 * byte))) }

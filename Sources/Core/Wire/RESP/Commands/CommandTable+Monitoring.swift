@@ -6,7 +6,7 @@ extension CommandTable {
     private static let userFlags = anyFlags.union(.noscript)
     private static let userOwnerFlags = ownerFlags.union(.noscript)
 
-    static let watching: [CommandRow] = [
+    static let monitoring: [CommandRow] = [
         CommandRow(
             .slowlog, -2, [], .none, .server, "2.2.12", "", "The log of slow commands.",
             "Depends on the subcommand",

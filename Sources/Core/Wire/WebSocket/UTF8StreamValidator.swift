@@ -5,7 +5,7 @@ import Safety
 /// RFC 6455 8.1 requires that a text message fails if it is not UTF-8. Frames and reads can split a
 /// message in the middle of a character. So the state holds how many bytes the current character
 /// still needs, and the allowed range of the next byte. The check fails at the first invalid byte.
-public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
+public struct UTF8StreamValidator: Equatable, Sendable, BitwiseCopyable {
     /// Bytes that the current character still needs.
     private var missing: UInt8 = 0
     private var low: UInt8 = 0x80
@@ -17,14 +17,14 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
     public var isBetweenCharacters: Bool { missing == 0 }
 
     /// Validates the next bytes. Returns false if the text cannot be UTF-8, whatever follows.
-    public mutating func take(_ bytes: RawSpan) -> Bool {
+    public mutating func validate(_ bytes: RawSpan) -> Bool {
         let end = bytes.count
         var at = 0
         while at < end {
             if missing == 0 {
                 at = UTF8Text.asciiEnd(bytes, from: at)
                 if at == end { break }
-                guard begin(bytes[at]) else {
+                guard beginCharacter(bytes[at]) else {
                     return false
                 }
             } else {
@@ -41,7 +41,7 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
 
     /// Handles the first byte of a non-ASCII character. Narrows the range of the next byte to
     /// exclude overlong forms, surrogates and code points above U+10FFFF.
-    private mutating func begin(_ byte: UInt8) -> Bool {
+    private mutating func beginCharacter(_ byte: UInt8) -> Bool {
         switch byte {
         case 0xC2...0xDF: missing = 1
         case 0xE0...0xEF:

@@ -1,7 +1,7 @@
 public import Keyspace
 public import Pools
 
-extension Payer {
+extension Tenant {
     /// For work that no anonymous client can cause, or whose address is not known here.
     @inlinable
     public init(_ caller: Caller) { self.init(caller, network: 0) }

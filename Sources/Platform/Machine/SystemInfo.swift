@@ -1,10 +1,10 @@
 import Glibc
 
-/// Facts about this process and about the operating system.
-public enum ProcessFacts {
+/// Information about this process and about the operating system.
+public enum SystemInfo {
     /// All memory that the process has resident, with its code and other files.
     public static var residentBytes: Int {
-        let pages = FileBytes.text("/proc/self/statm")?.split(separator: " ").dropFirst()
+        let pages = FileBytes.readText("/proc/self/statm")?.split(separator: " ").dropFirst()
         return (pages?.first.flatMap { Int($0) } ?? 0) * 4096
     }
 
@@ -24,10 +24,11 @@ public enum ProcessFacts {
     public static var system: String {
         var names = utsname()
         guard unsafe uname(&names) == 0 else { return "Linux" }
-        return "\(text(&names.sysname)) \(text(&names.release)) \(text(&names.machine))"
+        return
+            "\(string(fromCChars: &names.sysname)) \(string(fromCChars: &names.release)) \(string(fromCChars: &names.machine))"
     }
 
-    private static func text<Chars>(_ chars: inout Chars) -> String {
+    private static func string<Chars>(fromCChars chars: inout Chars) -> String {
         unsafe withUnsafeBytes(of: &chars) { bytes in
             unsafe String(decoding: bytes.prefix { $0 != 0 }, as: UTF8.self)
         }

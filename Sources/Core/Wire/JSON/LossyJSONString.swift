@@ -4,17 +4,17 @@ public import Safety
 ///
 /// Each byte that belongs to no character becomes U+FFFD. So the text is always JSON, and such a
 /// key is visible, but can't be requested by this text.
-public enum LooseText {
+public enum LossyJSONString {
     private static let replacementCount = 3
 
     /// How many bytes `write` writes, quotes included.
-    public static func byteCount(_ text: RawSpan) -> Int {
-        if isWord(text) { return text.count + 2 }
+    public static func encodedCount(_ text: RawSpan) -> Int {
+        if isPlainASCII(text) { return text.count + 2 }
         if UTF8Text.isValid(text) { return JSONString.encodedCount(text) }
         var count = 2
         var at = 0
         while at < text.count {
-            let length = characterCount(text, at)
+            let length = characterLength(in: text, at: at)
             if length == 0 {
                 count += replacementCount
                 at += 1
@@ -29,18 +29,18 @@ public enum LooseText {
 
     /// What `write` writes, in an array, for cold paths.
     public static func quoted(_ text: [UInt8]) -> [UInt8] {
-        [UInt8](capacity: byteCount(text.bytes)) { write(text.bytes, into: &$0) }
+        [UInt8](capacity: encodedCount(text.bytes)) { write(text.bytes, into: &$0) }
     }
 
     public static func write(_ text: RawSpan, into writer: inout ByteWriter) {
-        if isWord(text) {
+        if isPlainASCII(text) {
             writer.write(byte: 0x22)
             writer.write(text)
             writer.write(byte: 0x22)
             return
         }
         guard UTF8Text.isValid(text) else {
-            return writeReplacing(text, into: &writer)
+            return writeReplacingInvalidUTF8(text, into: &writer)
         }
         JSONString.write(text, into: &writer)
     }
@@ -48,7 +48,7 @@ public enum LooseText {
     /// Whether the text needs no escapes, as most names. Writing it unchanged costs a tenth of the
     /// general path.
     @inlinable @inline(__always)
-    public static func isWord(_ text: RawSpan) -> Bool {
+    public static func isPlainASCII(_ text: RawSpan) -> Bool {
         let count = text.count
         guard count <= 64 else { return false }
         if count >= 8 {
@@ -57,7 +57,7 @@ public enum LooseText {
             while at < count {
                 // The last word overlaps the one before.
                 let from = min(at, count &- 8)
-                marks |= escaped(text.integer(at: from, as: UInt64.self))
+                marks |= markBytesToEscape(in: text.integer(at: from, as: UInt64.self))
                 at &+= 8
             }
             return marks == 0
@@ -65,20 +65,21 @@ public enum LooseText {
         if count >= 4 {
             let first = text.integer(at: 0, as: UInt32.self)
             let last = text.integer(at: count &- 4, as: UInt32.self)
-            return escaped(UInt64(first) | UInt64(last) &<< 32) == 0
+            return markBytesToEscape(in: UInt64(first) | UInt64(last) &<< 32) == 0
         }
         guard count > 0 else { return true }
         // The first, the middle and the last byte are all bytes. Letters fill the rest of the word.
         let first = UInt64(text[0])
         let middle = UInt64(text[count &>> 1])
         let last = UInt64(text[count &- 1])
-        return escaped(0x6161_6161_6100_0000 | first | middle &<< 8 | last &<< 16) == 0
+        return markBytesToEscape(in: 0x6161_6161_6100_0000 | first | middle &<< 8 | last &<< 16)
+            == 0
     }
 
     /// Not zero if one of the eight bytes is not ASCII, or is a control character, a quote or a
     /// backslash.
     @inlinable @inline(__always)
-    static func escaped(_ word: UInt64) -> UInt64 {
+    static func markBytesToEscape(in word: UInt64) -> UInt64 {
         let ones: UInt64 = 0x0101_0101_0101_0101
         let quote = (word ^ (0x22 &* ones)) &- ones
         let backslash = (word ^ (0x5C &* ones)) &- ones
@@ -86,11 +87,11 @@ public enum LooseText {
     }
 
     @inline(never)
-    private static func writeReplacing(_ text: RawSpan, into writer: inout ByteWriter) {
+    private static func writeReplacingInvalidUTF8(_ text: RawSpan, into writer: inout ByteWriter) {
         writer.write(byte: 0x22)
         var at = 0
         while at < text.count {
-            let length = characterCount(text, at)
+            let length = characterLength(in: text, at: at)
             if length == 0 {
                 writer.write("\u{FFFD}")
                 at += 1
@@ -107,7 +108,7 @@ public enum LooseText {
     }
 
     /// The length of the character at a position; 0 if there is no valid one.
-    private static func characterCount(_ text: RawSpan, _ at: Int) -> Int {
+    private static func characterLength(in text: RawSpan, at: Int) -> Int {
         for length in 1...4 where at + length <= text.count {
             if UTF8Text.isValid(text.extracting(at..<(at + length))) {
                 return length

@@ -1,7 +1,7 @@
 import Safety
 
 /// The parts of a JetStream reply that the node uses.
-public struct JetStreamAnswer: Equatable, Sendable {
+public struct JetStreamReply: Equatable, Sendable {
     /// The sequence number of a stored message.
     public var sequence: UInt64?
     /// JetStream's error code, such as 10071; 0 on success.
@@ -41,43 +41,43 @@ public struct JetStreamAnswer: Equatable, Sendable {
     }
 
     /// Returns nil if the text is not a JetStream reply.
-    public static func parse(_ text: [UInt8]) -> JetStreamAnswer? {
+    public static func parse(_ text: [UInt8]) -> JetStreamReply? {
         let bytes = text.bytes
-        var answer = JetStreamAnswer()
-        switch JSONScanner.find("error", in: bytes) {
+        var reply = JetStreamReply()
+        switch JSONScanner.findMember("error", in: bytes) {
         case .invalid, .repeated: return nil
         case .absent: break
         case .found(let range):
             let error = bytes.extracting(range)
-            answer.errorCode = number("err_code", in: error).map(Int.init(clamping:)) ?? -1
-            answer.reason = string("description", in: error) ?? ""
-            return answer
+            reply.errorCode = number("err_code", in: error).map(Int.init(clamping:)) ?? -1
+            reply.reason = string("description", in: error) ?? ""
+            return reply
         }
-        answer.sequence = number("seq", in: bytes)
-        if case .found(let range) = JSONScanner.find("config", in: bytes) {
+        reply.sequence = number("seq", in: bytes)
+        if case .found(let range) = JSONScanner.findMember("config", in: bytes) {
             let config = bytes.extracting(range)
-            answer.replicas = number("num_replicas", in: config).map(Int.init(clamping:))
+            reply.replicas = number("num_replicas", in: config).map(Int.init(clamping:))
         }
-        if case .found(let range) = JSONScanner.find("state", in: bytes) {
-            answer.state = state(of: bytes.extracting(range))
+        if case .found(let range) = JSONScanner.findMember("state", in: bytes) {
+            reply.state = parseState(of: bytes.extracting(range))
         }
-        if case .found(let range) = JSONScanner.find("cluster", in: bytes) {
-            answer.currentServers = currentServers(of: bytes.extracting(range))
+        if case .found(let range) = JSONScanner.findMember("cluster", in: bytes) {
+            reply.currentServers = parseCurrentServers(of: bytes.extracting(range))
         }
-        return answer
+        return reply
     }
 
-    private static func currentServers(of cluster: RawSpan) -> [String] {
+    private static func parseCurrentServers(of cluster: RawSpan) -> [String] {
         guard let leader = string("leader", in: cluster) else { return [] }
         var names = [leader]
-        guard case .found(let range) = JSONScanner.find("replicas", in: cluster) else {
+        guard case .found(let range) = JSONScanner.findMember("replicas", in: cluster) else {
             return names
         }
         let list = cluster.extracting(range)
         var elements = JSONElements(list)
-        while case .element(let place) = elements.next() {
-            let replica = list.extracting(place)
-            guard case .found(let flag) = JSONScanner.find("current", in: replica),
+        while case .element(let elementRange) = elements.next() {
+            let replica = list.extracting(elementRange)
+            guard case .found(let flag) = JSONScanner.findMember("current", in: replica),
                 replica[flag.lowerBound] == UInt8(ascii: "t"),
                 let name = string("name", in: replica)
             else { continue }
@@ -86,9 +86,9 @@ public struct JetStreamAnswer: Equatable, Sendable {
         return names
     }
 
-    private static func state(of bytes: RawSpan) -> State {
+    private static func parseState(of bytes: RawSpan) -> State {
         var subjects: [String] = []
-        if case .found(let range) = JSONScanner.find("subjects", in: bytes) {
+        if case .found(let range) = JSONScanner.findMember("subjects", in: bytes) {
             let object = bytes.extracting(range)
             var members = JSONMembers(object)
             while case .member(let member) = members.next() {
@@ -106,15 +106,15 @@ public struct JetStreamAnswer: Equatable, Sendable {
 
     /// The value of the named member, if it is a whole number.
     public static func number(_ name: StaticString, in bytes: RawSpan) -> UInt64? {
-        guard case .found(let range) = JSONScanner.find(name, in: bytes),
-            case .exact(let value) = JSONNumber.integer(bytes.extracting(range))
+        guard case .found(let range) = JSONScanner.findMember(name, in: bytes),
+            case .exact(let value) = JSONNumber.parseInteger(bytes.extracting(range))
         else { return nil }
         return UInt64(exactly: value)
     }
 
     /// The value of the named member, if it is a string.
     public static func string(_ name: StaticString, in bytes: RawSpan) -> String? {
-        guard case .found(let range) = JSONScanner.find(name, in: bytes) else { return nil }
+        guard case .found(let range) = JSONScanner.findMember(name, in: bytes) else { return nil }
         return JSONString.decoded(bytes.extracting(range)).map {
             String(decoding: $0, as: UTF8.self)
         }

@@ -6,7 +6,7 @@ import Safety
 /// commands, such as `PING`. A line counts as an inline command if it begins with a command name
 /// and is not an HTTP request line. A browser always sends its HTTP version, so it can't be tricked
 /// into sending a command.
-public enum FirstLine: Equatable, Sendable {
+public enum DetectedProtocol: Equatable, Sendable {
     /// More bytes are needed.
     case undecided
     case http
@@ -20,7 +20,7 @@ public enum FirstLine: Equatable, Sendable {
     /// `redis-cli --pipe` sends one if its input is empty.
     private static let blankBytesMax = 8
     /// No command has a longer name.
-    private static let wordBytesMax = 15
+    private static let commandNameBytesMax = 15
 
     public init(_ bytes: RawSpan, _ commands: CommandLookup) {
         var start = 0
@@ -37,7 +37,7 @@ public enum FirstLine: Equatable, Sendable {
             return
         }
         var end = start
-        while end < bytes.count, end - start <= Self.wordBytesMax,
+        while end < bytes.count, end - start <= Self.commandNameBytesMax,
             case let byte = bytes[end] | 0x20, byte &- UInt8(ascii: "a") < 26
         {
             end += 1
@@ -46,29 +46,29 @@ public enum FirstLine: Equatable, Sendable {
             self = .undecided
             return
         }
-        let word = bytes.extracting(start..<end)
+        let name = bytes.extracting(start..<end)
         let delimiter = bytes[end]
-        if delimiter == UInt8(ascii: " "), word.equals("PRI") {
+        if delimiter == UInt8(ascii: " "), name.equals("PRI") {
             self = .http2
             return
         }
         guard delimiter == UInt8(ascii: " ") || Self.endsLine(delimiter),
-            commands.find(word) != nil
+            commands.find(name) != nil
         else {
             self = .http
             return
         }
-        self = Self.line(bytes.extracting(end...), isGet: Self.isGet(word))
+        self = Self.detect(afterCommandName: bytes.extracting(end...), isGet: Self.isGet(name))
     }
 
     /// Decides by the text after the command name. GET is also an HTTP method, but in HTTP a path
     /// follows it. Every HTTP request line also names a version.
-    private static func line(_ rest: RawSpan, isGet: Bool) -> FirstLine {
+    private static func detect(afterCommandName rest: RawSpan, isGet: Bool) -> DetectedProtocol {
         if isGet, endsLine(rest[0]) { return .http }
         if isGet, rest.count > 1, rest[1] == UInt8(ascii: "/") { return .http }
-        for place in 0..<min(rest.count, RESPLimits.lineBytesMax) {
-            if rest[place] == 0x0A { return .inlineRESP }
-            if rest.extracting(place...).begins(with: "HTTP/") { return .http }
+        for offset in 0..<min(rest.count, RESPLimits.lineBytesMax) {
+            if rest[offset] == 0x0A { return .inlineRESP }
+            if rest.extracting(offset...).begins(with: "HTTP/") { return .http }
         }
         return rest.count < RESPLimits.lineBytesMax ? .undecided : .inlineRESP
     }
@@ -76,5 +76,5 @@ public enum FirstLine: Equatable, Sendable {
     private static func endsLine(_ byte: UInt8) -> Bool { byte == 0x0D || byte == 0x0A }
 
     /// Methods of HTTP are in capitals.
-    private static func isGet(_ word: RawSpan) -> Bool { word.equals("GET") }
+    private static func isGet(_ name: RawSpan) -> Bool { name.equals("GET") }
 }

@@ -15,16 +15,16 @@ import Safety
 /// It is safe because it owns its memory, makes all entry numbers itself, and checks the length of
 /// a section against both the entry and the bytes.
 @safe
-public struct HTTPHeadMemo: ~Copyable {
+public struct HTTPHeadCache: ~Copyable {
     /// A longer section is parsed each time.
     static let bytesMax = 1024 - MemoryLayout<HTTPRequestHead>.stride
     private static let entryBytes = 1024
     static let entryCount = 256
     /// The cost of storing one section, measured in cache hits.
-    private static let price = 4
+    private static let storeCost = 4
     private static let creditMax = 64
     /// A flag in `counts`: the fields need no handling (`fieldsArePlain`).
-    private static let plainMark: UInt16 = 1 << 15
+    private static let plainFlag: UInt16 = 1 << 15
     /// While cache hits do not pay for storing, only one missed head in this many is stored.
     private static let trialEvery = 16
 
@@ -38,7 +38,7 @@ public struct HTTPHeadMemo: ~Copyable {
     private var misses = 0
 
     /// Identifies a cached section. The caller may cache results that depend only on its bytes,
-    /// such as the sender's identity. They stay valid while `holds` returns true.
+    /// such as the sender's identity. They stay valid for every request with an equal `Section`.
     public struct Section: Equatable, Sendable, BitwiseCopyable {
         public let entry: Int
         let serial: UInt32
@@ -47,11 +47,11 @@ public struct HTTPHeadMemo: ~Copyable {
         public static let count = entryCount
     }
 
-    /// The section of the head that was recalled or remembered last; nil if it is not cached.
+    /// The section of the head that was looked up or stored last; nil if it is not cached.
     public private(set) var section: Section?
 
     /// Clears `section`, for a request whose body arrived later than its head.
-    public mutating func forgetSection() { section = nil }
+    public mutating func clearCurrentSection() { section = nil }
 
     public init() {
         unsafe entries = .allocate(byteCount: Self.entryCount * Self.entryBytes, alignment: 64)
@@ -72,25 +72,26 @@ public struct HTTPHeadMemo: ~Copyable {
     /// Parses a GET or PUT of a plain path whose section is cached. False means a cache miss, and
     /// the caller must run the parser.
     @inline(__always)
-    public mutating func recall(
+    public mutating func parseFromCache(
         _ bytes: RawSpan, connection: UInt32, limits: borrowing HTTPLimits,
         into head: inout HTTPRequestHead
     ) -> Bool {
         section = nil
         guard bytes.byteCount >= 16 else { return false }
-        let word = bytes.word64(0) & 0xFF_FFFF_FFFF
+        let word = bytes.uint64(at: 0) & 0xFF_FFFF_FFFF
         // "GET /" and "PUT /".
         guard word == 0x2F_2054_4547 || word == 0x2F_2054_5550 else { return false }
         let start = 4
         let end = min(bytes.byteCount, limits.headBytesMax)
-        let stop = ByteScan.targetStop(bytes, from: start, to: end)
+        let stop = ByteScan.targetEnd(bytes, from: start, to: end)
         guard stop < end, bytes.byte(stop) == 0x20, stop &- start <= limits.targetBytesMax
         else { return false }
-        let place = stop &+ 1
-        guard let entry = find(bytes, place, end, connection) else { return false }
+        let offset = stop &+ 1
+        guard let entry = findEntry(matching: bytes, from: offset, to: end, connection: connection)
+        else { return false }
         section = unsafe Section(entry: entry, serial: serials[entry])
-        let known = unsafe self.head(entry)
-        unsafe head.takeFields(of: known.pointee, at: UInt32(truncatingIfNeeded: place))
+        let known = unsafe self.headPointer(ofEntry: entry)
+        unsafe head.copyFields(from: known.pointee, at: UInt32(truncatingIfNeeded: offset))
         head.method = word == 0x2F_2054_4547 ? .get : .put
         head.target = .origin
         head.hasQuery = false
@@ -99,72 +100,74 @@ public struct HTTPHeadMemo: ~Copyable {
         return true
     }
 
-    /// Like `recall`, for the most common request: a GET with plain fields, whose last path segment
-    /// starts at `keyPlace` and needs no decoding. Returns the end of that segment, the end of the
-    /// head and the section. nil means a cache miss.
+    /// Like `parseFromCache`, for the most common request: a GET with plain fields, whose last path
+    /// segment starts at `keyOffset` and needs no decoding. Returns the end of that segment, the
+    /// end of the head and the section. nil means a cache miss.
     @inline(__always)
-    public mutating func recallPlainRead(
-        _ bytes: RawSpan, keyPlace: Int, connection: UInt32, limits: borrowing HTTPLimits
+    public mutating func parsePlainGetFromCache(
+        _ bytes: RawSpan, keyOffset: Int, connection: UInt32, limits: borrowing HTTPLimits
     ) -> (keyEnd: Int, headEnd: Int, section: Section)? {
         let end = min(bytes.byteCount, limits.headBytesMax)
-        let stop = ByteScan.plainPathEnd(bytes, from: keyPlace, to: end)
+        let stop = ByteScan.plainPathEnd(bytes, from: keyOffset, to: end)
         guard stop < end, bytes.byte(stop) == 0x20, stop &- 4 <= limits.targetBytesMax else {
             return nil
         }
-        let place = stop &+ 1
-        guard let entry = find(bytes, place, end, connection) else { return nil }
+        let offset = stop &+ 1
+        guard let entry = findEntry(matching: bytes, from: offset, to: end, connection: connection)
+        else { return nil }
         let count = unsafe counts[entry]
-        guard count & Self.plainMark != 0 else { return nil }
+        guard count & Self.plainFlag != 0 else { return nil }
         return unsafe (
-            stop, place &+ Int(count & ~Self.plainMark),
+            stop, offset &+ Int(count & ~Self.plainFlag),
             Section(entry: entry, serial: serials[entry])
         )
     }
 
     /// Caches the section of a head that was just parsed from these bytes.
-    public mutating func remember(
-        _ bytes: RawSpan, connection: UInt32, _ head: HTTPRequestHead
+    public mutating func store(
+        _ bytes: RawSpan, connection: UInt32, head: HTTPRequestHead
     ) {
-        let place = Int(head.fieldsBase)
-        let count = Int(head.headByteCount) &- place
+        let offset = Int(head.fieldsBase)
+        let count = Int(head.headByteCount) &- offset
         guard head.target == .origin, head.method == .get || head.method == .put,
             count <= Self.bytesMax
         else { return }
         misses &+= 1
-        guard credit >= Self.price || misses % Self.trialEvery == 0 else { return }
-        credit = max(0, credit &- Self.price)
+        guard credit >= Self.storeCost || misses % Self.trialEvery == 0 else { return }
+        credit = max(0, credit &- Self.storeCost)
         let entry = Int(connection) & (Self.entryCount &- 1)
         last = entry
         let serials = unsafe serials
         unsafe serials[entry] &+= 1
         section = unsafe Section(entry: entry, serial: serials[entry])
         unsafe counts[entry] =
-            UInt16(truncatingIfNeeded: count) | (head.fieldsArePlain ? Self.plainMark : 0)
-        unsafe self.head(entry).initialize(to: head)
-        let room = unsafe UnsafeMutableRawBufferPointer(start: section(entry), count: Self.bytesMax)
-        unsafe room.copyMemory(from: bytes.extracting(place..<place + count).unsafeBuffer)
+            UInt16(truncatingIfNeeded: count) | (head.fieldsArePlain ? Self.plainFlag : 0)
+        unsafe self.headPointer(ofEntry: entry).initialize(to: head)
+        let buffer = unsafe UnsafeMutableRawBufferPointer(
+            start: sectionPointer(ofEntry: entry), count: Self.bytesMax)
+        unsafe buffer.copyMemory(from: bytes.extracting(offset..<offset + count).unsafeBuffer)
     }
 
-    /// The value of a field in a section that was just recalled.
-    public mutating func field(_ field: HTTPKnownField, of recalled: Section)
+    /// The value of a field in a section that was just looked up.
+    public mutating func value(of field: HTTPKnownField, in cached: Section)
         -> UnsafeRawBufferPointer?
     {
-        let head = unsafe head(recalled.entry)
-        guard let range = unsafe head.pointee.range(field) else { return nil }
+        let head = unsafe headPointer(ofEntry: cached.entry)
+        guard let range = unsafe head.pointee.valueRange(of: field) else { return nil }
         let offset = unsafe Int(range.start &- head.pointee.fieldsBase)
         return unsafe UnsafeRawBufferPointer(
-            start: section(recalled.entry) + offset, count: Int(range.count))
+            start: sectionPointer(ofEntry: cached.entry) + offset, count: Int(range.count))
     }
 
-    /// The entry whose section matches the bytes at `place`.
+    /// The entry whose section matches the bytes at `offset`.
     @inline(__always)
-    private mutating func find(
-        _ bytes: RawSpan, _ place: Int, _ end: Int, _ connection: UInt32
+    private mutating func findEntry(
+        matching bytes: RawSpan, from offset: Int, to end: Int, connection: UInt32
     ) -> Int? {
         var entry = last
-        if !matches(entry, bytes, place, end) {
+        if !matches(entry: entry, bytes, from: offset, to: end) {
             entry = Int(connection) & (Self.entryCount &- 1)
-            guard matches(entry, bytes, place, end) else { return nil }
+            guard matches(entry: entry, bytes, from: offset, to: end) else { return nil }
             last = entry
         }
         if credit < Self.creditMax { credit &+= 1 }
@@ -172,24 +175,24 @@ public struct HTTPHeadMemo: ~Copyable {
     }
 
     @inline(__always)
-    private func head(_ entry: Int) -> UnsafeMutablePointer<HTTPRequestHead> {
+    private func headPointer(ofEntry entry: Int) -> UnsafeMutablePointer<HTTPRequestHead> {
         unsafe (entries + entry &* Self.entryBytes).assumingMemoryBound(to: HTTPRequestHead.self)
     }
 
     @inline(__always)
-    private func section(_ entry: Int) -> UnsafeMutableRawPointer {
+    private func sectionPointer(ofEntry entry: Int) -> UnsafeMutableRawPointer {
         unsafe entries + (entry &* Self.entryBytes &+ MemoryLayout<HTTPRequestHead>.stride)
     }
 
-    /// Whether the bytes from `place` on begin with an entry's section. A section is never shorter
+    /// Whether the bytes from `offset` on begin with an entry's section. A section is never shorter
     /// than its version and two line ends.
     @inline(__always)
-    private func matches(_ entry: Int, _ bytes: RawSpan, _ place: Int, _ end: Int) -> Bool {
-        let count = unsafe Int(counts[entry] & ~Self.plainMark)
-        guard count > 8, place &+ count <= end else { return false }
-        let known = unsafe section(entry)
+    private func matches(entry: Int, _ bytes: RawSpan, from offset: Int, to end: Int) -> Bool {
+        let count = unsafe Int(counts[entry] & ~Self.plainFlag)
+        guard count > 8, offset &+ count <= end else { return false }
+        let known = unsafe sectionPointer(ofEntry: entry)
         return unsafe bytes.withUnsafeBytes { mine in
-            let start = unsafe mine.baseAddress.unsafelyUnwrapped + place
+            let start = unsafe mine.baseAddress.unsafelyUnwrapped + offset
             return unsafe count > 128
                 ? memcmp(start, known, count) == 0 : nt_same(start, known, count)
         }

@@ -2,13 +2,13 @@
 ///
 /// Each side sends Close once, and the receiver replies with the same code. Then the server closes
 /// the connection. Anything a client sends after its Close is ignored.
-public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
+public struct WebSocketCloseState: Equatable, Sendable, BitwiseCopyable {
     public enum Stage: UInt8, Sendable, BitwiseCopyable {
         case open
         /// We have sent Close. Messages from the client may still be in flight.
         case waiting
         /// Both sides have sent Close, and the connection ends.
-        case over
+        case closed
     }
 
     /// How to respond to a received Close.
@@ -30,30 +30,30 @@ public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
     public init() {}
 
     /// Starts the closing handshake. Returns false if either side has already sent Close.
-    public mutating func begin() -> Bool {
+    public mutating func startClosing() -> Bool {
         guard stage == .open else { return false }
         stage = .waiting
         return true
     }
 
-    public mutating func receivedClose(_ code: WebSocketCode?) -> CloseReaction {
+    public mutating func handleClose(_ code: WebSocketCode?) -> CloseReaction {
         switch stage {
         case .open:
-            stage = .over
+            stage = .closed
             return .echo(code)
         case .waiting:
-            stage = .over
+            stage = .closed
             return .end
-        case .over: return .nothing
+        case .closed: return .nothing
         }
     }
 
     /// Records that the peer sent something and so is alive.
-    public mutating func noteActivity() { unanswered = 0 }
+    public mutating func recordActivity() { unanswered = 0 }
 
     /// Call when a heartbeat is due. Returns true to send a ping, or false if too many pings went
     /// unanswered.
-    public mutating func pingIsDue() -> Bool {
+    public mutating func tryStartPing() -> Bool {
         guard unanswered < Self.unansweredMax else { return false }
         unanswered += 1
         return true

@@ -22,7 +22,9 @@ private let sections = [
     /// Everything a head says.
     private func words(_ head: HTTPRequestHead) -> String {
         let ranges = HTTPKnownField.allCases.map { field in
-            head.range(field).map { "\(field) \($0.start)+\($0.count) \(head.isRepeated(field))" }
+            head.valueRange(of: field).map {
+                "\(field) \($0.start)+\($0.count) \(head.isRepeated(field))"
+            }
                 ?? "-"
         }
         return """
@@ -39,19 +41,19 @@ private let sections = [
     }
 
     private func recall(
-        _ memo: inout HTTPHeadMemo, _ bytes: [UInt8], _ limits: HTTPLimits = HTTPLimits()
+        _ memo: inout HTTPHeadCache, _ bytes: [UInt8], _ limits: HTTPLimits = HTTPLimits()
     ) -> HTTPRequestHead? {
         var head = HTTPRequestHead()
-        return memo.recall(bytes.span.bytes, connection: 7, limits: limits, into: &head)
+        return memo.parseFromCache(bytes.span.bytes, connection: 7, limits: limits, into: &head)
             ? head : nil
     }
 
     @Test(arguments: sections)
     func `mean the same behind any path, or nothing is said`(_ section: String) throws {
-        var memo = HTTPHeadMemo()
+        var memo = HTTPHeadCache()
         let first = Array(("GET /first" + section).utf8)
         #expect(recall(&memo, first) == nil)
-        if let head = parse(first) { memo.remember(first.span.bytes, connection: 7, head) }
+        if let head = parse(first) { memo.store(first.span.bytes, connection: 7, head: head) }
         var recalled = 0
         for start in starts {
             for other in sections {
@@ -68,10 +70,10 @@ private let sections = [
     func `are not believed before all of them are there, nor when a byte differs`(
         _ section: String
     ) throws {
-        var memo = HTTPHeadMemo()
+        var memo = HTTPHeadCache()
         var bytes = Array(("GET /t/key/k" + section).utf8)
         guard let head = parse(bytes) else { return }
-        memo.remember(bytes.span.bytes, connection: 7, head)
+        memo.store(bytes.span.bytes, connection: 7, head: head)
         for count in 0..<bytes.count { #expect(recall(&memo, Array(bytes[..<count])) == nil) }
         for place in "GET /t/key/k".utf8.count..<bytes.count {
             bytes[place] ^= 1
@@ -88,14 +90,14 @@ private let sections = [
 
     @Test func `a plain read is told where its key and its head end`() throws {
         for section in sections {
-            var memo = HTTPHeadMemo()
+            var memo = HTTPHeadCache()
             let first = Array(("GET /t/key/first" + section).utf8)
             guard let head = parse(first) else { continue }
-            memo.remember(first.span.bytes, connection: 7, head)
+            memo.store(first.span.bytes, connection: 7, head: head)
             for start in starts where start.hasPrefix("GET /t/key/") {
                 let bytes = Array((start + section).utf8)
-                let found = memo.recallPlainRead(
-                    bytes.span.bytes, keyPlace: 11, connection: 7, limits: HTTPLimits())
+                let found = memo.parsePlainGetFromCache(
+                    bytes.span.bytes, keyOffset: 11, connection: 7, limits: HTTPLimits())
                 guard let found else { continue }
                 #expect(head.fieldsArePlain)
                 #expect(found.headEnd == bytes.count)
@@ -106,11 +108,11 @@ private let sections = [
     }
 
     @Test func `that always change are remembered now and then only`() throws {
-        var memo = HTTPHeadMemo()
+        var memo = HTTPHeadCache()
         var hits = 0
         for number in 0..<1000 {
             let bytes = Array("GET / HTTP/1.1\r\nHost: a\r\nX: \(number)\r\n\r\n".utf8)
-            if let head = parse(bytes) { memo.remember(bytes.span.bytes, connection: 7, head) }
+            if let head = parse(bytes) { memo.store(bytes.span.bytes, connection: 7, head: head) }
             if recall(&memo, bytes) != nil { hits += 1 }
         }
         #expect((16...200).contains(hits))

@@ -1,15 +1,15 @@
 import Safety
 
-/// A line of words with Redis' quoting, as people type it: `SET "a key" 'it\'s'`.
+/// A line of arguments with Redis' quoting, as people type it: `SET "a key" 'it\'s'`.
 ///
 /// In double quotes, `\n \r \t \b \a \xHH` mean the same as in C, and a backslash makes any other
 /// character literal. In single quotes only `\'` is special. A closing quote must be followed by a
 /// space or the end of the line.
-public enum RESPLine {
-    /// Splits a line into words, copied into `arguments`. Returns false for an unclosed quote.
-    public static func split(_ line: RawSpan, into arguments: inout RESPArguments) -> Bool {
+public enum RESPInlineCommand {
+    /// Splits a line and copies its parts into `arguments`. Returns false for an unclosed quote.
+    public static func split(_ line: RawSpan, into arguments: inout RESPArgumentRanges) -> Bool {
         arguments.removeAll()
-        arguments.beginWords(line.count)
+        arguments.reserveInlineBytes(line.count)
         var written = 0
         var at = 0
         while true {
@@ -22,30 +22,31 @@ public enum RESPLine {
                 switch byte {
                 case UInt8(ascii: "\""), UInt8(ascii: "'"):
                     guard
-                        let end = quoted(line, from: at + 1, by: byte, into: &arguments, &written)
+                        let end = readQuoted(
+                            line, from: at + 1, quote: byte, into: &arguments, written: &written)
                     else { return false }
                     at = end
                     isOpen = false
                     if at < line.count, !isSpace(line[at]) { return false }
                 case 0x20, 0x0A, 0x0D, 0x09, 0x00: isOpen = false
                 default:
-                    arguments.setWordByte(byte, at: written)
+                    arguments.setInlineByte(byte, at: written)
                     written += 1
                     at += 1
                 }
             }
-            arguments.append(start, written - start)
+            arguments.append(start: start, length: written - start)
         }
     }
 
-    /// Reads a quoted word and returns the offset after the closing quote.
-    private static func quoted(
-        _ line: RawSpan, from start: Int, by quote: UInt8,
-        into arguments: inout RESPArguments, _ written: inout Int
+    /// Reads a quoted argument and returns the offset after the closing quote.
+    private static func readQuoted(
+        _ line: RawSpan, from start: Int, quote: UInt8,
+        into arguments: inout RESPArgumentRanges, written: inout Int
     ) -> Int? {
         var at = start
         func put(_ byte: UInt8) {
-            arguments.setWordByte(byte, at: written)
+            arguments.setInlineByte(byte, at: written)
             written += 1
         }
         while at < line.count {

@@ -2,7 +2,7 @@ import Testing
 import Wire
 
 @Suite("The first line of a connection") struct FirstLineTests {
-    static let examples: [(text: String, protocol: FirstLine)] = [
+    static let examples: [(text: String, protocol: DetectedProtocol)] = [
         ("*1\r\n$4\r\nPING\r\n", .resp), ("\r\n*2\r\n$4\r\nECHO\r\n", .resp),
         ("PING\r\n", .inlineRESP), ("ping\n", .inlineRESP), ("SET a \"b c\"\r\n", .inlineRESP),
         ("GET key\r\n", .inlineRESP), ("get /key\r\n", .inlineRESP),
@@ -21,11 +21,11 @@ import Wire
 
     /// Once it is decided it stays so, and a whole line always decides.
     @Test(arguments: examples)
-    func `is known however it was split`(_ example: (text: String, protocol: FirstLine)) {
+    func `is known however it was split`(_ example: (text: String, protocol: DetectedProtocol)) {
         let bytes = Array(example.text.utf8)
         let commands = CommandLookup.make()
         let verdicts = (0...bytes.count).map { count in
-            bytes[..<count].withUnsafeBytes { FirstLine($0.bytes, commands) }
+            bytes[..<count].withUnsafeBytes { DetectedProtocol($0.bytes, commands) }
         }
         #expect(verdicts.last == example.protocol)
         #expect(verdicts.drop { $0 == .undecided }.allSatisfy { $0 == example.protocol })
@@ -34,10 +34,12 @@ import Wire
     @Test func `a line without end is decided all the same`() {
         let commands = CommandLookup.make()
         for (text, expected) in [
-            (String(repeating: "\n", count: 20), FirstLine.http),
+            (String(repeating: "\n", count: 20), DetectedProtocol.http),
             ("SET " + String(repeating: "x", count: 70_000), .inlineRESP),
         ] {
-            #expect(Array(text.utf8).withUnsafeBytes { FirstLine($0.bytes, commands) } == expected)
+            #expect(
+                Array(text.utf8).withUnsafeBytes { DetectedProtocol($0.bytes, commands) }
+                    == expected)
         }
     }
 }

@@ -2,7 +2,7 @@ import Glibc
 
 /// A private file that gets its name only when it is complete and on the disk. `-` is stdout. It,
 /// a device and a pipe are written directly.
-public final class WholeFile {
+public final class AtomicFile {
     private let path: String
     private let fd: Int32
     /// The name just before the last one. The file has it from the start only where the file system
@@ -55,7 +55,7 @@ public final class WholeFile {
         guard FileBytes.write(bytes, to: fd) else { throw SystemError("write \(path)", errno) }
     }
 
-    public func finish() throws(SystemError) {
+    public func commit() throws(SystemError) {
         // A pipe cannot be synced.
         guard fsync(fd) == 0 || errno == EINVAL else { throw SystemError("sync \(path)", errno) }
         guard let name = temporary else { return }
