@@ -129,8 +129,9 @@ func parseHead(_ bytes: [UInt8]) {
     let samples = samples
     let empty = UnsafeRawBufferPointer(start: nil, count: 0)
     var seen = 0
-    var page = samples.pointee.space.list(0, prefix: empty.bytes, after: empty.bytes, steps: times)
-    while samples.pointee.space.next(&page, at: Samples.start) != nil { seen += 1 }
+    var page = samples.pointee.space.beginListing(
+        0, prefix: empty.bytes, after: empty.bytes, steps: times)
+    while samples.pointee.space.nextRecord(&page, at: Samples.start) != nil { seen += 1 }
     check(seen == times, "a list is short")
 }
 
@@ -141,9 +142,9 @@ func parseHead(_ bytes: [UInt8]) {
     samples.pointee.json.withUnsafeBytes { value in
         let record = samples.pointee.record(samples.pointee.key(5).bytes, value)
         for _ in 0..<times {
-            _ = samples.pointee.log.room(for: record.encodedBytes)
+            _ = samples.pointee.log.checkSpace(for: record.encodedBytes)
             _ = samples.pointee.log.append(record)
         }
     }
-    if samples.pointee.log.pendingWrite() != nil { samples.pointee.log.wrote() }
+    if samples.pointee.log.pendingWrite() != nil { samples.pointee.log.didWrite() }
 }

@@ -65,8 +65,8 @@ struct Samples: ~Copyable {
         let epoch = Epoch(node: NodeID(high: 1, low: 2), number: 1, salt: 3, shards: 1)
         let sizes = JournalWriter.Sizes(
             firstBytes: 64 << 20, bytesMax: 1 << 40, growthBytes: 1 << 20)
-        let wish = JournalWriter.firstSegment(epoch, shard: 0, sizes: sizes)
-        guard let first = try? wish.make(disk) else { fatalError("no log") }
+        let wish = JournalWriter.firstSegmentRequest(epoch, shard: 0, sizes: sizes)
+        guard let first = try? wish.createSegment(on: disk) else { fatalError("no log") }
         log = JournalWriter(first, sizes: sizes)
     }
 
@@ -77,12 +77,12 @@ struct Samples: ~Copyable {
             key[place] = UInt8(ascii: "0") + UInt8(left % 10)
             left /= 10
         }
-        return Key(0, UnsafeRawBufferPointer(key), space.hashing)
+        return Key(0, UnsafeRawBufferPointer(key), hasher: space.hasher)
     }
 
     mutating func put(_ number: Int) {
         json.withUnsafeBytes { value in
-            let reply = space.run(
+            let reply = space.execute(
                 Command(
                     .put, key(number), by: Principal(rawValue: 2), value: Value(.json, value),
                     expiry: .never), at: Self.start)
@@ -98,7 +98,7 @@ struct Samples: ~Copyable {
         record.table = UnsafeRawBufferPointer(start: table.utf8Start, count: 7)
         record.key = key
         record.value = value
-        record.slot = Slot.of(key.bytes)
+        record.slot = Slot.forKey(key.bytes)
         record.stamp = Stamp(milliseconds: Self.start, counter: 1, origin: 7)
         record.created = record.stamp
         record.version = 1

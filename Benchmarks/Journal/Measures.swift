@@ -9,8 +9,8 @@ func measureJournal(_ count: Int) {
     // A single segment of everything, so that it is the writer that is measured.
     let sizes = JournalWriter.Sizes(
         firstBytes: count * 460 + (1 << 20), bytesMax: 1 << 40, growthBytes: 1 << 20)
-    let wish = JournalWriter.firstSegment(epoch, shard: 0, sizes: sizes)
-    guard let first = try? wish.make(disk) else { return }
+    let wish = JournalWriter.firstSegmentRequest(epoch, shard: 0, sizes: sizes)
+    guard let first = try? wish.createSegment(on: disk) else { return }
     var log = JournalWriter(first, sizes: sizes)
     let key = Words.key(5)
     let value = Words.value(5, bytes: valueBytes)
@@ -25,14 +25,14 @@ func measureJournal(_ count: Int) {
                     let from = now()
                     for place in 0..<turn {
                         let record = record(round * turn + place, key, value)
-                        _ = log.room(for: record.encodedBytes)
+                        _ = log.checkSpace(for: record.encodedBytes)
                         log.append(record)
                         own += key.count + value.count
                     }
                     let write = log.pendingWrite()
                     appending += now() - from
                     if let write { try? disk.write(write.file, at: write.offset, write.bytes) }
-                    log.wrote()
+                    log.didWrite()
                 }
                 let records = Double(rounds * turn)
                 print(
@@ -42,14 +42,18 @@ func measureJournal(_ count: Int) {
             }
         }
     }
-    let manifest = Recovery.none.manifest([], beginning: epoch)
-    try? manifest.write(disk)
+    let manifest = Recovery.none.makeManifest([], beginning: epoch)
+    try? manifest.write(to: disk)
     guard let recovery = try? Recovery.open(disk) else { return print("log: cannot be opened") }
     let from = now()
-    guard let verdicts = try? recovery.examine(disk) else { return print("log: damaged") }
+    guard let verdicts = try? recovery.scanAndValidateJournals(disk) else {
+        return print("log: damaged")
+    }
     let examined = now()
     var found = 0
-    try? recovery.read(disk, for: 0, of: 1, verdicts: verdicts) { found += $0.value.count / 348 }
+    try? recovery.readRecords(disk, for: 0, of: 1, verdicts: verdicts) {
+        found += $0.value.count / 348
+    }
     let read = now()
     print(
         "log: replay of \(found) records: examined at",
@@ -77,24 +81,27 @@ func measureSnapshot(_ count: Int) {
         let added = now()
         adding += added - from
         if rows.isFull {
-            try? file.add(rows)
+            try? file.writeBlock(rows)
             packing += now() - added
         }
     }
-    try? file.add(rows)
+    try? file.writeBlock(rows)
     try? file.finish(ends: [0])
     try? file.publish()
-    var manifest = Recovery.none.manifest([], beginning: epoch)
-    manifest = manifest.covered(by: header, firstSegments: [1])
-    try? manifest.write(disk)
-    if let first = try? JournalWriter.firstSegment(epoch, shard: 0).make(disk) {
+    var manifest = Recovery.none.makeManifest([], beginning: epoch)
+    manifest = manifest.afterSnapshot(header, firstSegments: [1])
+    try? manifest.write(to: disk)
+    if let first = try? JournalWriter.firstSegmentRequest(epoch, shard: 0).createSegment(on: disk) {
         disk.close(first.file)
     }
-    guard let recovery = try? Recovery.open(disk), let verdicts = try? recovery.examine(disk)
+    guard let recovery = try? Recovery.open(disk),
+        let verdicts = try? recovery.scanAndValidateJournals(disk)
     else { return print("snapshot: cannot be opened") }
     var found = 0
     let from = now()
-    try? recovery.read(disk, for: 0, of: 1, verdicts: verdicts) { found += $0.value.count / 348 }
+    try? recovery.readRecords(disk, for: 0, of: 1, verdicts: verdicts) {
+        found += $0.value.count / 348
+    }
     let took = now() - from
     print(
         "snapshot: \(found) of \(count) records of 10 + \(valueBytes) bytes in",

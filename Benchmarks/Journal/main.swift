@@ -32,7 +32,7 @@ func record(
     record.table = UnsafeRawBufferPointer(start: name.utf8Start, count: 7)
     record.key = key
     record.value = value
-    record.slot = Slot.of(key.bytes)
+    record.slot = Slot.forKey(key.bytes)
     record.stamp = Stamp(
         milliseconds: 1_700_000_000_000 + Int64(number / 50),
         counter: UInt16(number % 50), origin: 7)

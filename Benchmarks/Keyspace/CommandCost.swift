@@ -47,9 +47,9 @@ enum CommandCost {
         case .list:
             while seen < commands {
                 let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-                var page = unsafe load.space.list(
+                var page = unsafe load.space.beginListing(
                     0, prefix: empty.bytes, after: empty.bytes, steps: commands)
-                while unsafe load.space.next(&page, at: Load.start) != nil { seen += 1 }
+                while unsafe load.space.nextRecord(&page, at: Load.start) != nil { seen += 1 }
             }
         }
         return seen
@@ -83,8 +83,8 @@ enum CommandCost {
                 hashes[place] = unsafe load.named(numbers[place]).hash
             }
             if isPrefetched {
-                for place in 0..<16 { load.space.prepare(hashes[place]) }
-                for place in 0..<16 { load.space.fetch(hashes[place]) }
+                for place in 0..<16 { load.space.prefetchBucket(hashes[place]) }
+                for place in 0..<16 { load.space.prefetchRecord(hashes[place]) }
             }
             for place in 0..<16
             where unsafe load.space.get(load.named(numbers[place]), at: Load.start) != nil {

@@ -43,7 +43,7 @@ import Keyspace
             unsafe key[place] = UInt8(ascii: "0") + UInt8(left % 10)
             left /= 10
         }
-        return unsafe Key(0, UnsafeRawBufferPointer(key), space.hashing)
+        return unsafe Key(0, UnsafeRawBufferPointer(key), hasher: space.hasher)
     }
 
     @inline(__always)
@@ -59,7 +59,7 @@ import Keyspace
         _ number: Int, bytes: Int = Load.valueBytes, expiry: Expiry = .never,
         at now: Int64 = Load.start
     ) {
-        let reply = unsafe space.run(
+        let reply = unsafe space.execute(
             Command(
                 .put, named(number), by: Principal(rawValue: 2),
                 value: Value(.json, UnsafeRawBufferPointer(rebasing: value[..<bytes])),

@@ -45,7 +45,7 @@ enum MemoryCost {
         // Nine of ten go.
         let kept = records / 10
         for number in kept..<records {
-            _ = unsafe load.space.run(
+            _ = unsafe load.space.execute(
                 Command(.delete, load.named(number), by: Principal(rawValue: 2)), at: Load.start)
         }
         while load.space.runUpkeep(at: Load.start, budget: 256) {}

@@ -155,13 +155,13 @@ private struct Folder: ~Copyable {
 @Suite("The seed of the keys' hashes") struct KeyspaceSeedTests {
     @Test func `a start hashes as the one before it did, and another node in its own way`() throws {
         let folder = Folder()
-        let seed = try KeyspaceSeed.open(folder.path)
-        #expect(try KeyspaceSeed.open(folder.path) == seed)
+        let seed = try KeyspaceSeed.loadOrCreate(in: folder.path)
+        #expect(try KeyspaceSeed.loadOrCreate(in: folder.path) == seed)
         var status = stat()
         #expect(stat(folder.path + "/hash-seed", &status) == 0)
         #expect(status.st_mode & 0o7777 == 0o600)
         let another = Folder()
-        #expect(try KeyspaceSeed.open(another.path) != seed)
+        #expect(try KeyspaceSeed.loadOrCreate(in: another.path) != seed)
     }
 
     @Test func `a damaged seed is made anew: nothing stored depends on it`() throws {
@@ -170,8 +170,8 @@ private struct Folder: ~Copyable {
             [], [1, 2, 3], Array("NTLSEED1".utf8), Array(repeating: 7, count: 99),
         ] {
             folder.write(damage, to: "hash-seed")
-            let seed = try KeyspaceSeed.open(folder.path)
-            #expect(try KeyspaceSeed.open(folder.path) == seed)
+            let seed = try KeyspaceSeed.loadOrCreate(in: folder.path)
+            #expect(try KeyspaceSeed.loadOrCreate(in: folder.path) == seed)
         }
     }
 }

@@ -31,11 +31,11 @@ private final class Doors {
 
     func names(_ caller: Caller, _ use: Grants.Use, _ table: String, _ key: String) -> Bool {
         var copies = GrantCopies(shared.grants)
-        let topics = Array(copies.topics(caller.grants))
+        let topics = Array(copies.topics(of: caller.grants))
         return topics.withUnsafeBytes { topics in
             Array(table.utf8).withUnsafeBytes { table in
                 Array(key.utf8).withUnsafeBytes { key in
-                    Grants.name(topics.bytes, use, table: table.bytes, key: key.bytes)
+                    Grants.matchesKey(topics.bytes, for: use, table: table.bytes, key: key.bytes)
                 }
             }
         }
@@ -92,12 +92,14 @@ private func signed(
         let numbers = try (0..<2000).map { number in
             var grants = Grants()
             grants.add(Array("t/\(number)".utf8), for: .read)
-            let kept = try #require(registry.number(keeping: grants, nowS: 1))
+            let kept = try #require(registry.retainedNumber(of: grants, nowS: 1))
             if number > 0 { registry.release(kept) }
             return kept
         }
         var copies = GrantCopies(registry)
-        let (inUse, deleted) = (copies.topics(numbers[0]).count, copies.topics(numbers[1]).count)
+        let (inUse, deleted) = (
+            copies.topics(of: numbers[0]).count, copies.topics(of: numbers[1]).count
+        )
         #expect(inUse > 0 && deleted == 0)
     }
 
@@ -108,17 +110,18 @@ private func signed(
             grants.add(Array("t/\(number)".utf8), for: .read)
             return grants
         }
-        let first = registry.number(of: list(0), endsAtS: 10, nowS: 0)
+        let first = registry.findOrAddNumber(of: list(0), endsAtS: 10, nowS: 0)
         var copies = GrantCopies(registry)
-        let before = copies.topics(first!).count
+        let before = copies.topics(of: first!).count
         #expect(before > 0)
         for number in 1...5000 {
-            _ = registry.number(of: list(number), endsAtS: UInt64(number), nowS: UInt64(number))
+            _ = registry.findOrAddNumber(
+                of: list(number), endsAtS: UInt64(number), nowS: UInt64(number))
         }
-        let again = registry.number(of: list(0), endsAtS: 9000, nowS: 6000)
+        let again = registry.findOrAddNumber(of: list(0), endsAtS: 9000, nowS: 6000)
         #expect(again != first)
         var others = GrantCopies(registry)
-        let (forgotten, known) = (others.topics(first!).count, others.topics(again!).count)
+        let (forgotten, known) = (others.topics(of: first!).count, others.topics(of: again!).count)
         #expect(forgotten == 0 && known == before)
     }
 

@@ -32,15 +32,15 @@ import Testing
         packer.put([splice])
         var (new, raw) = (Unpacker(packer.bytes), Unpacker(packer.bytes))
         #expect(new.takeEntries() == [splice])
-        _ = (raw.take(UInt32.self), raw.takeStamp(), raw.takeFlag(), raw.takeBytes())
-        #expect(raw.takeBytes().isEmpty && raw.isWhole)
+        _ = (raw.read(UInt32.self), raw.readStamp(), raw.readFlag(), raw.readBytes())
+        #expect(raw.readBytes().isEmpty && raw.isValid)
     }
 
     @Test func `a count that cannot be takes no memory`() {
         var packer = Packer()
         packer.put(UInt32.max)
         var from = Unpacker(packer.bytes)
-        #expect(from.takeEntries().isEmpty && !from.isWhole)
+        #expect(from.takeEntries().isEmpty && !from.isValid)
     }
 
     @Test func `logs stay strong with two members, until force or the last member ends that`() {

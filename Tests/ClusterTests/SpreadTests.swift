@@ -163,6 +163,6 @@ private struct MergedKeys: Records {
             Inventory(from: &from)
         )
         #expect(read == (request, part, report, giver.inventory))
-        #expect(from.isWhole && from.left == 0)
+        #expect(from.isValid && from.remainingBytes == 0)
     }
 }

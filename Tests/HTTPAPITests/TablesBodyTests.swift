@@ -254,7 +254,7 @@ import Wire
     ])
     func `a table's retention is stored as it was set`(_ body: String, _ members: String) throws {
         var tables = Tables(seed: 1)
-        let number = tables.number(adding: bytes("t").bytes, in: .shared)
+        let number = tables.findOrCreate(bytes("t").bytes, in: .shared)
         var info = tables[try #require(number)]
         guard case .settings(let change) = settings(body) else {
             Issue.record("refused")

@@ -20,7 +20,7 @@ import Testing
         try scribe.flush()
         try scribe.sync()
         if closed {
-            try Recovery.open(disk).manifest!.closed(at: [5]).write(disk)
+            try Recovery.open(disk).manifest!.afterCleanShutdown(endingAt: [5]).write(to: disk)
             let trim = scribe.logs[0].writer.lastTrim
             try disk.truncate(trim.file, bytes: trim.bytes)
         }
@@ -157,7 +157,7 @@ import Testing
 @Suite("A check of a directory") struct CheckTests {
     @Test func `finds nothing in a sound one, and counts what is there`() throws {
         let report = try Salvage(DamageTests.small()).report
-        #expect(report.isSound && report.damage.isEmpty && report.cuts.isEmpty)
+        #expect(report.isSound && report.damage.isEmpty && report.tornTails.isEmpty)
         #expect(report.snapshotRecords == 1 && report.changes == 4 && report.journals == 1)
         #expect(report.node == node)
     }
@@ -174,7 +174,7 @@ import Testing
                 let isRefused = try DamageTests.outcome(whole) == nil
                 #expect(salvage.report.isSound == !isRefused, "byte \(place) of \(path)")
                 let other = SimulatedDisk(seed: 2)
-                try salvage.write(from: whole, into: other)
+                try salvage.writeRepairedCopy(from: whole, into: other)
                 let found = try recovered(other)[0]
                 if path.hasSuffix(".log") {
                     #expect(found == Array(DamageTests.all.prefix(found.count)))

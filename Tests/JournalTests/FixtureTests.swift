@@ -27,7 +27,7 @@ import Testing
     }
 
     private static func home(_ sample: Sample) -> Int {
-        Slot.shard(ofGroup: Slot.group(sample.slot), shards: 2)
+        Slot.shard(ofGroup: Slot.group(of: sample.slot), shards: 2)
     }
 
     /// Those alone, those of a transaction that ended, and of one that did not.
@@ -65,7 +65,8 @@ import Testing
             try scribe.sync(shard)
         }
         let ends = scribe.logs.map { $0.writer.appended }
-        try #require(try Recovery.open(disk).manifest).closed(at: ends).write(disk)
+        try #require(try Recovery.open(disk).manifest).afterCleanShutdown(endingAt: ends).write(
+            to: disk)
         for shard in 0..<2 {
             let trim = scribe.logs[shard].writer.lastTrim
             try disk.truncate(trim.file, bytes: trim.bytes)

@@ -85,7 +85,7 @@ struct RDBExample: CustomTestStringConvertible {
 
     private static func hash(_ parts: [String], _ endsMs: [Int64] = []) -> RDBEntry {
         RDBEntry(
-            database: 0, key: bytes("k"), value: .hash(parts.map { bytes($0) }, endsMs: endsMs))
+            database: 0, key: bytes("k"), value: .hash(parts.map { bytes($0) }, expiriesMs: endsMs))
     }
 
     private static var emptiedStream: RDBEntry {

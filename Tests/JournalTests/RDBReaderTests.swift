@@ -83,7 +83,7 @@ import Testing
         #expect(reading.entries[2].value == .list(["a", "b", "3"].map { Array($0.utf8) }))
         #expect(reading.entries.map(\.database) == [0, 0, 0, 0, 0, 5])
         #expect(reading.entries[1].expiresAtMs == 4_000_000_000_000)
-        #expect(reading.totals.hashes == 2 && reading.totals.passedOver == 0)
+        #expect(reading.totals.hashes == 2 && reading.totals.skippedCount == 0)
     }
 
     @Test func `what follows the end is not passed over in silence`() {

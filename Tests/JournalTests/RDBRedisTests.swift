@@ -110,7 +110,7 @@ struct RDBRedisTests {
         #expect(reading.damage == nil)
         let isSame = reading.entries.inOrder == entries.inOrder
         #expect(isSame)
-        #expect(reading.totals.kept == entries.count && reading.totals.passedOver == 0)
+        #expect(reading.totals.kept == entries.count && reading.totals.skippedCount == 0)
     }
 
     /// Small forms and large ones of every type there is beside strings and lists.

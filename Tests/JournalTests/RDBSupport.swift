@@ -128,16 +128,16 @@ extension RDBWriter {
         var file: [UInt8] = []
         for database in Set(entries.map(\.database)).sorted() {
             let own = entries.filter { $0.database == database }
-            writer.select(
+            writer.selectDatabase(
                 database, records: own.count,
                 expiring: own.count { $0.expiresAtMs != nil })
             for entry in own {
                 writer.write(entry)
-                if writer.count > 4096 { file += writer.drain() }
+                if writer.count > 4096 { file += writer.takeOutput() }
             }
         }
-        writer.end()
-        return file + writer.drain()
+        writer.finish()
+        return file + writer.takeOutput()
     }
 }
 

@@ -20,28 +20,29 @@ import Testing
 
         @discardableResult
         func take(_ sample: Sample, isOvertaken: Bool = false, at now: Int64 = 0)
-            -> Keyspace.Applied
+            -> Keyspace.ApplyResult
         {
             self.now = now
             return sample.withRecord { record in
                 var record = copy record
                 record.isOvertaken = isOvertaken
-                let key = unsafe Key(0, record.key, keyspace.hashing)
-                return replay.take(record, key, owner: .anonymous, at: now, into: &keyspace)
+                let key = unsafe Key(0, record.key, hasher: keyspace.hasher)
+                return replay.apply(record, key: key, owner: .anonymous, at: now, into: &keyspace)
             }
         }
 
         func passOver(_ sample: Sample) {
             sample.withRecord { record in
-                let key = unsafe Key(0, record.key, keyspace.hashing)
-                replay.passOver(record, key, owner: .anonymous, at: 0)
+                let key = unsafe Key(0, record.key, hasher: keyspace.hasher)
+                replay.stashUncommitted(record, key: key, owner: .anonymous, at: 0)
             }
         }
 
         /// Removes the key's expiry. True: the log would get the value again.
         func persistLogsValue() -> Bool {
             Array("key".utf8).withUnsafeBytes { key in
-                let reply = keyspace.run(Command(.expire, Key(0, key, keyspace.hashing)), at: now)
+                let reply = keyspace.execute(
+                    Command(.expire, Key(0, key, hasher: keyspace.hasher)), at: now)
                 return keyspace.spliced.position != reply.position
             }
         }
@@ -49,22 +50,23 @@ import Testing
         /// Merges another node's splice. True: the log would get the whole value.
         func mergeLogsValue(_ sample: Sample) -> Bool {
             sample.withRecord { record in
-                let incoming = Incoming(
-                    Key(0, record.key, keyspace.hashing), Value(record.valueKind, record.value),
+                let incoming = IncomingRecord(
+                    Key(0, record.key, hasher: keyspace.hasher),
+                    Value(record.valueKind, record.value),
                     version: record.version, stamp: record.stamp, created: record.created,
                     owner: .anonymous)
-                let applied = keyspace.merge(
+                let applied = keyspace.mergeRemote(
                     incoming, splicing: record.splice, on: record.base, at: now)
-                return applied == .taken && keyspace.spliced.position != keyspace.position
+                return applied == .applied && keyspace.spliced.position != keyspace.position
             }
         }
 
         var list: [String]? {
             Array("key".utf8).withUnsafeBytes { key in
-                guard let record = keyspace.get(Key(0, key, keyspace.hashing), at: now),
-                    ListForm.isValid(record.value)
+                guard let record = keyspace.get(Key(0, key, hasher: keyspace.hasher), at: now),
+                    ListEncoding.isValid(record.value)
                 else { return nil }
-                let form = ListForm(record.value)
+                let form = ListEncoding(record.value)
                 var elements: [String] = []
                 var place = 0
                 while place < form.used {
@@ -111,7 +113,7 @@ import Testing
         var (short, more) = (Self.whole("a", at: 1), Self.push("a", onto: 1, at: 2))
         (short.valueKind, more.valueKind) = (.bytes, .bytes)
         more.value = String(repeating: "x", count: 3000)
-        #expect([loader.take(short), loader.take(more)] == [.taken, .taken])
+        #expect([loader.take(short), loader.take(more)] == [.applied, .applied])
         #expect([loader.persistLogsValue(), loader.persistLogsValue()] == [true, false])
         let member = try Loader()
         member.take(short)
@@ -121,14 +123,14 @@ import Testing
     @Test func `a change is made on the list it was made on, once, however often it comes`() throws
     {
         let loader = try Loader()
-        #expect(loader.take(Self.whole("abc", at: 1)) == .taken)
-        #expect(loader.take(Self.push("x", onto: 1, at: 2)) == .taken)
+        #expect(loader.take(Self.whole("abc", at: 1)) == .applied)
+        #expect(loader.take(Self.push("x", onto: 1, at: 2)) == .applied)
         #expect(loader.take(Self.push("x", onto: 1, at: 2)) == .stale)
-        #expect(loader.take(Self.push("yz", onto: 2, at: 3)) == .taken)
+        #expect(loader.take(Self.push("yz", onto: 2, at: 3)) == .applied)
         #expect(loader.take(Self.whole("abc", at: 1)) == .stale)
         #expect(loader.list == ["y", "z", "x", "a", "b", "c"])
         // What is not there is not guessed.
-        #expect(loader.take(Self.push("q", onto: 7, at: 8)) == .changed)
+        #expect(loader.take(Self.push("q", onto: 7, at: 8)) == .baseMismatch)
         #expect(loader.list == ["y", "z", "x", "a", "b", "c"])
     }
 
@@ -136,7 +138,7 @@ import Testing
         let loader = try Loader()
         loader.take(Self.whole("xabc", at: 2))
         #expect(loader.take(Self.push("x", onto: 1, at: 2), isOvertaken: true) == .stale)
-        #expect(loader.take(Self.push("y", onto: 2, at: 3), isOvertaken: true) == .taken)
+        #expect(loader.take(Self.push("y", onto: 2, at: 3), isOvertaken: true) == .applied)
         #expect(loader.list == ["y", "x", "a", "b", "c"])
         let other = try Loader()
         #expect(other.take(Self.push("x", onto: 1, at: 2), isOvertaken: true) == .stale)
@@ -149,11 +151,11 @@ import Testing
         loader.passOver(Self.push("x", onto: 1, at: 2))
         loader.passOver(Self.push("y", onto: 2, at: 3))
         #expect(loader.list == ["a"])
-        #expect(loader.take(Self.push("z", onto: 3, at: 4)) == .taken)
+        #expect(loader.take(Self.push("z", onto: 3, at: 4)) == .applied)
         #expect(loader.list == ["z", "y", "x", "a"])
         let other = try Loader()
         other.passOver(Self.whole("b", at: 2))
-        #expect(other.take(Self.push("z", onto: 2, at: 4)) == .taken)
+        #expect(other.take(Self.push("z", onto: 2, at: 4)) == .applied)
         #expect(other.list == ["z", "b"])
     }
 
@@ -165,7 +167,7 @@ import Testing
         loader.take(Self.whole("a", at: 1))
         loader.passOver(Self.push("x", onto: 1, at: 2))
         loader.passOver(Self.push("y", onto: 1, at: 3))
-        #expect(loader.take(Self.push("z", onto: 3, at: 4)) == .taken)
+        #expect(loader.take(Self.push("z", onto: 3, at: 4)) == .applied)
         #expect(loader.list == ["z", "y", "a"])
     }
 
@@ -180,8 +182,8 @@ import Testing
         list.expiresAt = 50
         var push = Self.push("x", onto: 1, at: 2)
         push.expiresAt = 50
-        #expect(loader.take(list, at: 60) == .taken)
-        #expect(loader.take(push, at: 60) == .taken)
+        #expect(loader.take(list, at: 60) == .applied)
+        #expect(loader.take(push, at: 60) == .applied)
         #expect(loader.list == nil)
     }
 
@@ -197,7 +199,7 @@ import Testing
             sample.splicePlace = UInt32(place)
             sample.spliceRemoved = UInt32(removed)
             sample.spliceCountChange = Int32(more)
-            #expect(loader.take(sample) == .changed)
+            #expect(loader.take(sample) == .baseMismatch)
         }
         #expect(loader.list == ["a", "b", "c"])
     }

@@ -35,7 +35,8 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
     var slot: UInt16 {
         Array(table.utf8).withUnsafeBytes { table in
             Array(key.utf8).withUnsafeBytes { key in
-                Slot.of(key.bytes, offset: Slot.offset(Space(rawValue: space), table: table.bytes))
+                Slot.forKey(
+                    key.bytes, offset: Slot.offset(Space(rawValue: space), table: table.bytes))
             }
         }
     }
@@ -60,7 +61,7 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
                         record.index = index
                         record.transaction = transaction
                         record.base = Stamp(rawValue: base)
-                        record.splicePlace = splicePlace
+                        record.spliceOffset = splicePlace
                         record.spliceRemoved = spliceRemoved
                         record.spliceCountChange = spliceCountChange
                         record.table = table
@@ -103,7 +104,7 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
         index = record.index
         transaction = record.transaction
         base = record.base.rawValue
-        splicePlace = record.splicePlace
+        splicePlace = record.spliceOffset
         spliceRemoved = record.spliceRemoved
         spliceCountChange = record.spliceCountChange
         if slot != record.slot { key = "\(key) of slot \(record.slot), not \(slot)" }
@@ -126,17 +127,17 @@ final class Scribe {
     init(_ disk: SimulatedDisk, shards: Int = 1, sizes: JournalWriter.Sizes = Scribe.sizes) throws {
         self.disk = disk
         let recovery = try Recovery.open(disk)
-        let verdicts = try recovery.examine(disk)
-        try recovery.settle(disk, verdicts)
+        let verdicts = try recovery.scanAndValidateJournals(disk)
+        try recovery.syncAndRemoveLeftovers(disk, verdicts: verdicts)
         epoch = Journal.Epoch(
             node: node, number: recovery.nextEpoch, salt: recovery.nextEpoch &* 77, shards: shards)
         for shard in 0..<shards {
-            let wish = JournalWriter.firstSegment(epoch, shard: shard, sizes: sizes)
-            logs.append(Log(JournalWriter(try wish.make(disk), sizes: sizes)))
+            let wish = JournalWriter.firstSegmentRequest(epoch, shard: shard, sizes: sizes)
+            logs.append(Log(JournalWriter(try wish.createSegment(on: disk), sizes: sizes)))
         }
-        let manifest = recovery.manifest(verdicts, beginning: epoch)
-        try manifest.write(disk)
-        recovery.trim(disk, verdicts, manifest)
+        let manifest = recovery.makeManifest(verdicts, beginning: epoch)
+        try manifest.write(to: disk)
+        recovery.trimJournals(disk, verdicts: verdicts, manifest: manifest)
     }
 
     /// A turn of a shard: makes room, appends, writes, and lets the next segment be made.
@@ -149,11 +150,11 @@ final class Scribe {
 
     func append(_ sample: Sample, shard: Int = 0) throws {
         let bytes = sample.withRecord { $0.encodedBytes }
-        switch logs[shard].writer.room(for: bytes) {
+        switch logs[shard].writer.checkSpace(for: bytes) {
         case .ready: break
         case .afterGrowing(let growth):
             try disk.allocate(growth.file, bytes: growth.bytes)
-            logs[shard].writer.grown(growth)
+            logs[shard].writer.didGrow(growth)
         case .refused: throw Refused()
         }
         sample.withRecord { _ = logs[shard].writer.append($0) }
@@ -165,12 +166,12 @@ final class Scribe {
         let log = logs[shard]
         while let write = log.writer.pendingWrite() {
             try disk.write(write.file, at: write.offset, write.bytes)
-            log.writer.wrote()
+            log.writer.didWrite()
         }
-        if let wish = log.writer.wantsSegment() {
-            log.writer.segmentReady(try wish.make(disk))
+        if let wish = log.writer.requestSpareSegment() {
+            log.writer.didCreateSpareSegment(try wish.createSegment(on: disk))
         }
-        while let trim = log.writer.nextTrim() {
+        while let trim = log.writer.takeSegmentToTrim() {
             try disk.truncate(trim.file, bytes: trim.bytes)
             disk.close(trim.file)
         }
@@ -178,19 +179,19 @@ final class Scribe {
 
     func sync(_ shard: Int = 0) throws {
         guard let sync = logs[shard].writer.beginSync() else { return }
-        for number in 0..<sync.files { try disk.sync(logs[shard].writer.syncFile(number)) }
-        logs[shard].writer.synced(sync)
+        for number in 0..<sync.files { try disk.sync(logs[shard].writer.fileToSync(at: number)) }
+        logs[shard].writer.didSync(sync)
     }
 }
 
 /// What a recovery hands on, by the shards it was asked for.
 func recovered(_ disk: SimulatedDisk, shards: Int = 1) throws -> [[Sample]] {
     let recovery = try Recovery.open(disk)
-    let verdicts = try recovery.examine(disk)
+    let verdicts = try recovery.scanAndValidateJournals(disk)
     var found: [[Sample]] = []
     for shard in 0..<shards {
         var samples: [Sample] = []
-        try recovery.read(disk, for: shard, of: shards, verdicts: verdicts) {
+        try recovery.readRecords(disk, for: shard, of: shards, verdicts: verdicts) {
             samples.append(Sample($0))
         }
         found.append(samples)

@@ -16,19 +16,19 @@ import Testing
         for shard in 0..<shards {
             let rows = SnapshotRows(shard: shard)
             for sample in samples
-            where Slot.shard(ofGroup: Slot.group(sample.slot), shards: shards) == shard {
+            where Slot.shard(ofGroup: Slot.group(of: sample.slot), shards: shards) == shard {
                 sample.withRecord { rows.add($0) }
-                if rows.isFull || rows.records >= rowsMax { try file.add(rows) }
+                if rows.isFull || rows.records >= rowsMax { try file.writeBlock(rows) }
             }
-            try file.add(rows)
+            try file.writeBlock(rows)
         }
         try file.finish(ends: scribe.logs.map { $0.writer.appended })
         for shard in 0..<shards { try scribe.sync(shard) }
         try file.publish()
         let before = try Recovery.open(scribe.disk).manifest!
-        let manifest = before.covered(by: file.header, firstSegments: first)
-        try manifest.write(scribe.disk)
-        for path in try manifest.unneeded(scribe.disk) { try scribe.disk.remove(path) }
+        let manifest = before.afterSnapshot(file.header, firstSegments: first)
+        try manifest.write(to: scribe.disk)
+        for path in try manifest.obsoleteFiles(on: scribe.disk) { try scribe.disk.remove(path) }
     }
 
     @Test(arguments: [1, 3, 1000], [1, 2, 5]) func `gives back every part of every record`(
@@ -47,7 +47,7 @@ import Testing
         for (shard, found) in try recovered(disk, shards: 3).enumerated() {
             #expect(
                 found.allSatisfy {
-                    Slot.shard(ofGroup: Slot.group($0.slot), shards: 3) == shard
+                    Slot.shard(ofGroup: Slot.group(of: $0.slot), shards: 3) == shard
                 })
         }
     }

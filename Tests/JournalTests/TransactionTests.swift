@@ -38,7 +38,8 @@ import Testing
     ) throws {
         let disk = SimulatedDisk(seed: 1)
         let scribe = try Scribe(disk, shards: 2)
-        let home = { (sample: Sample) in Slot.shard(ofGroup: Slot.group(sample.slot), shards: 2) }
+        let home = { (sample: Sample) in Slot.shard(ofGroup: Slot.group(of: sample.slot), shards: 2)
+        }
         let first = try #require((0..<100).first { home(Sample($0)) == 0 })
         let second = try #require((0..<100).first { home(Sample($0)) == 1 })
         try body(scribe, Self.part(first, of: 9), Self.part(second, of: 9))

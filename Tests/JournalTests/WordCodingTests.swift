@@ -7,7 +7,7 @@ import Testing
     private func coded(_ text: [UInt8]) -> [UInt8]? {
         var coding = WordCoding()
         var room = Scratch(16)
-        guard let count = coding.code(text.bytes, into: &room) else { return nil }
+        guard let count = coding.encode(text.bytes, into: &room) else { return nil }
         return [UInt8](room.bytes(count))
     }
 

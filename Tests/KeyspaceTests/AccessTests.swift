@@ -63,7 +63,8 @@ import Testing
                 for (column, cell) in words.dropFirst().enumerated() {
                     let reach = reach(column, caller)
                     let found = Self.owners.map { _, owner in
-                        reach.covers(recordOf: owner, for: caller, isNamed: caller.grants == 1)
+                        reach.allowsAccess(
+                            toRecordOf: owner, for: caller, isNamed: caller.grants == 1)
                             ? "y" : "."
                     }
                     #expect(found.joined() == cell, "\(words[0]), column \(column)")
@@ -72,10 +73,11 @@ import Testing
             }
         }
         try check(Self.reading) { column, caller in
-            TableRules(read: ReadRule.allCases[column], isReadSet: true).reading(caller)
+            TableRules(read: ReadRule.allCases[column], isReadSet: true).readableOwners(for: caller)
         }
         try check(Self.writing) { column, caller in
-            TableRules(write: WriteRule.allCases[column], isReadSet: true).writing(caller)
+            TableRules(write: WriteRule.allCases[column], isReadSet: true).writableOwners(
+                for: caller)
         }
         #expect(cells == Self.callers.count * (ReadRule.allCases.count + WriteRule.allCases.count))
     }
@@ -85,16 +87,18 @@ import Testing
         for caller in [
             Caller.nobody, Caller(Self.alice), Caller(Self.bob, .opensTopics, grants: 1),
         ] {
-            let (reading, writing) = (rules.reading(caller), rules.writing(caller))
-            #expect(!reading.covers(recordOf: .anonymous, for: caller, isNamed: true))
-            #expect(!writing.covers(recordOf: .anonymous, for: caller, isNamed: true))
-            #expect(reading.covers(recordOf: Self.alice, for: caller, isNamed: true))
+            let (reading, writing) = (
+                rules.readableOwners(for: caller), rules.writableOwners(for: caller)
+            )
+            #expect(!reading.allowsAccess(toRecordOf: .anonymous, for: caller, isNamed: true))
+            #expect(!writing.allowsAccess(toRecordOf: .anonymous, for: caller, isNamed: true))
+            #expect(reading.allowsAccess(toRecordOf: Self.alice, for: caller, isNamed: true))
             // A request from this machine itself sees them.
             let local = caller.adding(.ownerless)
-            #expect(rules.reading(local) == OwnerSet.all.subtracting(.hiddenAdmin))
+            #expect(rules.readableOwners(for: local) == OwnerSet.all.subtracting(.hiddenAdmin))
         }
-        #expect(rules.reading(.admin) == .all)
-        #expect(rules.writing(.admin) == .all)
+        #expect(rules.readableOwners(for: .admin) == .all)
+        #expect(rules.writableOwners(for: .admin) == .all)
     }
 
     @Test(arguments: [Principal.postgres, .pusher])
@@ -104,7 +108,8 @@ import Testing
         func sees(_ caller: Caller, _ rules: TableRules = TableRules(), isNamed: Bool = true)
             -> Bool
         {
-            rules.reading(caller).covers(recordOf: owner, for: caller, isNamed: isNamed)
+            rules.readableOwners(for: caller).allowsAccess(
+                toRecordOf: owner, for: caller, isNamed: isNamed)
         }
         let backend = Caller(Self.alice, .backend)
         let narrowed = Caller(Self.alice, [.backend, .opensTopics], grants: 1)
@@ -113,18 +118,20 @@ import Testing
         #expect(!sees(narrowed, isNamed: false) && !sees(backend.adding(.readsNothing)))
         #expect(sees(.nobody, TableRules(isReadSet: true)))
         #expect(!sees(backend, TableRules(read: .admin, isReadSet: true)))
-        let (reading, writing) = (TableRules().reading(backend), TableRules().writing(backend))
-        #expect(!reading.covers(recordOf: .hiddenAdmin, for: backend, isNamed: true))
-        #expect(!writing.covers(recordOf: owner, for: backend, isNamed: true))
+        let (reading, writing) = (
+            TableRules().readableOwners(for: backend), TableRules().writableOwners(for: backend)
+        )
+        #expect(!reading.allowsAccess(toRecordOf: .hiddenAdmin, for: backend, isNamed: true))
+        #expect(!writing.allowsAccess(toRecordOf: owner, for: backend, isNamed: true))
     }
 
     @Test func `whoever may change no record of a table may not create one either`() {
         let device = Caller(Self.alice, .opensTopics, grants: 2)
         for rule in WriteRule.allCases {
-            let reach = TableRules(write: rule).writing(device)
-            #expect(!reach.admits(isNamed: false))
+            let reach = TableRules(write: rule).writableOwners(for: device)
+            #expect(!reach.mayRevealExistence(isNamed: false))
         }
-        #expect(TableRules(write: .granted).writing(Caller(Self.alice)) == .nothing)
+        #expect(TableRules(write: .granted).writableOwners(for: Caller(Self.alice)) == .nothing)
     }
 
     @Test func `the keyspace refuses a write that the rules do not allow`() throws {
@@ -176,11 +183,11 @@ import Testing
     ) {
         #expect(
             with(topics, table, key) {
-                Grants.name($0.bytes, .read, table: $1.bytes, key: $2.bytes)
+                Grants.matchesKey($0.bytes, for: .read, table: $1.bytes, key: $2.bytes)
             } == isNamed)
         #expect(
             !with(topics, table, key) {
-                Grants.name($0.bytes, .write, table: $1.bytes, key: $2.bytes)
+                Grants.matchesKey($0.bytes, for: .write, table: $1.bytes, key: $2.bytes)
             })
     }
 
@@ -198,7 +205,7 @@ import Testing
     ) {
         #expect(
             with(topics, table, prefix) {
-                Grants.touch($0.bytes, .read, table: $1.bytes, prefix: $2.bytes)
+                Grants.overlapsPrefix($0.bytes, for: .read, table: $1.bytes, prefix: $2.bytes)
             }
                 == isTouched)
     }

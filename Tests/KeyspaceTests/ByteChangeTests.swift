@@ -12,23 +12,25 @@ import Testing
         Self.key.withUnsafeBytes { key in
             new.withUnsafeBytes { new in
                 var command = Command(
-                    .splice, Key(0, key, shard.space.hashing), by: Principal(rawValue: 2))
+                    .splice, Key(0, key, hasher: shard.space.hasher), by: Principal(rawValue: 2))
                 command.value.kind = .bytes
                 command.splice = ListSplice(
-                    place: range.lowerBound, removed: range.count, inserted: new, countChange: 0)
+                    offset: range.lowerBound, removed: range.count, inserted: new, countChange: 0)
                 let before = shard.space.get(command.key, at: shard.now)?.valueCount ?? 0
-                let reply = shard.space.run(command, at: shard.now)
+                let reply = shard.space.execute(command, at: shard.now)
                 if let record = reply.record, reply.status == .updated, let other {
                     let spliced = shard.space.spliced
                     // Only the change that makes the value roomy is logged whole.
-                    let isWhole = before < Record.roomyFrom && record.valueCount >= Record.roomyFrom
+                    let isWhole =
+                        before < Record.fullHeaderThreshold
+                        && record.valueCount >= Record.fullHeaderThreshold
                     #expect((spliced.position != reply.position) == isWhole)
-                    let incoming = Incoming(
-                        Key(0, key, other.space.hashing),
+                    let incoming = IncomingRecord(
+                        Key(0, key, hasher: other.space.hasher),
                         Value(.bytes, isWhole ? record.value : new),
                         version: record.version, stamp: record.stamp, created: record.created,
                         owner: record.owner)
-                    for expected in [Keyspace.Applied.taken, .stale] {
+                    for expected in [Keyspace.ApplyResult.applied, .stale] {
                         let applied =
                             isWhole
                             ? other.space.apply(incoming, at: other.now, isJournaled: false)

@@ -5,14 +5,16 @@ import Testing
     private let owner = Principal(rawValue: 100)
 
     private func withKey<T>(_ name: String, _ table: TableNumber = 0, _ body: (Key) -> T) -> T {
-        unsafe Array(name.utf8).withUnsafeBytes { body(unsafe Key(table, $0, KeyHash(seed: 1))) }
+        unsafe Array(name.utf8).withUnsafeBytes {
+            body(unsafe Key(table, $0, hasher: KeyHash(seed: 1)))
+        }
     }
 
     private func put(_ key: Key, bytes: Int, into keyspace: inout Keyspace) -> Reply.Status {
         unsafe [UInt8](repeating: 7, count: bytes).withUnsafeBytes {
             let command = unsafe Command(
-                .put, key, by: owner, reach: .all, value: Value(.bytes, $0))
-            return keyspace.run(command, at: 1).status
+                .put, key, by: owner, writableOwners: .all, value: Value(.bytes, $0))
+            return keyspace.execute(command, at: 1).status
         }
     }
 
@@ -25,15 +27,15 @@ import Testing
         var draft = try real.makeDraft()
         withKey("k") { key in
             _ = put(key, bytes: 60, into: &real)
-            _ = draft.borrow(key, from: &real, at: 1)
+            _ = draft.copyIntoDraft(key, from: &real, at: 1)
             let found = [put(key, bytes: 90, into: &draft), put(key, bytes: 110, into: &draft)]
             #expect(found == [.updated, .overQuota])
-            draft.giveBack(key, to: &real)
-            draft.endDraft()
+            draft.removeFromDraft(key, source: &real)
+            draft.releaseDraftMemory()
             let sizes = [real.get(key, at: 1)?.valueCount, draft.liveBytes]
             #expect(sizes == [60, 0])
         }
-        #expect(quota.used(by: owner) == Quota.Amount(keys: 1, bytes: 61 + 64))
+        #expect(quota.usage(of: owner) == Quota.Amount(keys: 1, bytes: 61 + 64))
     }
 
     @Test func `they are not evicted`() throws {
@@ -41,11 +43,11 @@ import Testing
         settings.eviction = .lru
         settings.memoryBytesMax = 4 << 20
         var keyspace = try Keyspace.make(settings)
-        keyspace.keep(1, true)
+        keyspace.setEvictionExempt(1, to: true)
         for number in 0..<2000 {
             _ = withKey("\(number)", number < 50 ? 1 : 0) { put($0, bytes: 4000, into: &keyspace) }
         }
-        let (kept, others) = (keyspace.count(of: 1), keyspace.count(of: 0))
+        let (kept, others) = (keyspace.recordCount(of: 1), keyspace.recordCount(of: 0))
         #expect(kept == 50 && others < 1000)
     }
 }

@@ -2,12 +2,12 @@ import Keyspace
 import Testing
 
 @Suite("Records fetched ahead") struct FetchTests {
-    private static func get(_ key: String, near: FetchedRecord?, of shard: Shard) -> Answer? {
+    private static func get(_ key: String, near: PrefetchedRecord?, of shard: Shard) -> Answer? {
         let bytes = Array(key.utf8)
         return bytes.withUnsafeBytes { bytes in
-            let key = Key(0, bytes, shard.space.hashing)
+            let key = Key(0, bytes, hasher: shard.space.hasher)
             let record =
-                if let near { shard.space.get(key, near: near, at: shard.now) } else {
+                if let near { shard.space.get(key, prefetched: near, at: shard.now) } else {
                     shard.space.get(key, at: shard.now)
                 }
             return record.map { record in
@@ -16,12 +16,12 @@ import Testing
         }
     }
 
-    private static func fetched(_ key: String, of shard: Shard) -> FetchedRecord {
+    private static func fetched(_ key: String, of shard: Shard) -> PrefetchedRecord {
         let bytes = Array(key.utf8)
         return bytes.withUnsafeBytes { bytes in
-            let hash = shard.space.hashing.hash(0, bytes.bytes)
-            shard.space.prepare(hash)
-            return shard.space.fetch(hash)
+            let hash = shard.space.hasher.hash(0, bytes.bytes)
+            shard.space.prefetchBucket(hash)
+            return shard.space.prefetchRecord(hash)
         }
     }
 
@@ -49,7 +49,7 @@ import Testing
             let other = Self.fetched("k\(999 - key)", of: shard)
             #expect(Self.get("k\(key)", near: other, of: shard)?.value == Array("\(key)".utf8))
             #expect(Self.get("no\(key)", near: other, of: shard) == nil)
-            #expect(Self.get("k\(key)", near: FetchedRecord.none, of: shard) != nil)
+            #expect(Self.get("k\(key)", near: PrefetchedRecord.none, of: shard) != nil)
         }
     }
 }

@@ -15,14 +15,16 @@ import Testing
             for (name, endMs) in ends {
                 Array(name.utf8).withUnsafeBytes { name in
                     guard let endMs else { return edits.remove(name.bytes) }
-                    value.withUnsafeBytes { edits.put(name.bytes, $0.bytes, endMs: endMs) }
+                    value.withUnsafeBytes {
+                        edits.put(name.bytes, value: $0.bytes, expiresAtMs: endMs)
+                    }
                 }
             }
             return Array(key.utf8).withUnsafeBytes { key in
-                var command = Command(.splice, Key(0, key, shard.space.hashing))
+                var command = Command(.splice, Key(0, key, hasher: shard.space.hasher))
                 command.value.kind = .hash
                 command.splice.inserted = edits.bytes
-                return shard.space.run(command, at: shard.now).status
+                return shard.space.execute(command, at: shard.now).status
             }
         }
     }
@@ -31,19 +33,22 @@ import Testing
     private func expire(_ shard: Shard) -> Set<String> {
         var names = Set<String>()
         var room = [UInt8](repeating: 0, count: 4000)
-        while let hash = shard.space.nextDueFields(at: shard.now) {
-            defer { shard.space.scheduleFields(hash, notBeforeMs: 0, at: shard.now) }
-            guard let record = shard.space.expiringHash(hash, at: shard.now) else { continue }
+        while let hash = shard.space.nextKeyHashWithExpiredFields(at: shard.now) {
+            defer { shard.space.scheduleFieldExpiry(hash, notBeforeMs: 0, at: shard.now) }
+            guard let record = shard.space.hashWithExpiringFields(hash, at: shard.now) else {
+                continue
+            }
             room.withUnsafeMutableBytes { room in
                 var removals = MemberEdits(in: room)
-                Members(record.value).eachExpired(at: shard.now) {
+                Members(record.value).forEachExpired(at: shard.now) {
                     names.insert(String(decoding: $0.name))
                     removals.remove($0.name)
                     return removals.count < 100
                 }
                 guard removals.count > 0 else { return }
                 Array(record.key).withUnsafeBytes {
-                    _ = shard.space.expireFields(Key(0, $0, hash: hash), removals, at: shard.now)
+                    _ = shard.space.expireFields(
+                        of: Key(0, $0, hash: hash), removals: removals, at: shard.now)
                 }
             }
         }
@@ -87,8 +92,8 @@ import Testing
             edit(shard, "k\(number)", [("a", nil)])
         }
         var left = 0
-        while let hash = shard.space.nextDueFields(at: shard.now + 1000) {
-            shard.space.scheduleFields(hash, notBeforeMs: 0, at: shard.now)
+        while let hash = shard.space.nextKeyHashWithExpiredFields(at: shard.now + 1000) {
+            shard.space.scheduleFieldExpiry(hash, notBeforeMs: 0, at: shard.now)
             left += 1
         }
         #expect(left < 10)

@@ -8,10 +8,10 @@ private struct Twin {
     let key: [UInt8]
     var elements: [[UInt8]] = []
 
-    var form: ListForm? {
+    var form: ListEncoding? {
         key.withUnsafeBytes { key in
-            shard.space.get(Key(0, key, shard.space.hashing), at: shard.now)
-                .map { ListForm($0.value) }
+            shard.space.get(Key(0, key, hasher: shard.space.hasher), at: shard.now)
+                .map { ListEncoding($0.value) }
         }
     }
 
@@ -19,25 +19,25 @@ private struct Twin {
     mutating func replace(
         _ range: Range<Int>, with new: [[UInt8]], _ told: (Reply) -> Void = { _ in }
     ) -> Reply.Status {
-        let start = form?.place(of: range.lowerBound) ?? 0
-        let end = form?.place(of: range.upperBound) ?? 0
-        let bytes = new.reduce(0) { $0 + ListForm.elementBytes($1.count) }
+        let start = form?.offset(ofIndex: range.lowerBound) ?? 0
+        let end = form?.offset(ofIndex: range.upperBound) ?? 0
+        let bytes = new.reduce(0) { $0 + ListEncoding.elementBytes($1.count) }
         var block = [UInt8](repeating: 0, count: bytes)
         block.withUnsafeMutableBytes { room in
             var at = 0
             for element in new {
-                at += element.withUnsafeBytes { ListForm.write($0, to: room, at: at) }
+                at += element.withUnsafeBytes { ListEncoding.write($0, to: room, at: at) }
             }
         }
         elements.replaceSubrange(range, with: new)
         return key.withUnsafeBytes { key in
             block.withUnsafeBytes { inserted in
                 var command = Command(
-                    .splice, Key(0, key, shard.space.hashing), by: Principal(rawValue: 2))
+                    .splice, Key(0, key, hasher: shard.space.hasher), by: Principal(rawValue: 2))
                 command.splice = ListSplice(
-                    place: start, removed: end - start, inserted: inserted,
+                    offset: start, removed: end - start, inserted: inserted,
                     countChange: new.count - range.count)
-                let reply = shard.space.run(command, at: shard.now)
+                let reply = shard.space.execute(command, at: shard.now)
                 told(reply)
                 return reply.status
             }
@@ -49,8 +49,8 @@ private struct Twin {
         guard let record = reply.record else { return }
         let spliced = shard.space.spliced
         key.withUnsafeBytes { key in
-            let incoming = Incoming(
-                Key(0, key, other.shard.space.hashing), Value(.list, record.value),
+            let incoming = IncomingRecord(
+                Key(0, key, hasher: other.shard.space.hasher), Value(.list, record.value),
                 version: record.version, stamp: record.stamp, created: record.created,
                 owner: record.owner)
             let applied =
@@ -58,7 +58,7 @@ private struct Twin {
                 ? other.shard.space.apply(
                     incoming, splicing: spliced.splice, on: spliced.base, at: shard.now)
                 : other.shard.space.apply(incoming, at: shard.now, isJournaled: false)
-            #expect(applied == .taken)
+            #expect(applied == .applied)
         }
     }
 
@@ -74,12 +74,12 @@ private struct Twin {
         }
         var backward: [[UInt8]] = []
         while place > 0 {
-            place = form.place(before: place)
+            place = form.offset(before: place)
             backward.append(Array(form.element(at: place).bytes))
         }
         let isValid = key.withUnsafeBytes { key in
-            shard.space.get(Key(0, key, shard.space.hashing), at: shard.now)
-                .map { ListForm.isValid($0.value) } ?? false
+            shard.space.get(Key(0, key, hasher: shard.space.hasher), at: shard.now)
+                .map { ListEncoding.isValid($0.value) } ?? false
         }
         return (forward, backward.reversed(), isValid)
     }
@@ -132,9 +132,9 @@ private struct Twin {
             let shard = twin.shard
             let status = twin.key.withUnsafeBytes { key in
                 var command = Command(
-                    .splice, Key(0, key, shard.space.hashing), by: Principal(rawValue: 2))
-                command.splice = ListSplice(place: 5000, removed: 0, inserted: key, countChange: 1)
-                return shard.space.run(command, at: shard.now).status
+                    .splice, Key(0, key, hasher: shard.space.hasher), by: Principal(rawValue: 2))
+                command.splice = ListSplice(offset: 5000, removed: 0, inserted: key, countChange: 1)
+                return shard.space.execute(command, at: shard.now).status
             }
             #expect(status == .outOfMemory && twin.kept.forward == elements)
         }
@@ -148,7 +148,8 @@ private struct Twin {
             let place = number % 2 == 0 ? 0 : twin.elements.count
             _ = twin.replace(place..<place, with: [Array("element \(number)".utf8)])
             let size = twin.key.withUnsafeBytes { key in
-                twin.shard.space.get(Key(0, key, twin.shard.space.hashing), at: twin.shard.now)!
+                twin.shard.space.get(
+                    Key(0, key, hasher: twin.shard.space.hasher), at: twin.shard.now)!
                     .valueCount
             }
             if size != before { rebuilt += 1 }
@@ -211,9 +212,9 @@ private struct Twin {
             [], [1, 2, 3], [UInt8](repeating: 255, count: 40),
             [1, 0, 0, 0, 12, 0, 0, 0, 3, 0, 0, 0, 5, 65, 5],
         ] as [[UInt8]] {
-            #expect(bytes.withUnsafeBytes { !ListForm.isValid($0) })
+            #expect(bytes.withUnsafeBytes { !ListEncoding.isValid($0) })
         }
         let good: [UInt8] = [1, 0, 0, 0, 12, 0, 0, 0, 3, 0, 0, 0, 1, 65, 1]
-        #expect(good.withUnsafeBytes { ListForm.isValid($0) })
+        #expect(good.withUnsafeBytes { ListEncoding.isValid($0) })
     }
 }

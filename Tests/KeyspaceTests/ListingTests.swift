@@ -91,7 +91,7 @@ struct WalkTests {
         var (cursor, isMore) = (UInt64(0), true)
         while isMore {
             let before = seen.count
-            isMore = shard.space.walk(&cursor, bytesMax: 5000) {
+            isMore = shard.space.scanRecords(&cursor, bytesMax: 5000) {
                 seen.append(String(decoding: Array($0.key), as: UTF8.self))
             }
             #expect(seen.count - before <= 5)
@@ -107,7 +107,7 @@ struct WalkTests {
         var isMore = true
         var turn = 0
         while isMore {
-            isMore = shard.space.walk(&cursor) {
+            isMore = shard.space.scanRecords(&cursor) {
                 seen.insert(String(decoding: Array($0.key), as: UTF8.self))
             }
             // Pages split under the walk, and join.

@@ -22,27 +22,34 @@ private final class Logs {
 
     @discardableResult
     func write(
-        _ values: [[UInt8]] = [], to name: String = "log", id: NewLogEntry.ID = .automatic,
+        _ values: [[UInt8]] = [], to name: String = "log", id: UnwrittenLogEntry.ID = .automatic,
         _ change: (inout LogWrite) -> Void = { _ in }
     ) -> LogReply {
         Array(name.utf8).withUnsafeBytes { key in
             Array(values.joined()).withUnsafeBytes { all in
-                var write = LogWrite(Key(0, key, shard.space.hashing), by: Principal(rawValue: 2))
+                var write = LogWrite(
+                    Key(0, key, hasher: shard.space.hasher), by: Principal(rawValue: 2))
                 change(&write)
                 var place = 0
                 let entries = values.map { value in
                     place += value.count
-                    return NewLogEntry(.init(rebasing: all[place - value.count..<place]), id: id)
+                    return UnwrittenLogEntry(
+                        .init(rebasing: all[place - value.count..<place]), id: id)
                 }
                 let reply = entries.withUnsafeBufferPointer {
-                    shard.space.plan(write, $0, into: &plan, at: shard.now) { Slot.of(key.bytes) }
+                    shard.space.planLogWrite(write, entries: $0, into: &plan, at: shard.now) {
+                        Slot.forKey(key.bytes)
+                    }
                 }
                 guard reply.status == .done, let head = plan.head else { return reply }
                 place = 0
-                for _ in 0..<plan.pageCount { run(plan.page(at: &place, shard.space.hashing)) }
+                for _ in 0..<plan.pageCount {
+                    run(plan.nextPageCommand(at: &place, hasher: shard.space.hasher))
+                }
                 run(head)
                 while let parts = log(name).parts,
-                    let part = shard.space.needlessPart(of: parts, before: log(name).firstPage)
+                    let part = shard.space.oldestObsoletePart(
+                        of: parts, before: log(name).firstPage)
                 {
                     delete(part)
                 }
@@ -53,12 +60,15 @@ private final class Logs {
 
     func delete(_ part: Record) {
         Array(part.key).withUnsafeBytes {
-            run(Command(.delete, Key(LogParts.table, $0, shard.space.hashing), reach: .all))
+            run(
+                Command(
+                    .delete, Key(LogParts.table, $0, hasher: shard.space.hasher),
+                    writableOwners: .all))
         }
     }
 
     private func run(_ command: Command) {
-        let reply = shard.space.run(command, at: shard.now)
+        let reply = shard.space.execute(command, at: shard.now)
         #expect([.created, .updated, .deleted].contains(reply.status))
         guard let replica, let record = reply.record else { return }
         let spliced = shard.space.spliced
@@ -68,12 +78,13 @@ private final class Logs {
                 Self.incoming(record, replica), splicing: spliced.splice, on: spliced.base,
                 at: shard.now)
             : replica.space.apply(Self.incoming(record, replica), at: shard.now, isJournaled: false)
-        #expect(applied == .taken)
+        #expect(applied == .applied)
     }
 
-    private static func incoming(_ record: Record, _ shard: Shard) -> Incoming {
-        Incoming(
-            Key(record.table, record.key, shard.space.hashing), Value(record.kind, record.written),
+    private static func incoming(_ record: Record, _ shard: Shard) -> IncomingRecord {
+        IncomingRecord(
+            Key(record.table, record.key, hasher: shard.space.hasher),
+            Value(record.kind, record.usedValue),
             version: record.version, stamp: record.stamp, created: record.created,
             owner: record.owner, expiresAt: record.expiresAt, isTombstone: record.isTombstone)
     }
@@ -82,20 +93,21 @@ private final class Logs {
     func merge(_ other: Logs, where isSent: (Record) -> Bool = { _ in true }) {
         var cursor: UInt64 = 0
         var all: [Record] = []
-        while other.shard.space.walk(&cursor, { all.append($0) }) {}
+        while other.shard.space.scanRecords(&cursor, { all.append($0) }) {}
         for record in all where isSent(record) {
-            _ = shard.space.merge(Self.incoming(record, shard), at: shard.now)
+            _ = shard.space.mergeRemote(Self.incoming(record, shard), at: shard.now)
         }
     }
 
     func read(
-        _ place: LogPlace = .start, of name: String = "log", count: Int = .max,
+        _ place: LogSeekTarget = .start, of name: String = "log", count: Int = .max,
         backwards: Bool = false
     ) -> (entries: [Kept], state: LogCursor.State) {
-        var cursor = shard.space.seek(log(name), place)
+        var cursor = shard.space.seek(log(name), to: place)
         var found: [Kept] = []
         while found.count < count,
-            let entry = backwards ? shard.space.previous(&cursor) : shard.space.next(&cursor)
+            let entry = backwards
+                ? shard.space.previousEntry(&cursor) : shard.space.nextEntry(&cursor)
         {
             let bytes = Array(entry.bytes.assumingMemoryBound(to: UInt8.self))
             found.append(Kept(offset: entry.offset, id: entry.id, bytes: bytes))
@@ -107,7 +119,7 @@ private final class Logs {
         offsets: [LogOffset], end: BackwardReadEnd
     ) {
         var entries: [LogEntry] = []
-        let end = shard.space.readBack(
+        let end = shard.space.readBackward(
             log(), before: offset, limit: limit, bytesMax: bytesMax, into: &entries)
         return (entries.map(\.offset), end)
     }
@@ -266,7 +278,8 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
     @Test func `the parts of a log can be put into every slot`() {
         for slot in 0..<UInt16(Slot.count) {
             let parts = LogParts(tag: LogParts.tag(forCRC: slot), id: Stamp(rawValue: 0x7B7D))
-            #expect(parts.withKey(.anchor) { Slot.of($0) == slot && LogParts(ofKey: $0) == parts })
+            #expect(
+                parts.withKey(.anchor) { Slot.forKey($0) == slot && LogParts(ofKey: $0) == parts })
         }
     }
 
@@ -324,7 +337,7 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
             let page = logs.shard.space.firstPart(.page, of: logs.log().parts!)
             logs.delete(try #require(page))
         }
-        let dueMs = logs.shard.space.trimDueMs(of: logs.log(), tableRetention: LogRetention())
+        let dueMs = logs.shard.space.nextTrimTimeMs(of: logs.log(), tableRetention: LogRetention())
         #expect(dueMs == 0)
         logs.write()
         let left = logs.read().entries
@@ -337,8 +350,8 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
         fork.shard.now -= 5000
         source.write(values(100, 1)) { $0.trim = LogTrim(count: 90) }
         let all = source.read().entries
-        var cursor = source.shard.space.seek(source.log(), .start)
-        while case let slice = source.shard.space.copyLog(
+        var cursor = source.shard.space.seek(source.log(), to: .start)
+        while case let slice = source.shard.space.copyEncodedEntries(
             &cursor, through: all[69].offset, bytesMax: 10_000), !slice.isEmpty
         {
             slice.withUnsafeBytes { bytes in

@@ -29,7 +29,7 @@ struct MemberTests {
         }
         var names: [[UInt8]] = []
         var bad: String?
-        members.each(0..<members.count) { member in
+        members.forEach(0..<members.count) { member in
             let name = Array(member.name)
             names.append(name)
             guard let truth = model.members[name] else { return bad = "a member nobody added" }
@@ -40,7 +40,7 @@ struct MemberTests {
         guard Set(names).count == names.count else { return "a member is there twice" }
         var reversed: [[UInt8]] = []
         let from = dice.roll(names.count + 1)
-        members.each(from..<names.count, isReversed: true) { reversed.append(Array($0.name)) }
+        members.forEach(from..<names.count, isReversed: true) { reversed.append(Array($0.name)) }
         guard reversed.reversed().elementsEqual(names[from...]) else { return "backwards differs" }
         for name in names.prefix(40) + names.suffix(40) {
             let found = storedValue(of: name, in: members)
@@ -66,9 +66,9 @@ struct MemberTests {
             }
             let score = truth[rank].score
             guard
-                members.count(before: score, orAt: false)
+                members.count(before: score, inclusive: false)
                     == truth.count(where: { $0.score < score }),
-                members.count(before: score, orAt: true)
+                members.count(before: score, inclusive: true)
                     == truth.count(where: { $0.score <= score })
             else { return "a wrong count by score" }
         }
@@ -117,14 +117,14 @@ struct MemberTests {
                         let length = long && (dice.roll(12) == 0) ? dice.roll(6000) : dice.roll(30)
                         value = (0..<length).map { UInt8(truncatingIfNeeded: $0 &* 7 &+ step) }
                         name.withUnsafeBytes { name in
-                            value.withUnsafeBytes { edits.put(name.bytes, $0.bytes) }
+                            value.withUnsafeBytes { edits.put(name.bytes, value: $0.bytes) }
                         }
                     case .sortedSet:
                         score =
                             (dice.roll(3) == 0)
                             ? MemberTests.scores[dice.roll(MemberTests.scores.count)]
                             : Double(dice.roll(50))
-                        name.withUnsafeBytes { edits.put($0.bytes, score) }
+                        name.withUnsafeBytes { edits.put($0.bytes, score: score) }
                     default: name.withUnsafeBytes { edits.put($0.bytes) }
                     }
                     if model.members[name]?.1 != score { isSame = false }
@@ -169,7 +169,9 @@ struct MemberTests {
         for number in 0..<20_000 {
             room.withUnsafeMutableBytes { room in
                 var edits = MemberEdits(in: room)
-                Array("m\(number)".utf8).withUnsafeBytes { edits.put($0.bytes, Double(number)) }
+                Array("m\(number)".utf8).withUnsafeBytes {
+                    edits.put($0.bytes, score: Double(number))
+                }
                 #expect(shard.edit("k", .sortedSet, edits.bytes) != .outOfMemory)
             }
         }
@@ -206,13 +208,13 @@ struct MemberTests {
 extension Shard {
     fileprivate func withMembers<Answer>(_ key: String, _ body: (Members?) -> Answer) -> Answer {
         Array(key.utf8).withUnsafeBytes { bytes in
-            body(space.get(Key(0, bytes, space.hashing), at: now).map { Members($0.value) })
+            body(space.get(Key(0, bytes, hasher: space.hasher), at: now).map { Members($0.value) })
         }
     }
 
     fileprivate func stamp(of key: String) -> Stamp? {
         Array(key.utf8).withUnsafeBytes { bytes in
-            space.get(Key(0, bytes, space.hashing), at: now).map(\.stamp)
+            space.get(Key(0, bytes, hasher: space.hasher), at: now).map(\.stamp)
         }
     }
 
@@ -223,10 +225,10 @@ extension Shard {
     ) -> Reply.Status {
         Array(key.utf8).withUnsafeBytes { bytes in
             var command = Command(
-                .splice, Key(0, bytes, space.hashing), by: Principal(rawValue: 2),
+                .splice, Key(0, bytes, hasher: space.hasher), by: Principal(rawValue: 2),
                 value: Value(kind, UnsafeRawBufferPointer(start: nil, count: 0)))
             command.splice.inserted = edits
-            return space.run(command, at: now).status
+            return space.execute(command, at: now).status
         }
     }
 
@@ -238,23 +240,23 @@ extension Shard {
         other.now = now
         let bytes = Array(key.utf8)
         bytes.withUnsafeBytes { bytes in
-            let name = Key(0, bytes, other.space.hashing)
+            let name = Key(0, bytes, hasher: other.space.hasher)
             guard space.changeCount > 0 else { return }
-            let change = space.change(0)
+            let change = space.change(at: 0)
             let isGone = change.kind != .updated
             let isSpliced = change.position == space.spliced.position
-            let value = isGone ? [] : Array(change.record.written)
+            let value = isGone ? [] : Array(change.record.usedValue)
             value.withUnsafeBytes { value in
-                let incoming = Incoming(
+                let incoming = IncomingRecord(
                     name, Value(isGone ? .json : kind, value), version: change.version,
                     stamp: change.stamp, created: isGone ? change.stamp : change.record.created,
                     owner: Principal(rawValue: 2), isTombstone: isGone)
                 if isSpliced, let base {
                     let applied = other.space.apply(
                         incoming, splicing: space.spliced.splice, on: base, at: now)
-                    #expect(applied == .taken)
+                    #expect(applied == .applied)
                 } else {
-                    #expect(other.space.apply(incoming, at: now, isJournaled: true) == .taken)
+                    #expect(other.space.apply(incoming, at: now, isJournaled: true) == .applied)
                 }
             }
         }

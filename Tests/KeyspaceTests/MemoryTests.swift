@@ -119,7 +119,7 @@ struct MemoryTests {
             $0.memoryBytesMax = 4 << 20
             $0.segmentBytes = 64 << 10
             $0.eviction = .lru
-            $0.ownTables = 2
+            $0.internalTables = 2
         })
         for number in 0..<100 { shard.put("account\(number)", "1", table: 1) }
         let value = String(repeating: "v", count: 500)
@@ -135,7 +135,7 @@ struct MemoryTests {
         func settings(_ settings: inout Keyspace.Settings) {
             settings.memoryBytesMax = 4 << 20
             settings.segmentBytes = 64 << 10
-            settings.ownTables = 1
+            settings.internalTables = 1
         }
         let shard = try Shard(settings)
         let value = String(repeating: "v", count: 500)
@@ -244,13 +244,13 @@ struct ReplayTests {
         var expiresAt: Int64
     }
 
-    static func apply(_ logged: Logged, to shard: Shard) -> Keyspace.Applied {
+    static func apply(_ logged: Logged, to shard: Shard) -> Keyspace.ApplyResult {
         let happening = logged.happening
         return happening.key.withUnsafeBytes { key in
             happening.value.withUnsafeBytes { value in
                 shard.space.apply(
-                    Incoming(
-                        Key(happening.table, key, shard.space.hashing), Value(.json, value),
+                    IncomingRecord(
+                        Key(happening.table, key, hasher: shard.space.hasher), Value(.json, value),
                         version: happening.version, stamp: happening.stamp,
                         created: logged.created, owner: logged.owner,
                         expiresAt: logged.expiresAt, isTombstone: happening.kind == .deleted),
@@ -274,7 +274,7 @@ struct ReplayTests {
             default: shard.put(key, "\(dice.roll(1 << 30))", by: 5)
             }
             for number in 0..<shard.changeCount {
-                let record = shard.space.change(number).record
+                let record = shard.space.change(at: number).record
                 log.append(
                     Logged(
                         happening: shard.happenings[number], created: record.created,
@@ -302,11 +302,11 @@ struct ReplayTests {
         let first = try #require(shard.run(.get, Array("k".utf8)).record?.stamp)
         shard.put("k", "2")
         Array("k".utf8).withUnsafeBytes {
-            shard.space.forget(Key(0, $0, shard.space.hashing), upTo: first)
+            shard.space.dropEvicted(Key(0, $0, hasher: shard.space.hasher), upTo: first)
         }
         #expect(shard.get("k").text == "2")
         Array("k".utf8).withUnsafeBytes {
-            shard.space.forget(Key(0, $0, shard.space.hashing), upTo: shard.lastStamp)
+            shard.space.dropEvicted(Key(0, $0, hasher: shard.space.hasher), upTo: shard.lastStamp)
         }
         #expect(shard.get("k").status == .missing)
         shard.space.audit()

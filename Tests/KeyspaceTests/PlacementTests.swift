@@ -4,7 +4,7 @@ import Testing
 @Suite("Slots, tables, names")
 struct PlacementTests {
     static func slot(_ key: String, offset: UInt16 = 0) -> UInt16 {
-        Array(key.utf8).withUnsafeBytes { Slot.of($0.bytes, offset: offset) }
+        Array(key.utf8).withUnsafeBytes { Slot.forKey($0.bytes, offset: offset) }
     }
 
     @Test func `slots are what Redis Cluster clients compute`() {
@@ -36,11 +36,11 @@ struct PlacementTests {
         for count in 0..<40 {
             let key = (0..<count).map { UInt8(truncatingIfNeeded: $0 &* 37 &+ count) | 0x80 }
             let slot = bitByBit(key) & 16383
-            #expect(key.withUnsafeBytes { Slot.of($0.bytes) } == slot, "\(count)")
+            #expect(key.withUnsafeBytes { Slot.forKey($0.bytes) } == slot, "\(count)")
             for place in 0...count {
                 let tagged = key[..<place] + Array("{tag}".utf8) + key[place...]
                 #expect(
-                    Array(tagged).withUnsafeBytes { Slot.of($0.bytes) }
+                    Array(tagged).withUnsafeBytes { Slot.forKey($0.bytes) }
                         == PlacementTests.slot("tag"),
                     "\(place) of \(count)")
             }
@@ -68,8 +68,8 @@ struct PlacementTests {
             for group in 0..<Slot.groups { groups[Slot.shard(ofGroup: group, shards: shards)] += 1 }
             #expect(groups.max()! - groups.min()! <= 1)
         }
-        #expect(Slot.group(0) == 0)
-        #expect(Slot.group(16_383) == 127)
+        #expect(Slot.group(of: 0) == 0)
+        #expect(Slot.group(of: 16_383) == 127)
     }
 
     @Test func `tables have numbers by space and name, and none by being asked about`() throws {
@@ -77,7 +77,7 @@ struct PlacementTests {
         func number(_ name: String, _ space: UInt64 = 0, adding: Bool = true) -> TableNumber? {
             Array(name.utf8).withUnsafeBytes {
                 adding
-                    ? tables.number(adding: $0.bytes, in: Space(rawValue: space))
+                    ? tables.findOrCreate($0.bytes, in: Space(rawValue: space))
                     : tables.number(of: $0.bytes, in: Space(rawValue: space))
             }
         }
@@ -88,7 +88,7 @@ struct PlacementTests {
         #expect(tenants != first)
         for count in 0..<5000 { #expect(number("t\(count)") != nil) }
         #expect(number("default", 5, adding: false) == tenants)
-        let name = tables.name(tenants).map { String(decoding: $0, as: UTF8.self) }
+        let name = tables.name(of: tenants).map { String(decoding: $0, as: UTF8.self) }
         #expect(name == "default")
         let info = tables[tenants]
         #expect(info.space == Space(rawValue: 5))
@@ -105,7 +105,7 @@ struct PlacementTests {
     @Test func `names are bounded and found again`() {
         var names = Names(namesMax: 1000, firstNumber: Principal.firstNamed, seed: 4)
         func add(_ name: String) -> UInt32? {
-            Array(name.utf8).withUnsafeBytes { names.number(adding: $0.bytes) }
+            Array(name.utf8).withUnsafeBytes { names.intern($0.bytes) }
         }
         for number in 0..<1000 {
             let given = add("user\(number)")
@@ -114,7 +114,7 @@ struct PlacementTests {
         #expect(add("one more") == nil)
         #expect(add("user999") == 1001)
         func name(_ number: UInt32) -> String? {
-            names.name(number).map { String(decoding: $0, as: UTF8.self) }
+            names.name(of: number).map { String(decoding: $0, as: UTF8.self) }
         }
         #expect(name(2) == "user0")
         #expect(name(1) == nil)

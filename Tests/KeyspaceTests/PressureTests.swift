@@ -21,12 +21,12 @@ import Testing
         return Array(key.utf8).withUnsafeBytes { key in
             new.withUnsafeBytes { new in
                 var command = Command(
-                    .splice, Key(0, key, shard.space.hashing), by: Principal(rawValue: 2))
+                    .splice, Key(0, key, hasher: shard.space.hasher), by: Principal(rawValue: 2))
                 command.value.kind = .bytes
                 command.splice = ListSplice(
-                    place: place, removed: min(count - place, new.count), inserted: new,
+                    offset: place, removed: min(count - place, new.count), inserted: new,
                     countChange: 0)
-                return shard.space.run(command, at: shard.now).status
+                return shard.space.execute(command, at: shard.now).status
             }
         }
     }

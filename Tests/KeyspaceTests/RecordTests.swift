@@ -238,7 +238,7 @@ struct StampTests {
     @Test func `a stamp that is ahead is followed`() {
         var clock = HybridClock(origin: 1)
         let ahead = Stamp(milliseconds: 1000 + HybridClock.driftMaxMs, counter: 9, origin: 2)
-        clock.restore(ahead)
+        clock.advance(to: ahead)
         let next = clock.next(at: 1000)
         #expect(next > ahead)
     }

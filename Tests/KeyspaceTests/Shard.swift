@@ -69,10 +69,11 @@ final class Shard {
     ) -> Reply {
         key.withUnsafeBytes { key in
             value.withUnsafeBytes { value in
-                space.run(
+                space.execute(
                     Command(
-                        kind, Key(table, key, space.hashing), by: Principal(rawValue: owner),
-                        reach: reach, value: Value(valueKind, value, contentType: contentType),
+                        kind, Key(table, key, hasher: space.hasher), by: Principal(rawValue: owner),
+                        writableOwners: reach,
+                        value: Value(valueKind, value, contentType: contentType),
                         expiry: expiry,
                         condition: condition), at: now)
             }
@@ -115,28 +116,28 @@ final class Shard {
     var nextUpkeepMs: Int64? { space.nextUpkeepMs }
     var lastStamp: Stamp { space.clock.last }
 
-    func count(of table: TableNumber) -> Int { space.count(of: table) }
+    func count(of table: TableNumber) -> Int { space.recordCount(of: table) }
 
     @discardableResult
     func runUpkeep(_ budget: Int) -> Bool { space.runUpkeep(at: now, budget: budget) }
 
     func clear(_ table: TableNumber, _ budget: Int) -> Int {
-        space.clear(table, budget: budget, at: now)
+        space.deleteRecords(in: table, budget: budget, at: now)
     }
 
     /// Deletes all of a table in a moment, as the node does: a write elsewhere gives the stamp.
     func clearAtOnce(_ table: TableNumber) {
         put("cleared", "1", table: 9)
-        space.clear(table, upTo: space.clock.last)
+        space.clearTable(table, upTo: space.clock.last)
     }
 
-    func takeOutCleared(_ budget: Int) { _ = space.takeOutCleared(budget: budget, at: now) }
+    func takeOutCleared(_ budget: Int) { _ = space.removeClearedRecords(budget: budget, at: now) }
 
     var clearingsCount: Int { space.clearingsCount }
 
     var happenings: [Happening] {
         (0..<space.changeCount).map {
-            let change = space.change($0)
+            let change = space.change(at: $0)
             return Happening(
                 kind: change.kind, key: Array(change.record.key), table: change.table,
                 version: change.version, stamp: change.stamp, position: change.position,
@@ -150,9 +151,10 @@ final class Shard {
     ) -> (keys: [[UInt8]], isAtEnd: Bool, last: [UInt8]?) {
         Array(prefix.utf8).withUnsafeBytes { prefix in
             after.withUnsafeBytes { after in
-                var page = space.list(table, prefix: prefix.bytes, after: after.bytes, steps: steps)
+                var page = space.beginListing(
+                    table, prefix: prefix.bytes, after: after.bytes, steps: steps)
                 var keys: [[UInt8]] = []
-                while keys.count < limit, let record = space.next(&page, at: now) {
+                while keys.count < limit, let record = space.nextRecord(&page, at: now) {
                     keys.append(Array(record.key))
                 }
                 return (keys, page.isAtEnd, page.last.map { Array($0.key) })

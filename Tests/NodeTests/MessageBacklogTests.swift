@@ -15,7 +15,7 @@ import Testing
         let texts = (0..<100).map { "<\($0)>" }
         for text in texts { backlog.append(message(text, in: memory)) }
         var batches: [[UInt8]] = []
-        while let batch = backlog.nextBatch() { batches.append(Array(batch.bytes)) }
+        while let batch = backlog.popBatch() { batches.append(Array(batch.bytes)) }
         #expect(Array(batches.joined()) == Array(texts.joined().utf8))
         #expect(batches.count == sends)
         #expect(backlog.lagBytes == 0)

@@ -5,12 +5,14 @@ import Testing
 
 @Suite("Changed keys") struct ChangedKeysTests {
     private func append(_ reason: ChangedKey.Reason, _ key: String, to queue: inout ChangedKeys) {
-        Array(key.utf8).withUnsafeBytes { queue.append(reason, $0.bytes, in: 7, of: .anonymous) }
+        Array(key.utf8).withUnsafeBytes {
+            queue.append(reason, for: $0.bytes, in: 7, of: .anonymous)
+        }
     }
 
     private func drain(_ queue: inout ChangedKeys) -> [ChangedKey] {
         var all: [ChangedKey] = []
-        while let changed = queue.next() { all.append(changed) }
+        while let changed = queue.popFirst() { all.append(changed) }
         return all
     }
 
@@ -18,7 +20,7 @@ import Testing
         var queue = ChangedKeys()
         append(.event(.new), "a", to: &queue)
         append(.filled, "b", to: &queue)
-        let first = queue.next()
+        let first = queue.popFirst()
         append(.changed(writer: 3), "c", to: &queue)
         let rest = drain(&queue)
         #expect(first?.reason == .event(.new))

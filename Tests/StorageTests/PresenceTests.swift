@@ -10,26 +10,29 @@ import Testing
     let terms = PresenceMarker.Terms(principal: .system, reach: .all, lingerMs: 10_000)
     var index = PresenceIndex()
 
-    init() { index.look(PresenceOutlook(origin: 2, living: [1, 2, 3], mayEnd: true), at: 0) }
+    init() {
+        index.updateView(PresenceClusterView(origin: 2, living: [1, 2, 3], mayEnd: true), at: 0)
+    }
 
     func step(at nowMs: Int64, hasRecord: Bool = true) -> Presence.Step? {
-        index[7].map { index.step(of: $0, hasRecord: hasRecord, at: nowMs) }
+        index[7].map { index.nextStep(of: $0, hasRecord: hasRecord, at: nowMs) }
     }
 
     mutating func marker(_ origin: UInt8, leftMs: Int64? = nil, at nowMs: Int64 = 0) {
-        index.note(
-            PresenceMarker(origin: origin, terms: terms, leftMs: leftMs), of: origin, name, 7,
+        index.recordMarker(
+            PresenceMarker(origin: origin, terms: terms, leftMs: leftMs), of: origin, for: name,
+            hash: 7,
             at: nowMs)
     }
 
     @Test mutating func `only the first present client and the last one cause a write`() {
-        index.join(name, 7, terms)
+        index.addClient(to: name, hash: 7, terms: terms)
         #expect(step(at: 0) == .write(PresenceMarker(origin: 2, terms: terms)))
         marker(2)
-        index.join(name, 7, terms)
-        index.leave(7)
+        index.addClient(to: name, hash: 7, terms: terms)
+        index.removeClient(from: 7)
         #expect(step(at: 500) == .wait(untilMs: nil))
-        index.leave(7)
+        index.removeClient(from: 7)
         #expect(step(at: 900) == .write(PresenceMarker(origin: 2, terms: terms, leftMs: 900)))
         #expect(step(at: 900, hasRecord: false) == .deleteMarker)
     }
@@ -45,7 +48,7 @@ import Testing
 
     @Test mutating func `the linger of a dead node begins at its death, and again if it writes`() {
         marker(1)
-        index.look(PresenceOutlook(origin: 2, living: [2, 3], mayEnd: true), at: 50_000)
+        index.updateView(PresenceClusterView(origin: 2, living: [2, 3], mayEnd: true), at: 50_000)
         #expect(!index.isPresent(7))
         #expect(step(at: 50_000) == .wait(untilMs: 60_000))
         marker(1, at: 70_000)
@@ -54,35 +57,37 @@ import Testing
 
     @Test mutating func `a node without a majority ends nothing`() {
         marker(1)
-        index.look(PresenceOutlook(origin: 2, living: [2], mayEnd: false), at: 0)
+        index.updateView(PresenceClusterView(origin: 2, living: [2], mayEnd: false), at: 0)
         #expect(step(at: 1_000_000) == .wait(untilMs: nil))
     }
 
     @Test mutating func `only a node that has the record ends its presence`() throws {
         marker(1, leftMs: 1000)
         let presence = try #require(index[7])
-        #expect(index.step(of: presence, hasRecord: true, replicas: [2, 3], at: 11_000) == .end)
         #expect(
-            index.step(of: presence, hasRecord: false, replicas: [1, 3], at: 99_000)
+            index.nextStep(of: presence, hasRecord: true, replicas: [2, 3], at: 11_000) == .end)
+        #expect(
+            index.nextStep(of: presence, hasRecord: false, replicas: [1, 3], at: 99_000)
                 == .wait(untilMs: nil))
     }
 
     @Test mutating func `a record that expires is kept for clients on a node that lacks it`() throws
     {
         marker(1)
-        index.change(7) { $0.riskMs = 500 }
+        index.updatePresence(7) { $0.riskMs = 500 }
         let presence = try #require(index[7])
         #expect(
-            index.step(of: presence, hasRecord: false, replicas: [2, 3], at: 500) == .keep(terms))
+            index.nextStep(of: presence, hasRecord: false, replicas: [2, 3], at: 500)
+                == .keep(terms))
         #expect(
-            index.step(of: presence, hasRecord: false, replicas: [3, 2], at: 500)
+            index.nextStep(of: presence, hasRecord: false, replicas: [3, 2], at: 500)
                 == .wait(untilMs: 2500))
     }
 
     @Test mutating func `keys whose present clients stay are never due`() {
-        for hash in UInt64(0)..<1000 { index.join(name, hash, terms) }
+        for hash in UInt64(0)..<1000 { index.addClient(to: name, hash: hash, terms: terms) }
         var seen: Set<UInt64> = []
-        while let hash = index.nextDue(at: 0) {
+        while let hash = index.nextDuePresenceHash(at: 0) {
             seen.insert(hash)
             index.schedule(hash, atMs: nil)
         }

@@ -27,9 +27,9 @@ final class RecordStore {
         return key.withUnsafeBytes { key in
             value.withUnsafeBytes { value in
                 let command = Command(
-                    .put, Key(0, key, keyspace.hashing), value: Value(kind, value),
+                    .put, Key(0, key, hasher: keyspace.hasher), value: Value(kind, value),
                     expiry: expiry)
-                let reply = keyspace.run(command, at: now)
+                let reply = keyspace.execute(command, at: now)
                 guard let record = reply.record else { fatalError("not stored") }
                 return record
             }

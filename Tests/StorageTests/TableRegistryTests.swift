@@ -17,19 +17,19 @@ import Testing
         _ registry: TableRegistry, _ name: String, _ network: UInt64, _ copy: inout Tables
     ) -> TableNumber? {
         Array(name.utf8).withUnsafeBytes {
-            registry.number(awaiting: $0.bytes, for: .address(network), updating: &copy)
+            registry.findOrAwaitNumber(of: $0.bytes, for: .address(network), updating: &copy)
         }
     }
 
     private func name(_ copy: borrowing Tables, _ number: TableNumber) -> String {
-        String(decoding: copy.name(number)!, as: UTF8.self)
+        String(decoding: copy.name(of: number)!, as: UTF8.self)
     }
 
     @Test func `names that listeners gave up are no hindrance to those who come later`() {
         let registry = TableRegistry(seed: 1)
         var copy = Tables(seed: 1)
         var other = Tables(seed: 1)
-        registry.update(&other)
+        registry.refreshCopy(&other)
         let kept = number(registry, "written", adding: true, &copy)!
         let waited = listen(registry, "listened", 7, &copy)!
         #expect(number(registry, "listened", adding: false, &copy) == nil)
@@ -40,14 +40,14 @@ import Testing
                 return
             }
             #expect(copy[number].isAwaited)
-            registry.listen(to: number, begins: false)
-            if round % 5_000 == 0 { registry.update(&other) }
+            registry.countSubscriber(of: number, begins: false)
+            if round % 5_000 == 0 { registry.refreshCopy(&other) }
         }
         #expect(copy.count <= TableRegistry.awaitedMax + Int(ReservedTable.count) + 3)
         #expect(name(copy, kept) == "written" && name(copy, waited) == "listened")
-        let isOld = registry.hasRenamed(since: other)
-        registry.update(&other)
-        let isStillOld = registry.hasRenamed(since: other)
+        let isOld = registry.hasReassignedNumbers(since: other)
+        registry.refreshCopy(&other)
+        let isStillOld = registry.hasReassignedNumbers(since: other)
         #expect(isOld && !isStillOld)
         for number in 0..<TableNumber(copy.count) {
             let isSame = name(copy, number) == name(other, number)
@@ -63,7 +63,7 @@ import Testing
         // A write keeps the number for good, with those who listen to it.
         #expect(number(registry, "listened", adding: true, &copy) == waited)
         #expect(!copy[waited].isAwaited)
-        registry.listen(to: waited, begins: false)
+        registry.countSubscriber(of: waited, begins: false)
         #expect(number(registry, "listened", adding: false, &copy) == waited)
     }
 

@@ -49,18 +49,18 @@ extension Packer {
 
 extension Unpacker {
     mutating func takeAdminQuestion() -> AdminQuestion? {
-        switch take(UInt8.self) {
+        switch read(UInt8.self) {
         case 0: .connections(ClientSearch())
-        case 1: .close(takeText())
+        case 1: .close(readText())
         case 2: .connections(takeSearch())
-        case 3: .activity(takeSearch(), limit: Int(take(UInt32.self)))
+        case 3: .activity(takeSearch(), limit: Int(read(UInt32.self)))
         default: nil
         }
     }
 
     private mutating func takeSearch() -> ClientSearch {
-        var search = ClientSearch(topic: takeText())
-        for _ in 0..<take(UInt8.self) { search.names.append(takeText()) }
+        var search = ClientSearch(topic: readText())
+        for _ in 0..<read(UInt8.self) { search.names.append(readText()) }
         return search
     }
 }

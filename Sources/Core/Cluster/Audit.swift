@@ -76,7 +76,7 @@ public struct Audit: Sendable {
     private func replicas(of bucket: UInt16) -> [Origin] {
         let slot = (Int(bucket) - Self.buckets / 2) * Self.slotsPerBucket
         guard let map, slot >= 0 else { return members }
-        return members.filter { map.groups[Slot.group(UInt16(slot))].roles[$0] == .serves }
+        return members.filter { map.groups[Slot.group(of: UInt16(slot))].roles[$0] == .serves }
     }
 
     /// Takes a member's answer to the last question, which at first is `sums`. nil: other answers
@@ -191,27 +191,27 @@ public enum AuditMessage: Equatable, Sendable {
 
     public static func unpack(_ bytes: [UInt8]) -> (sender: Origin, message: AuditMessage)? {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
-        let sender = from.take(Origin.self)
+        guard from.read(UInt8.self) == Batch.format else { return nil }
+        let sender = from.read(Origin.self)
         let message: AuditMessage?
-        switch from.take(UInt8.self) {
+        switch from.read(UInt8.self) {
         case 1:
-            let id = from.take(UInt64.self)
+            let id = from.read(UInt64.self)
             let scope = Scope(
-                map: from.take(UInt64.self), horizon: from.takeStamp(),
-                expiryMs: from.take(Int64.self))
+                map: from.read(UInt64.self), horizon: from.readStamp(),
+                expiryMs: from.read(Int64.self))
             message = from.takeQuestion().map { .ask(id: id, scope, $0) }
         case 2:
-            let id = from.take(UInt64.self)
+            let id = from.read(UInt64.self)
             message = from.takeAnswer().map { .answer(id: id, $0) }
         case 3:
             guard let entry = from.takeEntries().first else { return nil }
             message = .record(
-                entry, seen: from.takeStamp(), complete: from.takeStamp(),
-                map: from.take(UInt64.self))
+                entry, seen: from.readStamp(), complete: from.readStamp(),
+                map: from.read(UInt64.self))
         default: return nil
         }
-        return from.isWhole ? message.map { (sender, $0) } : nil
+        return from.isValid ? message.map { (sender, $0) } : nil
     }
 }
 
@@ -257,29 +257,29 @@ extension Packer {
 
 extension Unpacker {
     fileprivate mutating func takeQuestion() -> Audit.Question? {
-        switch take(UInt8.self) {
+        switch read(UInt8.self) {
         case 1: .sums
-        case 2: .rows(buckets: (0..<takeCount(bytesMin: 2)).map { _ in take(UInt16.self) })
+        case 2: .rows(buckets: (0..<readCount(bytesMin: 2)).map { _ in read(UInt16.self) })
         case 3:
             .mend(
-                (0..<takeCount(bytesMin: 14)).map { _ in
+                (0..<readCount(bytesMin: 14)).map { _ in
                     Audit.Mend(
-                        name: takeBytes(), odd: take(Origin.self), seen: takeStamp(),
-                        source: take(Origin.self))
+                        name: readBytes(), odd: read(Origin.self), seen: readStamp(),
+                        source: read(Origin.self))
                 })
         default: nil
         }
     }
 
     fileprivate mutating func takeAnswer() -> Audit.Response? {
-        switch take(UInt8.self) {
-        case 1: return .sums((0..<takeCount(bytesMin: 8)).map { _ in take(UInt64.self) })
+        switch read(UInt8.self) {
+        case 1: return .sums((0..<readCount(bytesMin: 8)).map { _ in read(UInt64.self) })
         case 2:
             var rows: [[UInt8]: Audit.Row] = [:]
-            for _ in 0..<takeCount(bytesMin: 22) {
-                let name = takeBytes()
+            for _ in 0..<readCount(bytesMin: 22) {
+                let name = readBytes()
                 rows[name] = Audit.Row(
-                    bucket: take(UInt16.self), stamp: takeStamp(), sum: take(UInt64.self))
+                    bucket: read(UInt16.self), stamp: readStamp(), sum: read(UInt64.self))
             }
             return .rows(rows)
         case 3: return .tooManyRows

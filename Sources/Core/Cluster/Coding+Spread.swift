@@ -27,29 +27,29 @@ extension Placement {
     /// Decodes a map. nil: the bytes are not a map that this version understands.
     public init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
-        self.init(number: from.take(UInt64.self), replicas: Int(from.take(UInt8.self)), groups: [])
-        for _ in 0..<from.takeCount(bytesMin: 4) { exceptions.insert(from.takeBytes()) }
-        for _ in 0..<from.takeCount(bytesMin: 3) {
-            let origin = from.take(Origin.self)
-            weights[origin] = from.take(UInt16.self)
+        guard from.read(UInt8.self) == Batch.format else { return nil }
+        self.init(number: from.read(UInt64.self), replicas: Int(from.read(UInt8.self)), groups: [])
+        for _ in 0..<from.readCount(bytesMin: 4) { exceptions.insert(from.readBytes()) }
+        for _ in 0..<from.readCount(bytesMin: 3) {
+            let origin = from.read(Origin.self)
+            weights[origin] = from.read(UInt16.self)
         }
-        guard from.takeCount(bytesMin: 17) == Slot.groups else { return nil }
+        guard from.readCount(bytesMin: 17) == Slot.groups else { return nil }
         for _ in 0..<Slot.groups {
-            var group = Group(primary: from.take(Origin.self), roles: [:])
-            group.since = from.take(UInt64.self)
-            group.wanted = from.takeBytes()
-            var roles = Unpacker(from.takeBytes())
-            while roles.left > 0 {
-                let origin = roles.take(Origin.self)
-                guard let role = Role(rawValue: roles.take(UInt8.self)), roles.isWhole else {
+            var group = Group(primary: from.read(Origin.self), roles: [:])
+            group.since = from.read(UInt64.self)
+            group.wanted = from.readBytes()
+            var roles = Unpacker(from.readBytes())
+            while roles.remainingBytes > 0 {
+                let origin = roles.read(Origin.self)
+                guard let role = Role(rawValue: roles.read(UInt8.self)), roles.isValid else {
                     return nil
                 }
                 group.roles[origin] = role
             }
             groups.append(group)
         }
-        guard from.isWhole, from.left == 0, number > 0 else { return nil }
+        guard from.isValid, from.remainingBytes == 0, number > 0 else { return nil }
     }
 }
 
@@ -63,10 +63,10 @@ extension Inventory {
     }
 
     public init?(from: inout Unpacker) {
-        guard let map = Placement(packed: from.takeBytes()) else { return nil }
+        guard let map = Placement(packed: from.readBytes()) else { return nil }
         self.init(
             map: map, whole: from.takeGroupSet(), kept: from.takeGroupSet(),
-            floor: from.takeStamp(),
+            floor: from.readStamp(),
             firm: from.takeMarkList())
     }
 }
@@ -82,10 +82,10 @@ extension Report {
     }
 
     public init(from: inout Unpacker) {
-        self.init(number: from.take(UInt64.self), whole: from.takeGroupSet())
-        (isNew, isSwept, isFull) = (from.takeFlag(), from.takeFlag(), from.takeFlag())
+        self.init(number: from.read(UInt64.self), whole: from.takeGroupSet())
+        (isNew, isSwept, isFull) = (from.readFlag(), from.readFlag(), from.readFlag())
         marks = from.takeMarkList()
-        if from.takeFlag() { files = FileCounts(from: &from) }
+        if from.readFlag() { files = FileCounts(from: &from) }
     }
 }
 
@@ -105,7 +105,7 @@ extension FileCounts {
 
     fileprivate init(from: inout Unpacker) {
         self.init(
-            heard: from.takeFlag() ? Set(from.takeBytes()) : nil, whole: from.takeGroupSet(),
+            heard: from.readFlag() ? Set(from.readBytes()) : nil, whole: from.takeGroupSet(),
             old: from.takeCountsByGroup(), late: from.takeCountsByGroup())
     }
 }
@@ -121,9 +121,9 @@ extension CopyRequest {
 
     public init(from: inout Unpacker) {
         self.init(
-            groups: from.takeGroupSet(), isGain: from.takeFlag(), after: from.takeStamp(),
-            ticket: from.take(UInt64.self), map: from.take(UInt64.self),
-            sequence: from.take(UInt64.self), marks: from.takeMarkList())
+            groups: from.takeGroupSet(), isGain: from.readFlag(), after: from.readStamp(),
+            ticket: from.read(UInt64.self), map: from.read(UInt64.self),
+            sequence: from.read(UInt64.self), marks: from.takeMarkList())
     }
 }
 
@@ -141,13 +141,13 @@ extension CopyHead.Part {
 
     /// If this fails, `from` is no longer whole: the copy must not pass for one of all records.
     public init?(from: inout Unpacker) {
-        guard let map = Placement(packed: from.takeBytes()) else {
+        guard let map = Placement(packed: from.readBytes()) else {
             from.fail()
             return nil
         }
         self.init(
-            source: from.take(Origin.self), map: map, asked: from.takeGroupSet(),
-            isGain: from.takeFlag(), after: from.takeStamp(), ticket: from.take(UInt64.self),
+            source: from.read(Origin.self), map: map, asked: from.takeGroupSet(),
+            isGain: from.readFlag(), after: from.readStamp(), ticket: from.read(UInt64.self),
             whole: from.takeGroupSet(), firm: from.takeMarkList())
     }
 }
@@ -163,21 +163,21 @@ extension Packer {
 }
 
 extension Unpacker {
-    fileprivate mutating func takeGroupSet() -> GroupSet { GroupSet(rawValue: take(UInt128.self)) }
+    fileprivate mutating func takeGroupSet() -> GroupSet { GroupSet(rawValue: read(UInt128.self)) }
 
     fileprivate mutating func takeCountsByGroup() -> [Int: Int] {
         var counts: [Int: Int] = [:]
-        for _ in 0..<takeCount(bytesMin: 5) {
-            let group = Int(take(UInt8.self))
-            counts[group] = Int(take(UInt32.self))
+        for _ in 0..<readCount(bytesMin: 5) {
+            let group = Int(read(UInt8.self))
+            counts[group] = Int(read(UInt32.self))
         }
         return counts
     }
 
     fileprivate mutating func takeMarkList() -> [Origin: Mark] {
         var marks: [Origin: Mark] = [:]
-        for _ in 0..<takeCount(bytesMin: 13) {
-            let origin = take(Origin.self)
+        for _ in 0..<readCount(bytesMin: 13) {
+            let origin = read(Origin.self)
             marks[origin] = takeMark()
         }
         return marks

@@ -15,14 +15,14 @@ extension Packer {
 }
 
 extension Unpacker {
-    public mutating func takeMark() -> Mark { Mark(take(UInt32.self), take(UInt64.self)) }
+    public mutating func takeMark() -> Mark { Mark(read(UInt32.self), read(UInt64.self)) }
 
     public mutating func takeCursor() -> Cursor {
         var cursor = Cursor()
         cursor.mark = takeMark()
         cursor.begun = takeMark()
-        cursor.sequence = take(UInt64.self)
-        cursor.claim = takeStamp()
+        cursor.sequence = read(UInt64.self)
+        cursor.claim = readStamp()
         return cursor
     }
 }
@@ -61,29 +61,29 @@ extension Batch {
     /// Decodes a batch. nil: the bytes are not a batch that this version understands.
     public init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
-        origin = from.take(Origin.self)
-        isEnd = from.takeFlag()
-        epoch = from.take(UInt32.self)
+        guard from.read(UInt8.self) == Batch.format else { return nil }
+        origin = from.read(Origin.self)
+        isEnd = from.readFlag()
+        epoch = from.read(UInt32.self)
         start = Start(after: from.takeMark(), recovered: from.takeMark())
-        previous = from.take(UInt64.self)
-        claim = from.takeStamp()
-        complete = from.takeStamp()
+        previous = from.read(UInt64.self)
+        claim = from.readStamp()
+        complete = from.readStamp()
         stored = from.takeMark()
-        storedSequence = from.take(UInt64.self)
+        storedSequence = from.read(UInt64.self)
         following = [:]
-        for _ in 0..<from.takeCount(bytesMin: 5) {
-            let origin = from.take(Origin.self)
-            following[origin] = from.take(UInt32.self)
+        for _ in 0..<from.readCount(bytesMin: 5) {
+            let origin = from.read(Origin.self)
+            following[origin] = from.read(UInt32.self)
         }
         entries = from.takeEntries()
-        if from.left > 0 {
-            var filter = Filter(tables: from.take(UInt64.self))
-            filter.omittedCount = from.take(UInt32.self)
-            if filter.omits { filter.omitted = GroupSet(rawValue: from.take(UInt128.self)) }
+        if from.remainingBytes > 0 {
+            var filter = Filter(tables: from.read(UInt64.self))
+            filter.omittedCount = from.read(UInt32.self)
+            if filter.omits { filter.omitted = GroupSet(rawValue: from.read(UInt128.self)) }
             self.filter = filter
         }
-        guard from.isWhole, from.left == 0, origin > 0, previous < UInt64.max / 2 else {
+        guard from.isValid, from.remainingBytes == 0, origin > 0, previous < UInt64.max / 2 else {
             return nil
         }
     }
@@ -110,14 +110,14 @@ extension Packer {
 
 extension Unpacker {
     public mutating func takeEntries() -> [Entry] {
-        let count = takeCount(bytesMin: 17)
+        let count = readCount(bytesMin: 17)
         var entries: [Entry] = []
         entries.reserveCapacity(count)
-        for _ in 0..<count where isWhole {
-            let stamp = takeStamp()
-            let form = Entry.Form(rawValue: take(UInt8.self))
-            var key = takeBytes()
-            var value = takeBytes()
+        for _ in 0..<count where isValid {
+            let stamp = readStamp()
+            let form = Entry.Form(rawValue: read(UInt8.self))
+            var key = readBytes()
+            var value = readBytes()
             if form == nil { fail() }
             if form == .splice { swap(&key, &value) }
             var entry = Entry(key: key, value: value, stamp: stamp, isTombstone: form == .tombstone)
@@ -140,11 +140,11 @@ extension CopyHead {
     }
 
     public init(from: inout Unpacker) {
-        complete = from.takeStamp()
-        horizon = from.takeStamp()
+        complete = from.readStamp()
+        horizon = from.readStamp()
         cursors = [:]
-        for _ in 0..<from.takeCount(bytesMin: 41) {
-            let origin = from.take(Origin.self)
+        for _ in 0..<from.readCount(bytesMin: 41) {
+            let origin = from.read(Origin.self)
             cursors[origin] = from.takeCursor()
         }
     }
@@ -165,13 +165,13 @@ extension Proposal {
     /// Decodes a proposal. nil: the bytes are not a proposal that this version understands.
     public init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
+        guard from.read(UInt8.self) == Batch.format else { return nil }
         id = ID(
-            origin: from.take(Origin.self), epoch: from.take(UInt32.self),
-            number: from.take(UInt64.self))
+            origin: from.read(Origin.self), epoch: from.read(UInt32.self),
+            number: from.read(UInt64.self))
         entries = from.takeEntries()
         // A proposal of version 1.2.0 ends here.
-        predecessorHash = from.left > 0 ? from.take(UInt64.self) : LogPosition.unknownHash
-        guard from.isWhole, from.left == 0 else { return nil }
+        predecessorHash = from.remainingBytes > 0 ? from.read(UInt64.self) : LogPosition.unknownHash
+        guard from.isValid, from.remainingBytes == 0 else { return nil }
     }
 }

@@ -79,22 +79,22 @@ extension FlowBatch {
     /// nil: the bytes are not a batch that this version understands.
     public init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
-        origin = from.take(Origin.self)
-        senderEnd = from.take(UInt64.self)
-        receiverEnd = from.take(UInt64.self)
-        isFirst = from.takeFlag()
-        number = from.take(UInt64.self)
-        received = from.take(UInt64.self)
+        guard from.read(UInt8.self) == Batch.format else { return nil }
+        origin = from.read(Origin.self)
+        senderEnd = from.read(UInt64.self)
+        receiverEnd = from.read(UInt64.self)
+        isFirst = from.readFlag()
+        number = from.read(UInt64.self)
+        received = from.read(UInt64.self)
         packets = []
-        for _ in 0..<from.takeCount(bytesMin: FlowPacket.headBytes) {
-            guard let kind = FlowPacket.Kind(rawValue: from.take(UInt8.self)) else { return nil }
+        for _ in 0..<from.readCount(bytesMin: FlowPacket.headBytes) {
+            guard let kind = FlowPacket.Kind(rawValue: from.read(UInt8.self)) else { return nil }
             packets.append(
                 FlowPacket(
-                    kind, flow: from.take(UInt64.self), isFromOpener: from.takeFlag(),
-                    shard: from.take(UInt16.self), value: from.take(UInt32.self),
-                    bytes: from.takeBytes()))
+                    kind, flow: from.read(UInt64.self), isFromOpener: from.readFlag(),
+                    shard: from.read(UInt16.self), value: from.read(UInt32.self),
+                    bytes: from.readBytes()))
         }
-        guard from.isWhole, from.left == 0, senderEnd > 0 else { return nil }
+        guard from.isValid, from.remainingBytes == 0, senderEnd > 0 else { return nil }
     }
 }

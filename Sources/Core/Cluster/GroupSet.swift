@@ -33,7 +33,7 @@ public struct GroupSet: Hashable, Sendable, Sequence, ExpressibleByArrayLiteral 
     public mutating func subtract(_ other: Self) { self = subtracting(other) }
 
     public func has(_ group: Int) -> Bool { rawValue >> UInt128(group) & 1 == 1 }
-    public func has(slot: UInt16) -> Bool { has(Slot.group(slot)) }
+    public func has(slot: UInt16) -> Bool { has(Slot.group(of: slot)) }
 
     public mutating func insert(group: Int) { formUnion(GroupSet(group: group)) }
     public mutating func remove(group: Int) { subtract(GroupSet(group: group)) }

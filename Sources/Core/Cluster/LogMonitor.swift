@@ -191,11 +191,11 @@ extension LogReport {
 
     init(from: inout Unpacker) {
         position = from.takeLogPosition()
-        stamp = from.takeStamp()
-        membershipNumber = from.take(UInt64.self)
-        fault = LogFault(rawValue: from.take(UInt8.self))
-        wantsRecovery = from.takeFlag()
-        isSick = from.takeFlag()
-        isEngineCurrent = from.takeFlag()
+        stamp = from.readStamp()
+        membershipNumber = from.read(UInt64.self)
+        fault = LogFault(rawValue: from.read(UInt8.self))
+        wantsRecovery = from.readFlag()
+        isSick = from.readFlag()
+        isEngineCurrent = from.readFlag()
     }
 }

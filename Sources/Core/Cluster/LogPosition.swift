@@ -47,6 +47,6 @@ extension Packer {
 
 extension Unpacker {
     public mutating func takeLogPosition() -> LogPosition {
-        LogPosition(sequence: take(UInt64.self), hash: take(UInt64.self))
+        LogPosition(sequence: read(UInt64.self), hash: read(UInt64.self))
     }
 }

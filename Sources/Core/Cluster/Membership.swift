@@ -121,15 +121,15 @@ public struct Membership: Equatable, Sendable {
 
     public init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
-        number = from.take(UInt64.self)
-        for _ in 0..<from.takeCount(bytesMin: 17) { members.append(from.takeMember()) }
-        for _ in 0..<from.takeCount(bytesMin: 9) {
-            former.append(Former(origin: from.take(Origin.self), sinceMs: from.take(Int64.self)))
+        guard from.read(UInt8.self) == Batch.format else { return nil }
+        number = from.read(UInt64.self)
+        for _ in 0..<from.readCount(bytesMin: 17) { members.append(from.takeMember()) }
+        for _ in 0..<from.readCount(bytesMin: 9) {
+            former.append(Former(origin: from.read(Origin.self), sinceMs: from.read(Int64.self)))
         }
         // A document of version 1.2.0 ends here.
-        keepsLogsStrong = from.left > 0 ? from.takeFlag() : members.count >= 3
-        guard from.isWhole else { return nil }
+        keepsLogsStrong = from.remainingBytes > 0 ? from.readFlag() : members.count >= 3
+        guard from.isValid else { return nil }
     }
 }
 
@@ -146,7 +146,7 @@ extension Packer {
 extension Unpacker {
     public mutating func takeMember() -> Membership.Member {
         Membership.Member(
-            origin: take(Origin.self), nodeID: takeText(), address: takeText(),
-            engineAddress: takeText(), engineName: takeText())
+            origin: read(Origin.self), nodeID: readText(), address: readText(),
+            engineAddress: readText(), engineName: readText())
     }
 }

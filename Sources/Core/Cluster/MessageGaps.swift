@@ -132,9 +132,9 @@ extension Unpacker {
     /// nil: the message is cut short.
     public mutating func takeSenderCounts() -> MessageGaps.SenderCounts? {
         let tally = MessageGaps.SenderCounts(
-            origin: take(Origin.self), run: take(UInt64.self),
-            counts: MessageCounts(topics: take(UInt64.self), channels: take(UInt64.self)),
-            quietMs: take(Int64.self), isFinal: takeFlag())
-        return isWhole ? tally : nil
+            origin: read(Origin.self), run: read(UInt64.self),
+            counts: MessageCounts(topics: read(UInt64.self), channels: read(UInt64.self)),
+            quietMs: read(Int64.self), isFinal: readFlag())
+        return isValid ? tally : nil
     }
 }

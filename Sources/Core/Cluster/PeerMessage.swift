@@ -201,21 +201,21 @@ public enum PeerMessage: Equatable, Sendable {
     /// Decodes a note. nil: the bytes are not a note that this version understands.
     public static func unpack(_ bytes: [UInt8]) -> (sender: Origin, note: PeerMessage)? {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
-        let sender = from.take(Origin.self)
+        guard from.read(UInt8.self) == Batch.format else { return nil }
+        let sender = from.read(Origin.self)
         let note: PeerMessage
-        switch from.take(UInt8.self) {
+        switch from.read(UInt8.self) {
         case 1: note = .ask(from.takeAsk())
         case 2: note = .grant(from.takeGrant())
         case 3: note = .check(from.takeMark())
-        case 4: note = .receipt(from.takeMark(), bypass: from.take(UInt64.self))
+        case 4: note = .receipt(from.takeMark(), bypass: from.read(UInt64.self))
         case 5: note = .farewell
         case groupsKind:
-            let map = from.take(UInt64.self)
+            let map = from.read(UInt64.self)
             var notes: [GroupNote] = []
-            for _ in 0..<from.takeCount(bytesMin: 8) {
-                let group = from.take(UInt8.self)
-                let inner = from.takeBytes()
+            for _ in 0..<from.readCount(bytesMin: 8) {
+                let group = from.read(UInt8.self)
+                let inner = from.readBytes()
                 guard inner.dropFirst(2).first != groupsKind, let one = unpack(inner) else {
                     return nil
                 }
@@ -223,49 +223,51 @@ public enum PeerMessage: Equatable, Sendable {
             }
             note = .groups(map: map, notes)
         case 41: note = .askRelay
-        case 71: note = .askLogRules(id: from.take(UInt64.self), digest: from.takeBytes())
-        case 70: note = .agreed(id: from.take(UInt64.self), sequence: from.take(UInt64.self))
+        case 71: note = .askLogRules(id: from.read(UInt64.self), digest: from.readBytes())
+        case 70: note = .agreed(id: from.read(UInt64.self), sequence: from.read(UInt64.self))
         case 80: note = .serving(from.takeServingReport(), from.takeAllSenderCounts())
         case 81: note = .strongLog(LogReport(from: &from))
-        case 6: note = .askEnd(id: from.take(UInt64.self), isPrompt: from.left > 0)
-        case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
+        case 6: note = .askEnd(id: from.read(UInt64.self), isPrompt: from.remainingBytes > 0)
+        case 7: note = .end(id: from.read(UInt64.self), from.takeMark())
         case 8:
             note = .askSubscribers(
-                id: from.take(UInt64.self), table: from.takeBytes(), key: from.takeBytes())
-        case 9: note = .subscribers(id: from.take(UInt64.self), from.take(UInt32.self))
+                id: from.read(UInt64.self), table: from.readBytes(), key: from.readBytes())
+        case 9: note = .subscribers(id: from.read(UInt64.self), from.read(UInt32.self))
         case 10: note = .resend(after: from.takeMark())
-        case 11: note = .awaitsTurn(since: from.take(UInt64.self))
-        case 12: note = .synced(sequence: from.take(UInt64.self))
+        case 11: note = .awaitsTurn(since: from.read(UInt64.self))
+        case 12: note = .synced(sequence: from.read(UInt64.self))
         case 13:
-            guard let membership = Membership(packed: from.takeBytes()) else { return nil }
-            note = .regroup(membership, clusterID: from.takeText())
+            guard let membership = Membership(packed: from.readBytes()) else { return nil }
+            note = .regroup(membership, clusterID: from.readText())
         case 14:
             note = .askVersions(
-                id: from.take(UInt64.self), from.takeEntries(),
-                map: from.left > 0 ? from.take(UInt64.self) : 0)
-        case 15: note = .hasVersions(id: from.take(UInt64.self))
+                id: from.read(UInt64.self), from.takeEntries(),
+                map: from.remainingBytes > 0 ? from.read(UInt64.self) : 0)
+        case 15: note = .hasVersions(id: from.read(UInt64.self))
         case 16: note = .renew(from.takeAsk())
-        case 17: note = .renewed(ticket: from.take(UInt64.self), askedMs: from.take(Int64.self))
+        case 17: note = .renewed(ticket: from.read(UInt64.self), askedMs: from.read(Int64.self))
         case 18:
             note = .health(
-                Health(rawValue: from.take(UInt8.self)) ?? .behind,
+                Health(rawValue: from.read(UInt8.self)) ?? .behind,
                 .init(
-                    systemMs: from.take(Int64.self), usedMs: from.take(Int64.self),
-                    stampMs: from.take(Int64.self)), from.takeBallot())
+                    systemMs: from.read(Int64.self), usedMs: from.read(Int64.self),
+                    stampMs: from.read(Int64.self)), from.takeBallot())
         case 19:
-            let id = from.take(UInt64.self)
+            let id = from.read(UInt64.self)
             guard let question = from.takeAdminQuestion() else { return nil }
             note = .askAboutClients(id: id, question)
-        case 50: note = .askProblems(id: from.take(UInt64.self))
-        case 60: note = .problems(from.takeText())
+        case 50: note = .askProblems(id: from.read(UInt64.self))
+        case 60: note = .problems(from.readText())
         case 20:
             note = .connections(
-                id: from.take(UInt64.self),
-                ConnectionRows(count: Int(from.take(UInt32.self)), text: from.takeBytes()))
-        case 30: note = .standing(zone: from.takeText(), from.left > 0 ? Report(from: &from) : nil)
+                id: from.read(UInt64.self),
+                ConnectionRows(count: Int(from.read(UInt32.self)), text: from.readBytes()))
+        case 30:
+            note = .standing(
+                zone: from.readText(), from.remainingBytes > 0 ? Report(from: &from) : nil)
         default: return nil
         }
-        return from.isWhole ? (sender, note) : nil
+        return from.isValid ? (sender, note) : nil
     }
 }
 
@@ -316,34 +318,34 @@ extension Packer {
 
 extension Unpacker {
     fileprivate mutating func takeAllSenderCounts() -> [MessageGaps.SenderCounts] {
-        (0..<takeCount(bytesMin: 34)).compactMap { _ in takeSenderCounts() }
+        (0..<readCount(bytesMin: 34)).compactMap { _ in takeSenderCounts() }
     }
 
     fileprivate mutating func takeBallot() -> Ballot {
         var ballot = Ballot(
-            isFit: takeFlag(), choice: take(Origin.self), heardCount: take(UInt8.self))
-        ballot.givenUp = Set(takeBytes())
+            isFit: readFlag(), choice: read(Origin.self), heardCount: read(UInt8.self))
+        ballot.givenUp = Set(readBytes())
         return ballot
     }
 
     fileprivate mutating func takeAsk() -> Ask {
-        var ask = Ask(ticket: take(UInt64.self))
-        ask.without = takeBytes()
-        ask.sentMs = take(Int64.self)
-        ask.leaseMs = take(Int64.self)
-        ask.stampMs = take(Int64.self)
+        var ask = Ask(ticket: read(UInt64.self))
+        ask.without = readBytes()
+        ask.sentMs = read(Int64.self)
+        ask.leaseMs = read(Int64.self)
+        ask.stampMs = read(Int64.self)
         return ask
     }
 
     fileprivate mutating func takeGrant() -> Grant {
-        var grant = Grant(ticket: take(UInt64.self), marks: [:])
-        for _ in 0..<takeCount(bytesMin: 13) {
-            let origin = take(Origin.self)
+        var grant = Grant(ticket: read(UInt64.self), marks: [:])
+        for _ in 0..<readCount(bytesMin: 13) {
+            let origin = read(Origin.self)
             grant.marks[origin] = takeMark()
         }
-        grant.askedMs = take(Int64.self)
-        grant.afterMs = take(Int64.self)
-        grant.bypass = take(UInt64.self)
+        grant.askedMs = read(Int64.self)
+        grant.afterMs = read(Int64.self)
+        grant.bypass = read(UInt64.self)
         return grant
     }
 }

@@ -54,7 +54,7 @@ public struct Placement: Equatable, Sendable {
         if name.first == UInt8(ascii: "f") {
             return unsafe !name.elementsEqual(Tables.filesName.unsafeBuffer)
         }
-        return !Tables.isDatabase(name)
+        return !Tables.isRedisDatabase(name)
     }
 
     /// Not for the node's own tables.

@@ -113,7 +113,7 @@ extension Replica {
         // The horizon may have moved since the copy began. Everything up to it is here already, or
         // was deleted and its tombstone dropped.
         for entry in entries where entry.stamp > horizon || head.isGain || flaw == .oldCopyMerged {
-            clock.restore(entry.stamp)
+            clock.advance(to: entry.stamp)
             records.merge(entry)
         }
         return true
@@ -147,7 +147,7 @@ extension Replica {
         if isNew || spread == nil { copied = max(copied, copy.complete) }
         if isNew {
             isNew = false
-            clock.restore(newestClaim)
+            clock.advance(to: newestClaim)
             horizon = copy.horizon
             records.dropTombstones(upTo: horizon)
             records.keepJoined(complete: copied)

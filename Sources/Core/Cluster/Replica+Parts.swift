@@ -100,7 +100,7 @@ extension Replica {
 
     /// Merges an entry of a member's chain, unless both maps say that it is not for this node.
     mutating func merge(_ entry: Entry, of batch: Batch, _ records: inout some Records) {
-        clock.restore(entry.stamp)
+        clock.advance(to: entry.stamp)
         if spread != nil, let group = records.group(of: entry, under: mapState.inventory.map),
             !mapState.inventory.kept.has(group)
         {

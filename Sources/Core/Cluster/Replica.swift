@@ -272,7 +272,7 @@ public struct Replica: Sendable {
             self.members[member]?.isOriginal = true
             if !members.contains(member) { self.members[member]?.leave() }
         }
-        if flaw != .stampsReused { clock.restore(newestClaim) }
+        if flaw != .stampsReused { clock.advance(to: newestClaim) }
     }
 
     // MARK: Writes of this node
@@ -507,7 +507,7 @@ public struct Replica: Sendable {
     public var newestStamp: Stamp { clock.last }
 
     /// Notes that the host's clock has advanced to this stamp.
-    public mutating func observe(_ stamp: Stamp) { clock.restore(stamp) }
+    public mutating func observe(_ stamp: Stamp) { clock.advance(to: stamp) }
 
     /// The highest claim of any member. A new node's writes must come after it, because the others
     /// may count themselves complete up to there.
@@ -636,7 +636,7 @@ public struct Replica: Sendable {
             // Skip entries up to the horizon: they may have been deleted since, and their
             // tombstones dropped. Skip splices: a member that has applied one relays its result.
             for entry in batch.entries where entry.stamp > horizon && !entry.isSplice {
-                clock.restore(entry.stamp)
+                clock.advance(to: entry.stamp)
                 write(entry, &records)
             }
         }

@@ -92,14 +92,16 @@ public struct RollCall: Equatable, Sendable {
 
     public init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        clusterID = from.takeText()
-        number = from.take(UInt64.self)
+        clusterID = from.readText()
+        number = from.read(UInt64.self)
         sender = from.takeMember()
-        wallMs = from.take(Int64.self)
-        progress = Progress(epoch: from.take(UInt32.self), claim: from.takeStamp())
-        if from.left > 0 { seen = Progress(epoch: from.take(UInt32.self), claim: from.takeStamp()) }
-        if from.left > 0 { membership = Membership(packed: from.takeBytes()) }
-        guard from.isWhole else { return nil }
+        wallMs = from.read(Int64.self)
+        progress = Progress(epoch: from.read(UInt32.self), claim: from.readStamp())
+        if from.remainingBytes > 0 {
+            seen = Progress(epoch: from.read(UInt32.self), claim: from.readStamp())
+        }
+        if from.remainingBytes > 0 { membership = Membership(packed: from.readBytes()) }
+        guard from.isValid else { return nil }
     }
 }
 

@@ -160,7 +160,7 @@ extension Packer {
 extension Unpacker {
     mutating func takeServingReport() -> ServingRule.Report {
         ServingRule.Report(
-            heard: Set(takeBytes()), handicap: .init(rawValue: take(UInt8.self)) ?? .unfit,
-            chosen: Set(takeBytes()))
+            heard: Set(readBytes()), handicap: .init(rawValue: read(UInt8.self)) ?? .unfit,
+            chosen: Set(readBytes()))
     }
 }

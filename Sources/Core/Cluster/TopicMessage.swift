@@ -34,13 +34,13 @@ public struct TopicMessage: Equatable, Sendable {
     }
 
     public init?(from: inout Unpacker) {
-        guard from.take(UInt8.self) == Self.format else { return nil }
+        guard from.read(UInt8.self) == Self.format else { return nil }
         self.init(
-            table: from.takeBytes(), key: from.takeBytes(), value: from.takeBytes(),
-            isJSON: from.takeFlag(), timeMs: from.take(Int64.self),
-            ownerHigh: from.take(UInt64.self), ownerLow: from.take(UInt64.self),
-            ownerName: from.takeBytes())
-        guard from.isWhole else { return nil }
+            table: from.readBytes(), key: from.readBytes(), value: from.readBytes(),
+            isJSON: from.readFlag(), timeMs: from.read(Int64.self),
+            ownerHigh: from.read(UInt64.self), ownerLow: from.read(UInt64.self),
+            ownerName: from.readBytes())
+        guard from.isValid else { return nil }
     }
 
     public func pack(into packer: inout Packer) {

@@ -129,14 +129,14 @@ extension Hook {
         let key = Identifier(high: read.takeVarint(), low: read.takeVarint())
         maker = Maker(
             user: user, apiKey: key.high | key.low == 0 ? nil : key, rights: read.takeVarint(),
-            grants: read.takeFlag() ? grants : nil,
+            grants: read.readFlag() ? grants : nil,
             era: EndedLogins.Era(password: read.takeVarint(), loggedOutS: read.takeVarint()))
-        if read.left > 0 {
+        if read.remainingBytes > 0 {
             let session = Identifier(high: read.takeVarint(), low: read.takeVarint())
             maker.session = session.high | session.low == 0 ? nil : session
         }
-        if read.left > 0 { parallel = Int(read.takeVarint() as Int64) }
-        guard read.isWhole else { return nil }
+        if read.remainingBytes > 0 { parallel = Int(read.takeVarint() as Int64) }
+        guard read.isValid else { return nil }
     }
 }
 
@@ -175,7 +175,7 @@ public struct Subject: Hashable, Sendable {
     /// The placement group of the key.
     public var group: Int {
         withParts { table, key in
-            Slot.group(Slot.of(key, offset: Slot.offset(.shared, table: table)))
+            Slot.group(of: Slot.forKey(key, offset: Slot.offset(.shared, table: table)))
         }
     }
 

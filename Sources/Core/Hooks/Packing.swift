@@ -35,16 +35,16 @@ extension Packer {
 extension Unpacker {
     init(hookRecord bytes: [UInt8]) {
         self.init(bytes)
-        if take(UInt8.self) != recordFormat { fail() }
+        if read(UInt8.self) != recordFormat { fail() }
     }
 
     mutating func takeVarint<Number: FixedWidthInteger>() -> Number {
         var number: UInt64 = 0
         var shift = 0
         while true {
-            let byte = take(UInt8.self)
+            let byte = read(UInt8.self)
             number |= UInt64(byte & 0x7F) << shift
-            if byte < 0x80 { return isWhole ? Number(truncatingIfNeeded: number) : 0 }
+            if byte < 0x80 { return isValid ? Number(truncatingIfNeeded: number) : 0 }
             shift += 7
         }
     }
@@ -52,11 +52,11 @@ extension Unpacker {
     /// The length of a list, each of whose elements has at least one byte.
     mutating func takeVarintCount() -> Int {
         let count: Int = takeVarint()
-        if !(0...left).contains(count) { fail() }
-        return isWhole ? count : 0
+        if !(0...remainingBytes).contains(count) { fail() }
+        return isValid ? count : 0
     }
 
-    mutating func takeField() -> [UInt8] { takeBytes(count: takeVarint()) }
+    mutating func takeField() -> [UInt8] { readBytes(count: takeVarint()) }
 
     mutating func takeOffset() -> LogOffset {
         LogOffset(stamp: Stamp(rawValue: takeVarint()), ordinal: takeVarint())

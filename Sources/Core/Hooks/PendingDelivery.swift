@@ -73,13 +73,13 @@ public final class PendingDelivery: Scheduled {
         let (dueMs, sinceMs): (Int64, Int64) = (read.takeVarint(), read.takeVarint())
         guard let kind = Change.Kind(rawValue: read.takeVarint()) else { return nil }
         var event = HookEvent(kind, revision: read.takeVarint(), version: read.takeVarint())
-        if read.takeFlag() {
+        if read.readFlag() {
             event.entries = HookEvent.Entries(
                 after: read.takeOffset(), end: read.takeOffset(), count: read.takeVarint(),
-                closes: read.takeFlag())
+                closes: read.readFlag())
         }
-        let payer = read.left == 0 ? nil : Tenant(number: read.takeVarint())
-        guard read.isWhole else { return nil }
+        let payer = read.remainingBytes == 0 ? nil : Tenant(number: read.takeVarint())
+        guard read.isValid else { return nil }
         self.init(subject, event, dueMs: dueMs)
         self.sinceMs = sinceMs
         isRestored = true
@@ -133,7 +133,7 @@ public struct HookStatus: Equatable, Sendable {
         stoppedPutMs = read.takeVarint()
         let error = read.takeField()
         lastError = error.isEmpty ? nil : String(decoding: error, as: UTF8.self)
-        if read.left > 0 { missed = MissedChanges(from: &read) }
-        guard read.isWhole else { return nil }
+        if read.remainingBytes > 0 { missed = MissedChanges(from: &read) }
+        guard read.isValid else { return nil }
     }
 }

@@ -11,7 +11,7 @@ public import Keyspace
 ///
 /// A cluster whose nodes each hold some groups makes a backup of parts. It has only blocks of the kinds
 /// `part` and `end`, and after each `part` comes the whole backup of one node.
-private enum Layout {
+private enum BackupFormat {
     enum Kind: UInt32 { case name = 1, contents, end, part }
 
     static let magic: StaticString = "ntl-bak\n"
@@ -25,31 +25,31 @@ private enum Layout {
 }
 
 /// Makes the header and the blocks of one backup.
-private struct Sealer {
+private struct BackupFramer {
     /// The last checksum; nil before the header.
     private(set) var crc: UInt32?
 
-    mutating func header(version: UInt32, totalBytes: Int) -> [UInt8] {
-        var header = ByteMaker()
-        header.put(Layout.magic)
+    mutating func makeHeader(version: UInt32, totalBytes: Int) -> [UInt8] {
+        var header = ByteBuilder()
+        header.put(BackupFormat.magic)
         header.put(version)
         header.put(UInt64(totalBytes))
-        return sealed(header.bytes)
+        return appendingChecksum(to: header.bytes)
     }
 
-    mutating func block(_ kind: Layout.Kind, _ payload: [UInt8]) -> [UInt8] {
-        var head = ByteMaker()
+    mutating func makeBlock(_ kind: BackupFormat.Kind, _ payload: [UInt8]) -> [UInt8] {
+        var head = ByteBuilder()
         head.put(kind.rawValue)
         head.put(UInt32(payload.count))
-        return sealed(head.bytes + payload)
+        return appendingChecksum(to: head.bytes + payload)
     }
 
-    private mutating func sealed(_ bytes: [UInt8]) -> [UInt8] {
-        let sum = checksum(crc ?? 0, of: bytes, bytes.count)
+    private mutating func appendingChecksum(to bytes: [UInt8]) -> [UInt8] {
+        let sum = checksum(crc ?? 0, of: bytes, count: bytes.count)
         crc = sum
-        var seal = ByteMaker()
-        seal.put(sum)
-        return bytes + seal.bytes
+        var trailer = ByteBuilder()
+        trailer.put(sum)
+        return bytes + trailer.bytes
     }
 }
 
@@ -69,7 +69,7 @@ public final class BackupWriter {
     private var fileIndex = 0
     /// How much of the current file is written; nil before its name.
     private var fileOffset: Int?
-    private var sealer = Sealer()
+    private var framer = BackupFramer()
     public private(set) var isAtEnd = false
 
     /// Opens the files that count. No snapshot may end during this call.
@@ -78,24 +78,31 @@ public final class BackupWriter {
     /// be written up to there.
     public init(
         _ disk: any Disk, options: [UInt8], endingAt ends: [CommitPosition]? = nil,
-        takesFile: (String) -> Bool = { _ in true }
+        includesFile: (String) -> Bool = { _ in true }
     ) throws(JournalFailure) {
         self.disk = disk
         let recovery = try Recovery.open(disk, endingAt: ends)
-        guard let (manifest, segments) = recovery.closed(try recovery.examine(disk)) else {
-            throw .damage(Damage(FileNames.manifest, 0, "it is missing", remedy: "check the path"))
+        guard
+            let (manifest, segments) = recovery.planDirectoryCopy(
+                try recovery.scanAndValidateJournals(disk))
+        else {
+            throw .damage(
+                Damage(FileNames.manifest, at: 0, "it is missing", remedy: "check the path"))
         }
         var kept = segments
         if let snapshot = recovery.snapshot {
             kept.insert((FileNames.snapshot, snapshot.bytes), at: 0)
         }
         for (path, bytes) in kept {
-            let file = try asking { () throws(DiskFailure) in try disk.open(path, forWriting: false)
+            let file = try wrappingDiskFailure { () throws(DiskFailure) in
+                try disk.open(path, forWriting: false)
             }
             files.append(File(path: path, source: .disk(file), bytes: bytes))
         }
-        let versions = try asking { () throws(DiskFailure) in try disk.list(FileNames.files) }
-        for name in versions where FileNames.isVersion(name[...]) && takesFile(name) {
+        let versions = try wrappingDiskFailure { () throws(DiskFailure) in
+            try disk.list(FileNames.files)
+        }
+        for name in versions where FileNames.isFileVersionName(name[...]) && includesFile(name) {
             let path = "\(FileNames.files)/\(name)"
             do throws(DiskFailure) {
                 let file = try disk.open(path, forWriting: false)
@@ -117,17 +124,18 @@ public final class BackupWriter {
 
     /// The length of the whole backup.
     public private(set) lazy var bytes: Int = {
-        let framing = Layout.headBytes + Layout.checksumBytes
-        return files.reduce(Layout.headerBytes + framing) { sum, file in
-            let blocks = 1 + (file.bytes + Layout.payloadBytesMax - 1) / Layout.payloadBytesMax
+        let framing = BackupFormat.headBytes + BackupFormat.checksumBytes
+        return files.reduce(BackupFormat.headerBytes + framing) { sum, file in
+            let blocks =
+                1 + (file.bytes + BackupFormat.payloadBytesMax - 1) / BackupFormat.payloadBytesMax
             return sum + blocks * framing + file.path.utf8.count + file.bytes
         }
     }()
 
     /// The header, or the next block. Call it until `isAtEnd`.
-    public func next() throws(JournalFailure) -> [UInt8] {
-        guard sealer.crc != nil else {
-            return sealer.header(version: Layout.version, totalBytes: bytes)
+    public func nextBlock() throws(JournalFailure) -> [UInt8] {
+        guard framer.crc != nil else {
+            return framer.makeHeader(version: BackupFormat.version, totalBytes: bytes)
         }
         if fileOffset == files[fileIndex].bytes {
             fileIndex += 1
@@ -135,20 +143,20 @@ public final class BackupWriter {
         }
         guard fileIndex < files.count else {
             isAtEnd = true
-            return sealer.block(.end, [])
+            return framer.makeBlock(.end, [])
         }
         let file = files[fileIndex]
         guard let offset = fileOffset else {
             fileOffset = 0
-            return sealer.block(.name, Array(file.path.utf8))
+            return framer.makeBlock(.name, Array(file.path.utf8))
         }
-        let count = min(file.bytes - offset, Layout.payloadBytesMax)
+        let count = min(file.bytes - offset, BackupFormat.payloadBytesMax)
         fileOffset = offset + count
         switch file.source {
         case .memory(let bytes):
-            return sealer.block(.contents, Array(bytes[offset..<offset + count]))
+            return framer.makeBlock(.contents, Array(bytes[offset..<offset + count]))
         case .disk, .closed:
-            let bytes = try asking { () throws(DiskFailure) in
+            let bytes = try wrappingDiskFailure { () throws(DiskFailure) in
                 if case .disk(let open) = file.source {
                     return try disk.bytes(open, at: offset, count: count)
                 }
@@ -157,25 +165,26 @@ public final class BackupWriter {
                 return try disk.bytes(open, at: offset, count: count)
             }
             guard bytes.count == count else {
-                throw .damage(Damage(file.path, offset + bytes.count, "the file ends too early"))
+                throw .damage(
+                    Damage(file.path, at: offset + bytes.count, "the file ends too early"))
             }
-            return sealer.block(.contents, bytes)
+            return framer.makeBlock(.contents, bytes)
         }
     }
 
     /// For a backup of parts: the bytes that go before each part and after the last one, and the
     /// length of it all.
-    public static func frames(around parts: [(label: [UInt8], bytes: Int)]) -> (
+    public static func framing(around parts: [(label: [UInt8], bytes: Int)]) -> (
         [[UInt8]], totalBytes: Int
     ) {
-        let framing = Layout.headBytes + Layout.checksumBytes
-        let total = parts.reduce(Layout.headerBytes + framing) {
+        let framing = BackupFormat.headBytes + BackupFormat.checksumBytes
+        let total = parts.reduce(BackupFormat.headerBytes + framing) {
             $0 + framing + $1.label.count + $1.bytes
         }
-        var sealer = Sealer()
-        let header = sealer.header(version: Layout.versionWithParts, totalBytes: total)
-        var frames = parts.map { sealer.block(.part, $0.label) }
-        frames.append(sealer.block(.end, []))
+        var framer = BackupFramer()
+        let header = framer.makeHeader(version: BackupFormat.versionWithParts, totalBytes: total)
+        var frames = parts.map { framer.makeBlock(.part, $0.label) }
+        frames.append(framer.makeBlock(.end, []))
         frames[0] = header + frames[0]
         return (frames, total)
     }
@@ -199,7 +208,7 @@ public struct BackupReader {
         public var description: String { "at byte \(offset): \(what)" }
     }
 
-    private enum Stage { case header, head, payload(Layout.Kind), end }
+    private enum Stage { case header, head, payload(BackupFormat.Kind), end }
 
     private var stage = Stage.header
     private var crc: UInt32 = 0
@@ -208,19 +217,19 @@ public struct BackupReader {
     /// Within a part: the checksum before it, and where it ends.
     private var part: (outerCRC: UInt32, end: Int)?
     /// 0 once the end mark is read.
-    public private(set) var wantedBytes = Layout.headerBytes
+    public private(set) var wantedBytes = BackupFormat.headerBytes
     public private(set) var offset = 0
     /// The length that the header announces.
     public private(set) var totalBytes = 0
 
     public init() {}
 
-    /// Takes the next bytes. Fewer than `wantedBytes` mean that the input has ended.
-    public mutating func take(_ bytes: [UInt8]) throws(Fault) -> Piece? {
-        var taker = ByteTaker(bytes)
+    /// Consumes the next bytes. Fewer than `wantedBytes` mean that the input has ended.
+    public mutating func parseNext(_ bytes: [UInt8]) throws(Fault) -> Piece? {
+        var parser = ByteParser(bytes)
         let isCutInPart = part != nil && bytes.count < wantedBytes
-        if case .header = stage, !isCutInPart, !taker.take(Layout.magic) {
-            if part != nil { throw damage(at: offset) }
+        if case .header = stage, !isCutInPart, !parser.readMagic(BackupFormat.magic) {
+            if part != nil { throw damagedBlockFault(at: offset) }
             throw Fault(offset: 0, what: "this is not a Needletail backup")
         }
         guard bytes.count >= wantedBytes else {
@@ -229,43 +238,45 @@ public struct BackupReader {
         defer { offset += bytes.count }
         switch stage {
         case .header:
-            let version = taker.take(UInt32.self) ?? 0
-            let length = Int(clamping: taker.take(UInt64.self) ?? 0)
-            try checkSeal(bytes, blockAt: offset)
-            guard version <= (part == nil ? Layout.versionWithParts : Layout.version) else {
+            let version = parser.read(UInt32.self) ?? 0
+            let length = Int(clamping: parser.read(UInt64.self) ?? 0)
+            try verifyChecksum(bytes, blockAt: offset)
+            guard version <= (part == nil ? BackupFormat.versionWithParts : BackupFormat.version)
+            else {
                 throw Fault(
                     offset: offset + 8, what: "a newer version made this backup: use that version")
             }
             if part == nil {
                 totalBytes = length
-                hasParts = version == Layout.versionWithParts
+                hasParts = version == BackupFormat.versionWithParts
             }
             part?.end = offset &+ length
             stage = .head
-            wantedBytes = Layout.headBytes
+            wantedBytes = BackupFormat.headBytes
             return nil
         case .head:
-            guard let kind = taker.take(UInt32.self).flatMap(Layout.Kind.init),
-                let count = taker.take(UInt32.self), count <= Layout.payloadBytesMax,
+            guard let kind = parser.read(UInt32.self).flatMap(BackupFormat.Kind.init),
+                let count = parser.read(UInt32.self), count <= BackupFormat.payloadBytesMax,
                 kind == .end || (kind == .part) == (hasParts && part == nil)
-            else { throw damage(at: offset) }
-            crc = checksum(crc, of: bytes, bytes.count)
+            else { throw damagedBlockFault(at: offset) }
+            crc = checksum(crc, of: bytes, count: bytes.count)
             stage = .payload(kind)
-            wantedBytes = Int(count) + Layout.checksumBytes
+            wantedBytes = Int(count) + BackupFormat.checksumBytes
             return nil
-        case .payload(let kind): return try takePayload(kind, bytes)
+        case .payload(let kind): return try consumePayload(kind, bytes)
         case .end:
             if bytes.isEmpty { return nil }
             throw Fault(offset: offset, what: "there is extra data after the end of the backup")
         }
     }
 
-    private mutating func takePayload(_ kind: Layout.Kind, _ bytes: [UInt8]) throws(Fault) -> Piece?
+    private mutating func consumePayload(_ kind: BackupFormat.Kind, _ bytes: [UInt8]) throws(Fault)
+        -> Piece?
     {
-        let start = offset - Layout.headBytes
-        try checkSeal(bytes, blockAt: start)
-        (stage, wantedBytes) = kind == .end ? (.end, 0) : (.head, Layout.headBytes)
-        let payload = bytes.dropLast(Layout.checksumBytes)
+        let start = offset - BackupFormat.headBytes
+        try verifyChecksum(bytes, blockAt: start)
+        (stage, wantedBytes) = kind == .end ? (.end, 0) : (.head, BackupFormat.headBytes)
+        let payload = bytes.dropLast(BackupFormat.checksumBytes)
         switch kind {
         case .name:
             let path = String(decoding: payload, as: UTF8.self)
@@ -275,33 +286,35 @@ public struct BackupReader {
             hasFile = true
             return .file(path)
         case .contents:
-            guard hasFile else { throw damage(at: start) }
+            guard hasFile else { throw damagedBlockFault(at: start) }
             return .contents(payload)
         case .part:
             part = (crc, 0)
             crc = 0
             hasFile = false
             stage = .header
-            wantedBytes = Layout.headerBytes
+            wantedBytes = BackupFormat.headerBytes
             return .part(label: Array(payload))
         case .end:
-            guard offset + bytes.count == part?.end ?? totalBytes else { throw damage(at: start) }
+            guard offset + bytes.count == part?.end ?? totalBytes else {
+                throw damagedBlockFault(at: start)
+            }
             if let ended = part.take() {
                 crc = ended.outerCRC
                 stage = .head
-                wantedBytes = Layout.headBytes
+                wantedBytes = BackupFormat.headBytes
             }
             return nil
         }
     }
 
-    private mutating func checkSeal(_ bytes: [UInt8], blockAt start: Int) throws(Fault) {
-        crc = checksum(crc, of: bytes, bytes.count - Layout.checksumBytes)
-        var seal = ByteTaker(bytes.suffix(Layout.checksumBytes))
-        guard seal.take(UInt32.self) == crc else { throw damage(at: start) }
+    private mutating func verifyChecksum(_ bytes: [UInt8], blockAt start: Int) throws(Fault) {
+        crc = checksum(crc, of: bytes, count: bytes.count - BackupFormat.checksumBytes)
+        var trailer = ByteParser(bytes.suffix(BackupFormat.checksumBytes))
+        guard trailer.read(UInt32.self) == crc else { throw damagedBlockFault(at: start) }
     }
 
-    private func damage(at start: Int) -> Fault {
+    private func damagedBlockFault(at start: Int) -> Fault {
         Fault(offset: start, what: "the block that begins here is damaged")
     }
 }

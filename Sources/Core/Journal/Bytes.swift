@@ -17,12 +17,12 @@ extension UnsafeMutableRawPointer {
 
 extension RawSpan {
     @inline(__always) @_lifetime(copy self)
-    func part(_ offset: Int, _ count: Int) -> RawSpan { extracting(offset..<offset + count) }
+    func slice(at offset: Int, count: Int) -> RawSpan { extracting(offset..<offset + count) }
 }
 
 /// Starts or continues a CRC-32C.
 @inline(__always)
-func checksum(_ crc: UInt32, _ start: UnsafeRawPointer, _ count: Int) -> UInt32 {
+func checksum(_ crc: UInt32, start: UnsafeRawPointer, count: Int) -> UInt32 {
     unsafe nt_crc32c(crc, start, count)
 }
 
@@ -33,13 +33,13 @@ func checksum(_ crc: UInt32, _ bytes: RawSpan) -> UInt32 {
 public func checksum(of bytes: RawSpan) -> UInt32 { checksum(0, bytes) }
 
 /// The checksum of an array's first bytes.
-func checksum(_ crc: UInt32 = 0, of bytes: [UInt8], _ count: Int) -> UInt32 {
+func checksum(_ crc: UInt32 = 0, of bytes: [UInt8], count: Int) -> UInt32 {
     checksum(crc, bytes.bytes.extracting(first: count))
 }
 
 /// Frames and blocks begin at multiples of eight.
 @inline(__always)
-func aligned(_ bytes: Int) -> Int { (bytes + 7) & ~7 }
+func alignedToEight(_ bytes: Int) -> Int { (bytes + 7) & ~7 }
 
 /// A reusable buffer that grows to the largest size requested.
 ///
@@ -59,33 +59,34 @@ struct Scratch: ~Copyable {
     /// The first `count` bytes.
     @inline(__always) @_lifetime(borrow self)
     borrowing func bytes(_ count: Int) -> RawSpan {
-        let span = unsafe RawSpan(unsafeBuffer: .init(start: address(0, count), count: count))
+        let span = unsafe RawSpan(
+            unsafeBuffer: .init(start: address(at: 0, count: count), count: count))
         return unsafe _overrideLifetime(span, borrowing: self)
     }
 
     @inline(__always)
     func put<T: FixedWidthInteger & BitwiseCopyable>(_ value: T, at offset: Int) {
-        unsafe address(offset, MemoryLayout<T>.size).put(value, at: 0)
+        unsafe address(at: offset, count: MemoryLayout<T>.size).put(value, at: 0)
     }
 
     @inline(__always)
     func put(_ bytes: RawSpan, at offset: Int) {
-        unsafe address(offset, bytes.count).put(bytes.unsafeBuffer, at: 0)
+        unsafe address(at: offset, count: bytes.count).put(bytes.unsafeBuffer, at: 0)
     }
 
     @inline(__always)
-    private func address(_ offset: Int, _ count: Int) -> UnsafeMutableRawPointer {
+    private func address(at offset: Int, count: Int) -> UnsafeMutableRawPointer {
         invariant(offset >= 0 && count >= 0 && count <= capacity &- offset, "beyond a buffer")
         return unsafe base + offset
     }
 
     /// Ensures a capacity of `bytes`. The old contents are lost.
-    mutating func need(_ bytes: Int) {
+    mutating func ensureCapacity(_ bytes: Int) {
         if bytes > capacity { resize(to: max(bytes, capacity * 2)) }
     }
 
     /// Shrinks the buffer to at most `bytes`.
-    mutating func keep(_ bytes: Int) {
+    mutating func shrink(to bytes: Int) {
         if capacity > bytes { resize(to: bytes) }
     }
 
@@ -98,7 +99,7 @@ struct Scratch: ~Copyable {
 }
 
 /// Builds a small file in memory.
-struct ByteMaker {
+struct ByteBuilder {
     private(set) var bytes: [UInt8] = []
 
     mutating func put<T: FixedWidthInteger>(_ value: T) {
@@ -114,39 +115,39 @@ struct ByteMaker {
     }
 
     /// Appends the checksum of all bytes so far.
-    mutating func seal() {
-        put(checksum(of: bytes, bytes.count))
+    mutating func appendChecksum() {
+        put(checksum(of: bytes, count: bytes.count))
     }
 }
 
 /// Reads a small file from memory, with bounds checks. A read past the end returns nil.
-struct ByteTaker {
+struct ByteParser {
     let bytes: [UInt8]
     private(set) var offset = 0
 
     init(_ bytes: [UInt8]) { self.bytes = bytes }
 
-    var left: Int { bytes.count - offset }
+    var remainingBytes: Int { bytes.count - offset }
 
-    mutating func take<T: FixedWidthInteger>(_ type: T.Type) -> T? {
-        guard left >= MemoryLayout<T>.size else { return nil }
+    mutating func read<T: FixedWidthInteger>(_ type: T.Type) -> T? {
+        guard remainingBytes >= MemoryLayout<T>.size else { return nil }
         var value: T = 0
-        for place in 0..<MemoryLayout<T>.size {
-            value |= T(truncatingIfNeeded: bytes[offset + place]) << (8 * place)
+        for index in 0..<MemoryLayout<T>.size {
+            value |= T(truncatingIfNeeded: bytes[offset + index]) << (8 * index)
         }
         offset += MemoryLayout<T>.size
         return value
     }
 
-    mutating func take(_ text: StaticString) -> Bool {
+    mutating func readMagic(_ text: StaticString) -> Bool {
         guard bytes.bytes.extracting(droppingFirst: offset).begins(with: text) else { return false }
         offset += text.utf8CodeUnitCount
         return true
     }
 
     /// Whether the next four bytes are the checksum of all before them.
-    mutating func takeSeal() -> Bool {
+    mutating func verifyChecksum() -> Bool {
         let count = offset
-        return take(UInt32.self) == checksum(of: bytes, count)
+        return read(UInt32.self) == checksum(of: bytes, count: count)
     }
 }

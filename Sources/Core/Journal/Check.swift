@@ -6,7 +6,7 @@ public struct CheckReport: Sendable {
     /// The damage that prevents startup, with its locations.
     public var damage: [Damage] = []
     /// The torn journal tails that startup would cut off and report.
-    public var cuts: [Cut] = []
+    public var tornTails: [TornTail] = []
     /// Unreferenced files. Startup removes them.
     public var leftovers: [String] = []
     public var snapshotRecords: UInt64 = 0
@@ -29,66 +29,72 @@ public struct Salvage: Sendable {
     /// Checks all files. Throws only on an I/O error.
     public init(_ disk: any Disk) throws(DiskFailure) {
         var damage: [Damage] = []
-        var contents = Contents()
+        var contents = DirectoryContents()
         var found: Recovery?
         do throws(JournalFailure) {
-            contents = try Contents.list(disk)
+            contents = try DirectoryContents.list(disk)
             // Report first the error that startup would report.
             found = try Recovery.open(disk)
-        } catch { try Salvage.note(error, &damage) }
+        } catch { try Salvage.collectDamage(from: error, into: &damage) }
         var snapshot = found?.snapshot
         if found == nil {
             var manifest: Manifest?
             if contents.hasManifest {
-                do throws(JournalFailure) { manifest = try Contents.readManifest(disk) } catch {
-                    try Salvage.note(error, &damage)
+                do throws(JournalFailure) {
+                    manifest = try DirectoryContents.readManifest(disk)
+                } catch {
+                    try Salvage.collectDamage(from: error, into: &damage)
                 }
             }
             if contents.hasSnapshot {
                 do throws(JournalFailure) { snapshot = try SnapshotSource.open(disk) } catch {
-                    try Salvage.note(error, &damage)
-                    snapshot = try Salvage.scan(disk)
+                    try Salvage.collectDamage(from: error, into: &damage)
+                    snapshot = try Salvage.scanSnapshot(on: disk)
                 }
             }
             let likely: Manifest
             if let manifest {
                 likely = manifest
             } else {
-                likely = try Salvage.manifest(disk, contents, snapshot)
+                likely = try Salvage.reconstructManifest(
+                    on: disk, contents: contents, snapshot: snapshot)
             }
             do throws(JournalFailure) {
                 found = try Recovery(
-                    likely, snapshot, contents, isGuessed: manifest == nil)
+                    likely, snapshot: snapshot, contents: contents, isGuessed: manifest == nil)
             } catch {
                 // The snapshot and the manifest don't belong together: trust the journals.
                 snapshot = nil
-                found = try? Recovery(likely, nil, contents, isGuessed: manifest == nil)
+                found = try? Recovery(
+                    likely, snapshot: nil, contents: contents, isGuessed: manifest == nil)
             }
         }
         recovery = found ?? .none
         report.node = recovery.node
         report.leftovers = recovery.leftovers
         for journals in recovery.epochs {
-            var each: [JournalSource.Verdict] = []
+            var epochVerdicts: [JournalSource.Verdict] = []
             for journal in journals {
                 var verdict = JournalSource.Verdict(last: journal.start)
-                do throws(JournalFailure) { try journal.follow(disk, &verdict) } catch {
-                    try Salvage.note(error, &damage)
+                do throws(JournalFailure) {
+                    try journal.scanAndValidate(disk, into: &verdict)
+                } catch {
+                    try Salvage.collectDamage(from: error, into: &damage)
                 }
                 report.journals += 1
                 report.changes += verdict.last - min(verdict.last, journal.start)
-                report.cuts += verdict.cuts
-                each.append(verdict)
+                report.tornTails += verdict.tornTails
+                epochVerdicts.append(verdict)
             }
-            verdicts.append(each)
+            verdicts.append(epochVerdicts)
         }
-        if let snapshot { try check(disk, snapshot, &damage) }
+        if let snapshot { try checkSnapshot(on: disk, snapshot: snapshot, damage: &damage) }
         var seen: Set<Damage> = []
         report.damage = damage.filter { seen.insert($0).inserted }
     }
 
-    private static func note(
-        _ failure: JournalFailure, _ damage: inout [Damage]
+    private static func collectDamage(
+        from failure: JournalFailure, into damage: inout [Damage]
     ) throws(DiskFailure) {
         switch failure {
         case .damage(let found): damage.append(found)
@@ -97,8 +103,8 @@ public struct Salvage: Sendable {
     }
 
     /// Unpacks every block of the snapshot.
-    private mutating func check(
-        _ disk: any Disk, _ snapshot: SnapshotSource, _ damage: inout [Damage]
+    private mutating func checkSnapshot(
+        on disk: any Disk, snapshot: SnapshotSource, damage: inout [Damage]
     ) throws(DiskFailure) {
         let file = try disk.open(FileNames.snapshot, forWriting: false)
         defer { disk.close(file) }
@@ -107,32 +113,34 @@ public struct Salvage: Sendable {
         for block in snapshot.footer.blocks {
             var records: UInt64 = 0
             var tombstones: UInt64 = 0
-            do throws(JournalFailure) { try snapshot.load(disk, file, block, &reader) } catch {
-                try Salvage.note(error, &damage)
+            do throws(JournalFailure) {
+                try snapshot.loadBlock(on: disk, file: file, block: block, into: &reader)
+            } catch {
+                try Salvage.collectDamage(from: error, into: &damage)
                 continue
             }
-            let isSound = reader.read(block, key: key) { record in
+            let isSound = reader.readRecords(block, key: key) { record in
                 if record.kind == .updated { records += 1 } else { tombstones += 1 }
             }
             guard isSound else {
-                damage.append(SnapshotSource.damage(block))
+                damage.append(SnapshotSource.corruptBlockDamage(block))
                 continue
             }
             report.snapshotRecords += records
             report.snapshotTombstones += tombstones
             blocks.append(block)
-            reader.shrink()
+            reader.shrinkBuffers()
         }
     }
 
     // MARK: Missing headers and footers
 
     /// Reads a snapshot that has no footer by scanning its blocks from the start.
-    private static func scan(_ disk: any Disk) throws(DiskFailure) -> SnapshotSource? {
+    private static func scanSnapshot(on disk: any Disk) throws(DiskFailure) -> SnapshotSource? {
         let file = try disk.open(FileNames.snapshot, forWriting: false)
         defer { disk.close(file) }
         let size = try disk.size(file)
-        guard let header = try? SnapshotSource.header(disk, file) else { return nil }
+        guard let header = try? SnapshotSource.readHeader(disk, file) else { return nil }
         var footer = SnapshotFooter()
         footer.ends = header.starts
         var offset = header.bytes.count
@@ -148,8 +156,8 @@ public struct Salvage: Sendable {
     }
 
     /// Reconstructs a lost manifest from the existing segments.
-    private static func manifest(
-        _ disk: any Disk, _ contents: Contents, _ snapshot: SnapshotSource?
+    private static func reconstructManifest(
+        on disk: any Disk, contents: DirectoryContents, snapshot: SnapshotSource?
     ) throws(DiskFailure) -> Manifest {
         var manifest = Manifest(
             node: snapshot?.header.epoch.node ?? NodeID(high: 0, low: 0),
@@ -158,7 +166,7 @@ public struct Salvage: Sendable {
             let segments = contents.segments.filter { $0.epoch == number }
             var epoch: Epoch?
             for segment in segments where epoch == nil {
-                let path = FileNames.segment(
+                let path = FileNames.segmentPath(
                     epoch: number, shard: segment.shard, sequence: segment.sequence)
                 let file = try disk.open(path, forWriting: false)
                 defer { disk.close(file) }
@@ -181,34 +189,39 @@ public struct Salvage: Sendable {
     /// Writes what can be read into an empty directory: the sound blocks of the snapshot, and each
     /// journal up to the first damage in it. A node starts there without complaint; `report` lists
     /// the missing data.
-    public func write(from disk: any Disk, into other: any Disk) throws(DiskFailure) {
-        guard let (manifest, segments) = recovery.closed(verdicts) else { return }
+    public func writeRepairedCopy(from disk: any Disk, into other: any Disk) throws(DiskFailure) {
+        guard let (manifest, segments) = recovery.planDirectoryCopy(verdicts) else { return }
         try other.makeDirectory(FileNames.journals)
-        for (path, bytes) in segments { try Salvage.copy(disk, path, bytes, into: other) }
+        for (path, bytes) in segments {
+            try Salvage.copyFile(from: disk, path: path, bytes: bytes, into: other)
+        }
         try other.syncDirectory(FileNames.journals)
-        if let snapshot = recovery.snapshot { try rewrite(disk, snapshot, into: other) }
-        try manifest.write(other)
+        if let snapshot = recovery.snapshot {
+            try copyIntactBlocks(from: disk, snapshot: snapshot, into: other)
+        }
+        try manifest.write(to: other)
     }
 
-    private static func copy(
-        _ disk: any Disk, _ path: String, _ bytes: Int, into other: any Disk
+    private static func copyFile(
+        from disk: any Disk, path: String, bytes: Int, into other: any Disk
     ) throws(DiskFailure) {
         let source = try disk.open(path, forWriting: false)
         defer { disk.close(source) }
         let target = try other.create(path)
         defer { other.close(target) }
-        try copy(disk, source, 0, bytes, to: other, target, 0)
+        try copyRange(
+            from: disk, source: source, offset: 0, bytes: bytes, to: other, target: target, at: 0)
         try other.sync(target)
     }
 
-    private static func copy(
-        _ disk: any Disk, _ source: DiskFile, _ from: Int, _ bytes: Int, to other: any Disk,
-        _ target: DiskFile, _ at: Int
+    private static func copyRange(
+        from disk: any Disk, source: DiskFile, offset from: Int, bytes: Int, to other: any Disk,
+        target: DiskFile, at: Int
     ) throws(DiskFailure) {
         var done = 0
         while done < bytes {
             let piece = try disk.bytes(
-                source, at: from + done, count: min(Window.bytes, bytes - done))
+                source, at: from + done, count: min(FileWindow.bytes, bytes - done))
             if piece.isEmpty { return }
             try other.write(target, piece, at: at + done)
             done += piece.count
@@ -216,8 +229,8 @@ public struct Salvage: Sendable {
     }
 
     /// Copies the snapshot's intact blocks, with a footer that refers only to data that exists.
-    private func rewrite(
-        _ disk: any Disk, _ snapshot: SnapshotSource, into other: any Disk
+    private func copyIntactBlocks(
+        from disk: any Disk, snapshot: SnapshotSource, into other: any Disk
     ) throws(DiskFailure) {
         let source = try disk.open(FileNames.snapshot, forWriting: false)
         defer { disk.close(source) }
@@ -231,14 +244,15 @@ public struct Salvage: Sendable {
         footer.tombstones = report.snapshotTombstones
         var at = opening.count
         for block in blocks {
-            try Salvage.copy(
-                disk, source, Int(block.offset), Int(block.bytes), to: other, target, at)
+            try Salvage.copyRange(
+                from: disk, source: source, offset: Int(block.offset), bytes: Int(block.bytes),
+                to: other, target: target, at: at)
             var moved = block
             moved.offset = UInt64(at)
             footer.blocks.append(moved)
             at += Int(block.bytes)
         }
-        try other.write(target, footer.bytes(at: at, key: snapshot.header.key), at: at)
+        try other.write(target, footer.encode(at: at, key: snapshot.header.key), at: at)
         try other.sync(target)
         try other.syncDirectory("")
     }
@@ -247,12 +261,12 @@ public struct Salvage: Sendable {
 extension SnapshotFooter.Block {
     /// Parses a block's header; nil if it is invalid.
     init?(_ head: [UInt8], at offset: Int) {
-        var taker = ByteTaker(head)
-        guard taker.take(UInt32.self) == SnapshotBlock.magic,
-            let bytes = taker.take(UInt32.self), bytes >= SnapshotBlock.headBytes,
-            let rawBytes = taker.take(UInt32.self), rawBytes <= SnapshotBlock.rawBytesMax,
-            let records = taker.take(UInt32.self), records <= SnapshotBlock.recordsMax,
-            let shard = taker.take(UInt16.self), taker.take(UInt16.self) == 0
+        var parser = ByteParser(head)
+        guard parser.read(UInt32.self) == SnapshotBlock.magic,
+            let bytes = parser.read(UInt32.self), bytes >= SnapshotBlock.headBytes,
+            let rawBytes = parser.read(UInt32.self), rawBytes <= SnapshotBlock.rawBytesMax,
+            let records = parser.read(UInt32.self), records <= SnapshotBlock.recordsMax,
+            let shard = parser.read(UInt16.self), parser.read(UInt16.self) == 0
         else { return nil }
         self.init(
             offset: UInt64(offset), bytes: bytes, rawBytes: rawBytes, records: records,

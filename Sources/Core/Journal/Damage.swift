@@ -8,7 +8,7 @@ public struct Damage: Error, Hashable, Sendable, CustomStringConvertible {
     /// The remedy to suggest to the operator.
     public var remedy: String
 
-    public init(_ file: String, _ offset: Int, _ what: String, remedy: String = Damage.salvage) {
+    public init(_ file: String, at offset: Int, _ what: String, remedy: String = Damage.salvage) {
         self.file = file
         self.offset = offset
         self.what = what
@@ -17,11 +17,11 @@ public struct Damage: Error, Hashable, Sendable, CustomStringConvertible {
 
     /// The file is of a format that this version does not read.
     init(_ file: String, version: UInt32, expected: UInt32) {
-        let (maker, remedy) =
+        let (writer, remedy) =
             version > expected
             ? ("a newer version", Damage.newer)
             : ("a build before 1.0.0", "start version 1.0.0 on it, and POST /admin/snapshot")
-        self.init(file, 8, "it was made by \(maker) (format \(version))", remedy: remedy)
+        self.init(file, at: 8, "it was made by \(writer) (format \(version))", remedy: remedy)
     }
 
     public static let salvage =
@@ -35,7 +35,7 @@ public struct Damage: Error, Hashable, Sendable, CustomStringConvertible {
 
     /// The same damage, in the directory of a cluster's member.
     public var ofMember: Damage {
-        remedy == Self.salvage ? Damage(file, offset, what, remedy: Self.replaceMember) : self
+        remedy == Self.salvage ? Damage(file, at: offset, what, remedy: Self.replaceMember) : self
     }
 
     public var description: String { "\(file) at byte \(offset): \(what); \(remedy)" }
@@ -55,17 +55,20 @@ public enum JournalFailure: Error, Hashable, Sendable, CustomStringConvertible {
 }
 
 /// Runs disk calls and wraps their failure in a `JournalFailure`.
-func asking<Result>(_ calls: () throws(DiskFailure) -> Result) throws(JournalFailure) -> Result {
+func wrappingDiskFailure<Result>(_ calls: () throws(DiskFailure) -> Result) throws(JournalFailure)
+    -> Result
+{
     do throws(DiskFailure) { return try calls() } catch { throw .disk(error) }
 }
 
 /// Runs a parser and wraps its `Damage` in a `JournalFailure`.
-func judging<Result>(_ reading: () throws(Damage) -> Result) throws(JournalFailure) -> Result {
+func wrappingDamage<Result>(_ reading: () throws(Damage) -> Result) throws(JournalFailure) -> Result
+{
     do throws(Damage) { return try reading() } catch { throw .damage(error) }
 }
 
 /// A journal tail that was torn by a power cut or a kill, and has been cut off.
-public struct Cut: Hashable, Sendable, CustomStringConvertible {
+public struct TornTail: Hashable, Sendable, CustomStringConvertible {
     public var file: String
     public var offset: Int
     /// The number of bytes discarded, up to the last nonzero one.

@@ -24,7 +24,7 @@ public struct DiskFailure: Error, Hashable, Sendable, CustomStringConvertible {
     }
 
     /// The disk is full, or a quota is used up.
-    public var isOutOfSpace: Bool { Shortage.isMeant(by: errno) }
+    public var isOutOfSpace: Bool { OutOfSpace.matches(errno: errno) }
 
     public var description: String {
         "cannot \(call.rawValue) \(path.isEmpty ? "a file of the journal" : path) (errno \(errno))"
@@ -74,9 +74,9 @@ public protocol Disk: Sendable {
 extension Disk {
     /// Replaces a file atomically: writes a temporary file, syncs it and renames it.
     func replace(_ path: String, with bytes: [UInt8]) throws(DiskFailure) {
-        let beside = path + FileNames.besideSuffix
-        if try list("").contains(beside) { try remove(beside) }
-        let file = try create(beside)
+        let temporary = path + FileNames.temporarySuffix
+        if try list("").contains(temporary) { try remove(temporary) }
+        let file = try create(temporary)
         do throws(DiskFailure) {
             try write(file, bytes)
             try sync(file)
@@ -85,7 +85,7 @@ extension Disk {
             throw error
         }
         close(file)
-        try rename(beside, to: path)
+        try rename(temporary, to: path)
         try syncDirectory("")
     }
 

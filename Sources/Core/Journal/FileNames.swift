@@ -15,31 +15,31 @@ public enum FileNames {
     public static let options = "options"
     /// The folder with the bytes of users' files. The journal does not read it, but a backup has it.
     public static let files = "files"
-    public static let besideSuffix = ".new"
-    public static let snapshotBeside = snapshot + besideSuffix
+    public static let temporarySuffix = ".new"
+    public static let temporarySnapshot = snapshot + temporarySuffix
 
-    public static func segment(epoch: UInt64, shard: Int, sequence: UInt32) -> String {
+    public static func segmentPath(epoch: UInt64, shard: Int, sequence: UInt32) -> String {
         "\(journals)/\(epoch)-\(shard)-\(sequence).log"
     }
 
     static func belongsInBackup(_ path: String) -> Bool {
         [manifest, snapshot, options].contains(path)
-            || path.hasPrefix(files + "/") && isVersion(path.dropFirst(files.count + 1))
+            || path.hasPrefix(files + "/") && isFileVersionName(path.dropFirst(files.count + 1))
             || path.hasPrefix(journals + "/")
-                && parse(String(path.dropFirst(journals.count + 1))) != nil
+                && parseSegmentName(String(path.dropFirst(journals.count + 1))) != nil
     }
 
-    static func isVersion(_ name: Substring) -> Bool {
+    static func isFileVersionName(_ name: Substring) -> Bool {
         name.utf8.count == 32 && name.utf8.allSatisfy { $0 &- 0x30 < 10 || $0 &- 0x61 < 6 }
     }
 
     /// Parses a segment's file name, without its directory; nil for any other file.
-    static func parse(_ name: String) -> (epoch: UInt64, shard: Int, sequence: UInt32)? {
+    static func parseSegmentName(_ name: String) -> (epoch: UInt64, shard: Int, sequence: UInt32)? {
         guard name.hasSuffix(".log") else { return nil }
         let parts = name.dropLast(4).split(separator: "-", omittingEmptySubsequences: false)
         guard parts.count == 3, let epoch = UInt64(parts[0]), let shard = Int(parts[1]),
             let sequence = UInt32(parts[2]),
-            segment(epoch: epoch, shard: shard, sequence: sequence) == "\(journals)/\(name)"
+            segmentPath(epoch: epoch, shard: shard, sequence: sequence) == "\(journals)/\(name)"
         else { return nil }
         return (epoch, shard, sequence)
     }

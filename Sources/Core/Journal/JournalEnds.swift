@@ -17,11 +17,11 @@ public struct JournalEnds: Equatable, Sendable {
 
 extension Recovery {
     /// Fails if the directory lacks changes that it has had. Call it before `settle`.
-    public func require(
-        _ ends: JournalEnds, _ verdicts: [[JournalSource.Verdict]]
+    public func verifyJournalsReach(
+        _ ends: JournalEnds, verdicts: [[JournalSource.Verdict]]
     ) throws(JournalFailure) {
         guard nextEpoch > ends.epoch else {
-            throw .damage(Damage(FileNames.manifest, 0, "it is missing, or an older copy"))
+            throw .damage(Damage(FileNames.manifest, at: 0, "it is missing, or an older copy"))
         }
         // The manifest has the ends of earlier epochs, and they were checked at its start.
         guard nextEpoch == ends.epoch + 1, let journals = epochs.last, let found = verdicts.last
@@ -29,7 +29,7 @@ extension Recovery {
         for (journal, (verdict, end)) in zip(journals, zip(found, ends.positions))
         where verdict.last < end {
             let file = journal.segment(journal.sequences.last ?? journal.firstSegment).path
-            throw .damage(Damage(file, 0, "it lacks changes that were synced to it"))
+            throw .damage(Damage(file, at: 0, "it lacks changes that were synced to it"))
         }
     }
 }

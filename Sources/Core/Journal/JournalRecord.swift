@@ -39,7 +39,7 @@ public struct OwnerID: Hashable, Sendable, BitwiseCopyable {
 ///     u64  term, u64 index of a group's replicated log
 ///     u16  length of the content type
 ///     u64  the transaction it is part of
-///     u64  the list's stamp before, u32 place, u32 bytes removed, i32 elements more
+///     u64  the list's stamp before, u32 offset, u32 bytes removed, i32 elements more
 ///     table name, content type, key, value
 /// ```
 ///
@@ -80,7 +80,7 @@ public struct JournalRecord {
     /// For a splice: the stamp of the list that it applies to, and the splice's parameters. `value`
     /// holds the inserted elements.
     public var base = Stamp(rawValue: 0)
-    public var splicePlace: UInt32 = 0
+    public var spliceOffset: UInt32 = 0
     public var spliceRemoved: UInt32 = 0
     public var spliceCountChange: Int32 = 0
     /// Not stored in the journal. Set if the snapshot's scan ended after this change. The value that
@@ -128,15 +128,15 @@ public struct JournalRecord {
         unsafe self.table = table
         unsafe self.contentType = isUpdate && record.kind == .bytes ? contentType : none
         unsafe key = record.key
-        unsafe value = isUpdate ? record.written : none
+        unsafe value = isUpdate ? record.usedValue : none
     }
 
     /// Stores the splice instead of the resulting value.
     @unsafe @inlinable
-    public mutating func narrow(to spliced: SplicedChange) {
+    public mutating func replaceValue(with spliced: SplicedChange) {
         kind = .spliced
         base = spliced.base
-        splicePlace = UInt32(truncatingIfNeeded: spliced.splice.place)
+        spliceOffset = UInt32(truncatingIfNeeded: spliced.splice.offset)
         spliceRemoved = UInt32(truncatingIfNeeded: spliced.splice.removed)
         spliceCountChange = Int32(truncatingIfNeeded: spliced.splice.countChange)
         unsafe value = spliced.splice.inserted
@@ -145,7 +145,7 @@ public struct JournalRecord {
     /// The splice of a `.spliced` record.
     public var splice: ListSplice {
         unsafe ListSplice(
-            place: Int(splicePlace), removed: Int(spliceRemoved), inserted: value,
+            offset: Int(spliceOffset), removed: Int(spliceRemoved), inserted: value,
             countChange: Int(spliceCountChange))
     }
 
@@ -169,7 +169,7 @@ public struct JournalRecord {
         unsafe self.table = table
         unsafe self.contentType = record.kind == .bytes ? contentType : none
         unsafe key = record.key
-        unsafe value = record.written
+        unsafe value = record.usedValue
     }
 
     /// Whether the record has expired. Like the keyspace, the loader then turns it into a tombstone
@@ -281,7 +281,7 @@ extension JournalRecord {
         if kind == .spliced {
             parts |= Part.splice
             unsafe base.put(self.base.rawValue, at: offset)
-            unsafe base.put(splicePlace, at: offset + 8)
+            unsafe base.put(spliceOffset, at: offset + 8)
             unsafe base.put(spliceRemoved, at: offset + 12)
             unsafe base.put(spliceCountChange, at: offset + 16)
             offset += JournalRecord.spliceBytes
@@ -376,20 +376,20 @@ extension JournalRecord {
         }
         if parts & Part.splice != 0 {
             record.base = Stamp(rawValue: bytes.integer(at: offset, as: UInt64.self))
-            record.splicePlace = bytes.integer(at: offset + 8, as: UInt32.self)
+            record.spliceOffset = bytes.integer(at: offset + 8, as: UInt32.self)
             record.spliceRemoved = bytes.integer(at: offset + 12, as: UInt32.self)
             record.spliceCountChange = bytes.integer(at: offset + 16, as: Int32.self)
             offset += spliceBytes
         }
         guard offset + tableCount + typeCount + keyCount <= bytes.count else { return nil }
         unsafe record.table =
-            tableCount == 0 ? defaultTable : bytes.part(offset, tableCount).unsafeBuffer
+            tableCount == 0 ? defaultTable : bytes.slice(at: offset, count: tableCount).unsafeBuffer
         offset += tableCount
-        unsafe record.contentType = bytes.part(offset, typeCount).unsafeBuffer
+        unsafe record.contentType = bytes.slice(at: offset, count: typeCount).unsafeBuffer
         offset += typeCount
-        unsafe record.key = bytes.part(offset, keyCount).unsafeBuffer
+        unsafe record.key = bytes.slice(at: offset, count: keyCount).unsafeBuffer
         offset += keyCount
-        unsafe record.value = bytes.part(offset, bytes.count - offset).unsafeBuffer
+        unsafe record.value = bytes.slice(at: offset, count: bytes.count - offset).unsafeBuffer
         return record
     }
 

@@ -3,8 +3,8 @@ public import Keyspace
 /// One journal as an earlier run left it: the segments of one shard of one epoch.
 ///
 /// The journal is read twice. `examine` checks every byte and finds the valid end, without changing
-/// anything. `read` then delivers the records. Any thread may call either, and several journals can
-/// be read at once.
+/// anything. `readRecords` then delivers the records. Any thread may call either, and several
+/// journals can be read at once.
 public struct JournalSource: Hashable, Sendable {
     public let epoch: Epoch
     public let shard: Int
@@ -27,7 +27,7 @@ public struct JournalSource: Hashable, Sendable {
         /// The position of the last change.
         public internal(set) var last: CommitPosition
         /// The tails torn by a power cut.
-        public internal(set) var cuts: [Cut] = []
+        public internal(set) var tornTails: [TornTail] = []
         /// The highest stamp of any record.
         public internal(set) var stampMax = Stamp(rawValue: 0)
         /// The total size of the frames read.
@@ -44,103 +44,105 @@ public struct JournalSource: Hashable, Sendable {
     // MARK: Examining
 
     /// Reads the journal to its end. Throws on damage that a power cut cannot explain.
-    public func examine(_ disk: any Disk) throws(JournalFailure) -> Verdict {
+    public func scanAndValidate(_ disk: any Disk) throws(JournalFailure) -> Verdict {
         var verdict = Verdict(last: start)
-        try follow(disk, &verdict)
+        try scanAndValidate(disk, into: &verdict)
         return verdict
     }
 
-    /// Like `examine`. If this throws, `verdict` describes the journal up to the damage.
-    func follow(_ disk: any Disk, _ verdict: inout Verdict) throws(JournalFailure) {
+    /// Like `scanAndValidate(_:)`. If this throws, `verdict` describes the journal up to the
+    /// damage.
+    func scanAndValidate(_ disk: any Disk, into verdict: inout Verdict) throws(JournalFailure) {
         guard firstSegment > 0 else {
             verdict.last = max(start, end ?? start)
             return
         }
         guard sequences.first == firstSegment else {
-            throw .damage(Damage(segment(firstSegment).path, 0, "the file is missing"))
+            throw .damage(Damage(segment(firstSegment).path, at: 0, "the file is missing"))
         }
         /// The position the next frame has to begin with; nil before the first.
         var next: CommitPosition?
-        for place in sequences.indices {
-            if try examine(disk, place, &next, &verdict) { break }
+        for index in sequences.indices {
+            if try scanSegment(disk, index: index, next: &next, verdict: &verdict) { break }
         }
     }
 
     /// Examines one segment. Returns true if the journal ends in it.
-    private func examine(
-        _ disk: any Disk, _ place: Int, _ next: inout CommitPosition?, _ verdict: inout Verdict
+    private func scanSegment(
+        _ disk: any Disk, index: Int, next: inout CommitPosition?, verdict: inout Verdict
     ) throws(JournalFailure) -> Bool {
-        var reader = try SegmentReader(disk, segment(sequences[place]))
-        try require(reader.header, reader.segment)
-        var isLeft = false
-        while !isLeft, let frame = try reader.head(), isNext(frame, next),
+        var reader = try SegmentReader(disk, segment(sequences[index]))
+        try validateHeader(reader.header, of: reader.segment)
+        var isSegmentDone = false
+        while !isSegmentDone, let frame = try reader.readFrameHead(), isNextFrame(frame, at: next),
             try reader.loadRecords(of: frame, isChecked: false)
         {
             if frame.first > (next ?? start + 1) {
                 throw .damage(
                     Damage(
-                        reader.segment.path, reader.offset,
+                        reader.segment.path, at: reader.offset,
                         "changes \(start + 1) to \(frame.first - 1) are missing before it"))
             }
-            guard let changes = survey(reader.records(of: frame), &verdict) else {
+            guard let changes = countChanges(in: reader.records(of: frame), verdict: &verdict)
+            else {
                 throw .damage(
                     Damage(
-                        reader.segment.path, reader.offset,
+                        reader.segment.path, at: reader.offset,
                         "it holds a record of a kind this version does not know",
                         remedy: Damage.newer))
             }
             next = frame.first + changes
             verdict.last = max(start, frame.first + changes - 1)
             verdict.bytesRead += frame.bytes
-            isLeft = frame.isLast
-            reader.step(over: frame)
+            isSegmentDone = frame.isLast
+            reader.advance(past: frame)
         }
         verdict.segmentBytes.append(reader.offset)
         if let end, verdict.last >= end { return true }
-        if isLeft {
+        if isSegmentDone {
             // The next segment was durable, though empty, before this frame was written.
             let following = segment(reader.segment.sequence + 1)
-            if place + 1 < sequences.count, sequences[place + 1] == following.sequence {
+            if index + 1 < sequences.count, sequences[index + 1] == following.sequence {
                 return false
             }
-            throw .damage(Damage(following.path, 0, "the file is missing"))
+            throw .damage(Damage(following.path, at: 0, "the file is missing"))
         }
-        if try goesOn(disk, in: place + 1, at: next) { return false }
-        try judgeEnd(disk, &reader, place, next, &verdict)
+        if try continuesInSegment(disk, index: index + 1, at: next) { return false }
+        try validateTail(disk, reader: &reader, index: index, next: next, verdict: &verdict)
         return true
     }
 
-    private func isNext(_ frame: Frame, _ next: CommitPosition?) -> Bool {
+    private func isNextFrame(_ frame: Frame, at next: CommitPosition?) -> Bool {
         guard let next else { return true }
         return frame.first == next && frame.first - 1 < end ?? .max
     }
 
-    private func require(
-        _ header: Segment.HeaderVerdict, _ segment: Segment
+    private func validateHeader(
+        _ header: Segment.HeaderVerdict, of segment: Segment
     ) throws(JournalFailure) {
         switch header {
         case .good: return
         case .otherVersion(let version):
             throw .damage(Damage(segment.path, version: version, expected: Segment.version))
         case .bad:
-            throw .damage(Damage(segment.path, 0, "its header is corrupt"))
+            throw .damage(Damage(segment.path, at: 0, "its header is corrupt"))
         }
     }
 
     /// Counts a frame's changes. Returns nil if the frame has content unknown to this version.
-    private func survey(_ bytes: RawSpan, _ verdict: inout Verdict) -> UInt64? {
+    private func countChanges(in bytes: RawSpan, verdict: inout Verdict) -> UInt64? {
         var changes: UInt64 = 0
-        var steps = RecordSteps(bytes)
+        var steps = RecordIterator(bytes)
         while true {
             switch steps.next() {
             case .record(let record):
                 if record.kind == .cut { return nil }
                 changes += record.takesPosition ? 1 : 0
                 verdict.stampMax = max(verdict.stampMax, record.stamp)
-                verdict.transactions.note(record)
+                verdict.transactions.add(record)
             case .transaction(let end):
                 guard end.others.allSatisfy({ $0.shard < epoch.shards }) else { return nil }
-                verdict.transactions.note(end)
+                verdict.transactions.add(end)
                 changes += 1
             case .end: return changes
             case .unknown: return nil
@@ -149,38 +151,38 @@ public struct JournalSource: Hashable, Sendable {
     }
 
     /// Whether a segment continues the journal at the expected position.
-    private func goesOn(
-        _ disk: any Disk, in place: Int, at next: CommitPosition?
+    private func continuesInSegment(
+        _ disk: any Disk, index: Int, at next: CommitPosition?
     ) throws(JournalFailure) -> Bool {
-        guard place < sequences.count, sequences[place] == sequences[place - 1] + 1
+        guard index < sequences.count, sequences[index] == sequences[index - 1] + 1
         else { return false }
-        var reader = try SegmentReader(disk, segment(sequences[place]))
-        guard reader.header == .good, let frame = try reader.head() else { return false }
+        var reader = try SegmentReader(disk, segment(sequences[index]))
+        guard reader.header == .good, let frame = try reader.readFrameHead() else { return false }
         return next.map { frame.first == $0 } ?? (frame.first <= start + 1)
     }
 
     /// The journal ends here. The bytes that follow decide whether that is a torn tail or damage.
-    private func judgeEnd(
-        _ disk: any Disk, _ reader: inout SegmentReader, _ place: Int, _ next: CommitPosition?,
-        _ verdict: inout Verdict
+    private func validateTail(
+        _ disk: any Disk, reader: inout SegmentReader, index: Int, next: CommitPosition?,
+        verdict: inout Verdict
     ) throws(JournalFailure) {
         var watermark: CommitPosition = 0
-        func note(_ path: String, _ offset: Int, _ rest: SegmentReader.Rest) {
+        func recordTail(in path: String, at offset: Int, _ rest: SegmentReader.TailSummary) {
             watermark = max(watermark, rest.watermark)
             if rest.bytes > 0 {
-                verdict.cuts.append(Cut(file: path, offset: offset, bytes: rest.bytes))
+                verdict.tornTails.append(TornTail(file: path, offset: offset, bytes: rest.bytes))
             }
         }
-        note(reader.segment.path, reader.offset, try reader.rest())
-        for sequence in sequences[(place + 1)...] {
+        recordTail(in: reader.segment.path, at: reader.offset, try reader.scanTail())
+        for sequence in sequences[(index + 1)...] {
             var later = try SegmentReader(disk, segment(sequence))
-            let rest = try later.rest()
+            let rest = try later.scanTail()
             // A header is durable before the first frame is written. So frames without a header
             // mean damage, not a torn write. A segment with neither was still being created.
             if rest.frames > 0 || later.header != .bad {
-                try require(later.header, later.segment)
+                try validateHeader(later.header, of: later.segment)
             }
-            note(later.segment.path, later.offset, rest)
+            recordTail(in: later.segment.path, at: later.offset, rest)
         }
         let wanted = max(watermark, max(reached, end ?? 0))
         if verdict.last >= wanted {
@@ -188,13 +190,13 @@ public struct JournalSource: Hashable, Sendable {
             guard !mayBeCut, reader.missingBytes > 0 else { return }
             throw .damage(
                 Damage(
-                    reader.segment.path, reader.offset,
+                    reader.segment.path, at: reader.offset,
                     "the file is truncated here: \(reader.missingBytes) bytes are missing"))
         }
         let from = verdict.last + 1
         throw .damage(
             Damage(
-                reader.segment.path, reader.offset,
+                reader.segment.path, at: reader.offset,
                 "changes \(from) to \(wanted) were synced to disk, but are unreadable from here on")
         )
     }
@@ -203,33 +205,34 @@ public struct JournalSource: Hashable, Sendable {
 
     /// Passes each valid change after `start` to `body`, in order, if it belongs to `shard` under
     /// the current shard `count`. The journal must have been examined. `verdicts` covers all
-    /// journals of the epoch, by shard. `undone` lists the epoch's incomplete transactions. Their
-    /// records go to `passedOver`, because a later list change may build on one (see `Replay`).
+    /// journals of the epoch, by shard. `incomplete` lists the epoch's incomplete transactions.
+    /// Their records go to `skipped`, because a later list change may build on one (see `Replay`).
     ///
     /// When the number of shards is what it was in that epoch, a journal belongs to one shard entirely.
     /// When it isn't, each shard's thread reads every journal that has something for it
-    /// (`hasRecords(for:of:)`) and skips the rest, at some nanoseconds a record: cheaper than
+    /// (`mayHaveRecords(for:of:)`) and skips the rest, at some nanoseconds a record: cheaper than
     /// forwarding records through a mailbox.
-    public func read(
-        _ disk: any Disk, for shard: Int, of count: Int, verdicts: [Verdict], undone: Set<UInt64>,
-        passedOver: (borrowing JournalRecord) -> Void, _ body: (borrowing JournalRecord) -> Void
+    public func readRecords(
+        _ disk: any Disk, for shard: Int, of count: Int, verdicts: [Verdict],
+        incomplete: Set<UInt64>,
+        skipped: (borrowing JournalRecord) -> Void, _ body: (borrowing JournalRecord) -> Void
     ) throws(JournalFailure) {
         let verdict = verdicts[self.shard]
         let routes = count != epoch.shards
         for (sequence, end) in zip(sequences, verdict.segmentBytes) {
             var reader = try SegmentReader(disk, segment(sequence))
-            while reader.offset < end, let frame = try reader.head(),
+            while reader.offset < end, let frame = try reader.readFrameHead(),
                 try reader.loadRecords(of: frame, isChecked: true)
             {
                 var position = frame.first - 1
-                var steps = RecordSteps(reader.records(of: frame))
+                var steps = RecordIterator(reader.records(of: frame))
                 frame: while true {
                     switch steps.next() {
                     case .record(var record):
                         if record.takesPosition { position += 1 }
                         guard position > start, record.takesPosition else { continue frame }
                         if routes,
-                            Slot.shard(ofGroup: Slot.group(record.slot), shards: count) != shard
+                            Slot.shard(ofGroup: Slot.group(of: record.slot), shards: count) != shard
                         {
                             continue frame
                         }
@@ -237,9 +240,9 @@ public struct JournalSource: Hashable, Sendable {
                         // the transaction's other parts and its end record are durable too.
                         record.isOvertaken = position <= reached
                         if record.transaction != 0, !record.isOvertaken,
-                            undone.contains(record.transaction)
+                            incomplete.contains(record.transaction)
                         {
-                            passedOver(record)
+                            skipped(record)
                         } else {
                             body(record)
                         }
@@ -247,41 +250,43 @@ public struct JournalSource: Hashable, Sendable {
                     case .end, .unknown: break frame
                     }
                 }
-                reader.step(over: frame)
+                reader.advance(past: frame)
             }
         }
     }
 
     /// Whether the journal may have records for a shard of `count`.
-    public func hasRecords(for shard: Int, of count: Int) -> Bool {
-        Placement.meet(old: self.shard, of: epoch.shards, new: shard, of: count)
+    public func mayHaveRecords(for shard: Int, of count: Int) -> Bool {
+        Resharding.shardsOverlap(old: self.shard, of: epoch.shards, new: shard, of: count)
     }
 
-    // MARK: Settling
+    // MARK: Syncing and trimming
 
     /// Syncs the data that was read. After a kill the last writes may be only in the page cache,
     /// and the node relies on them from now on. The files keep their length: until the next
     /// manifest records the journal's end, a truncated file would look damaged.
-    func settle(_ disk: any Disk, _ verdict: Verdict) throws(DiskFailure) {
+    func syncSegments(_ disk: any Disk, verdict: Verdict) throws(DiskFailure) {
         // A journal of an earlier epoch was already synced when the next epoch began.
         guard end == nil else { return }
-        try each(verdict, disk) { file, _ throws(DiskFailure) in try disk.sync(file) }
+        try forEachSegmentFile(of: verdict, on: disk) { file, _ throws(DiskFailure) in
+            try disk.sync(file)
+        }
     }
 
     /// Frees the space after the journal's end, which a manifest now records. Anything left over is
     /// freed at the next start, or when a snapshot covers the journal.
-    func trim(_ disk: any Disk, _ verdict: Verdict) throws(DiskFailure) {
+    func trimSegments(_ disk: any Disk, verdict: Verdict) throws(DiskFailure) {
         for sequence in sequences[verdict.segmentBytes.count...].reversed() {
             try disk.remove(segment(sequence).path)
         }
-        try each(verdict, disk) { file, end throws(DiskFailure) in
+        try forEachSegmentFile(of: verdict, on: disk) { file, end throws(DiskFailure) in
             if try disk.size(file) > end { try disk.truncate(file, bytes: end) }
         }
     }
 
     /// Visits each valid segment, with the offset where its frames end.
-    private func each(
-        _ verdict: Verdict, _ disk: any Disk,
+    private func forEachSegmentFile(
+        of verdict: Verdict, on disk: any Disk,
         _ body: (DiskFile, Int) throws(DiskFailure) -> Void
     ) throws(DiskFailure) {
         for (sequence, end) in zip(sequences, verdict.segmentBytes) {

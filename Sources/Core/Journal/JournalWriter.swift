@@ -7,16 +7,17 @@ public import Keyspace
 /// A turn of the shard:
 ///
 /// ```swift
-/// guard case .ready = log.room(for: bytes) else { … }   // before the write is applied
+/// guard case .ready = log.checkSpace(for: bytes) else { … }   // before the write is applied
 /// log.append(record)                                    // for every change
-/// while let write = log.pendingWrite { …; log.wrote() } // at the end: one pwrite, rarely two
-/// if let sync = log.beginSync() { … }                   // by policy; then log.synced(sync)
+/// while let write = log.pendingWrite { …; log.didWrite() } // at the end: one pwrite, rarely two
+/// if let sync = log.beginSync() { … }                   // by policy; then log.didSync(sync)
 /// ```
 ///
-/// Records go into the open segment. A spare segment is requested in advance (`wantsSegment`) and
-/// used when the open one is full. If a record fits neither (it is large, or the spare is not
-/// ready), `room` tells the caller to extend the open segment first. So every write applied in
-/// memory has room in the journal, and a full disk refuses a write before it is carried out.
+/// Records go into the open segment. A spare segment is requested in advance
+/// (`requestSpareSegment`) and used when the open one is full. If a record fits neither (it is
+/// large, or the spare is not ready), `checkSpace` tells the caller to extend the open segment
+/// first. So every write applied in memory has space in the journal, and a full disk refuses a
+/// write before it is executed.
 ///
 /// Appending allocates nothing: one buffer, which grows to what a turn needs and is given back
 /// after an unusually large one.
@@ -31,13 +32,13 @@ public struct JournalWriter: ~Copyable {
     public enum State: UInt8, Sendable {
         case healthy
         /// Disk space or a new file could not be allocated. Records that fit the existing space are
-        /// still accepted. The node retries `wantsSegment` and `wantsGrowth` about once a second,
-        /// and the first success makes the journal healthy again.
-        case short
+        /// still accepted. The node retries `requestSpareSegment` and `wantsGrowth` about once a
+        /// second, and the first success makes the journal healthy again.
+        case lowOnSpace
         /// A write ran out of space although the space was preallocated. It is retried about once a
         /// second, with the same bytes, in a range that no sync has covered.
-        case writesShort
-        /// The disk was full at the start, so the journal has no file. See `firstSegmentReady`.
+        case writeOutOfSpace
+        /// The disk was full at the start, so the journal has no file. See `didCreateFirstSegment`.
         case unopened
         /// A write or a sync failed. The state of the disk is unknown, so nothing is retried.
         case failed
@@ -46,9 +47,9 @@ public struct JournalWriter: ~Copyable {
     /// The operation that failed.
     public enum Work: UInt8, Sendable { case segment, growth, write, sync }
 
-    public enum Room: Equatable, Sendable {
+    public enum SpaceStatus: Equatable, Sendable {
         case ready
-        /// The caller must `allocate` the file to this size, then call `grown` or `failed`.
+        /// The caller must `allocate` the file to this size, then call `didGrow` or `didFail`.
         case afterGrowing(Growth)
         /// The write has to be refused.
         case refused
@@ -65,23 +66,23 @@ public struct JournalWriter: ~Copyable {
     public struct Write {
         public var file: DiskFile
         public var offset: Int
-        /// Valid until `wrote` is called.
+        /// Valid until `didWrite` is called.
         public var bytes: UnsafeRawBufferPointer
     }
 
     /// A request for a segment: create and allocate the file, write its header, then sync the file
     /// and its directory.
-    public struct SegmentWish: Equatable, Sendable {
+    public struct SegmentRequest: Equatable, Sendable {
         public var segment: Segment
         public var bytes: Int
         /// The smallest size that is still useful.
         var bytesMin: Int
 
-        /// The same wish, which no smaller segment fulfils.
-        public var atFullSize: SegmentWish {
+        /// The same request, without the fallback to a smaller segment.
+        public var atFullSize: SegmentRequest {
             var segment = segment
             segment.bytes = UInt32(clamping: bytes)
-            return SegmentWish(segment: segment, bytes: bytes, bytesMin: bytes)
+            return SegmentRequest(segment: segment, bytes: bytes, bytesMin: bytes)
         }
 
         /// Creates the segment, at a smaller size if the disk is short of space. The segment is
@@ -89,23 +90,23 @@ public struct JournalWriter: ~Copyable {
         ///
         /// Syncs are faster in `zeroed` space. In space that is only reserved, each sync that
         /// reaches a new block also has to update the file system's metadata.
-        public func make(
-            _ disk: any Disk, zeroed isZeroed: Bool = false
+        public func createSegment(
+            on disk: any Disk, zeroed isZeroed: Bool = false
         ) throws(DiskFailure) -> ReadySegment {
             var bytes = bytes
             while true {
                 do throws(DiskFailure) {
-                    return try make(disk, bytes, isZeroed)
+                    return try createSegment(on: disk, bytes: bytes, zeroed: isZeroed)
                 } catch {
-                    guard Shortage.isMeant(by: error.errno), bytes / 2 >= bytesMin
+                    guard OutOfSpace.matches(errno: error.errno), bytes / 2 >= bytesMin
                     else { throw error }
                 }
                 bytes /= 2
             }
         }
 
-        private func make(
-            _ disk: any Disk, _ bytes: Int, _ isZeroed: Bool
+        private func createSegment(
+            on disk: any Disk, bytes: Int, zeroed isZeroed: Bool
         ) throws(DiskFailure) -> ReadySegment {
             var segment = segment
             segment.bytes = UInt32(clamping: bytes)
@@ -113,7 +114,7 @@ public struct JournalWriter: ~Copyable {
             let file = try disk.create(segment.path)
             do throws(DiskFailure) {
                 try disk.allocate(file, bytes: bytes)
-                if isZeroed { try writeZeros(disk, file, bytes) }
+                if isZeroed { try writeZeros(on: disk, to: file, bytes: bytes) }
                 try disk.write(file, segment.header)
                 try disk.sync(file)
                 try disk.syncDirectory(FileNames.journals)
@@ -128,7 +129,7 @@ public struct JournalWriter: ~Copyable {
         /// Writes and syncs one chunk at a time, so that a concurrent sync waits for at most one
         /// chunk.
         private func writeZeros(
-            _ disk: any Disk, _ file: DiskFile, _ bytes: Int
+            on disk: any Disk, to file: DiskFile, bytes: Int
         ) throws(DiskFailure) {
             let zeros = [UInt8](repeating: 0, count: min(bytes, 256 << 10))
             var at = 0
@@ -151,7 +152,7 @@ public struct JournalWriter: ~Copyable {
     /// The files to sync, and the position that is durable once all of them are synced.
     public struct Sync: Equatable, Sendable {
         public var position: CommitPosition
-        /// The files are `syncFile(0..<files)`; usually one, two after a rotation.
+        /// The files are `fileToSync(0..<files)`; usually one, two after a rotation.
         public var files: Int
         /// The total bytes written when the sync began.
         var bytes: UInt64
@@ -193,7 +194,7 @@ public struct JournalWriter: ~Copyable {
     /// A larger buffer is released once it is empty.
     static let bufferBytesKept = 4 << 20
 
-    private struct Open {
+    private struct OpenSegment {
         var file: DiskFile
         var sequence: UInt32
         var allocated: Int
@@ -225,7 +226,7 @@ public struct JournalWriter: ~Copyable {
     public private(set) var bytesWritten: UInt64 = 0
     private var bytesSynced: UInt64 = 0
     /// The watermark in the last written frame.
-    private var stated: CommitPosition
+    private var writtenWatermark: CommitPosition
 
     private var buffer: UnsafeMutableRawPointer
     private var capacity = 64 << 10
@@ -236,19 +237,19 @@ public struct JournalWriter: ~Copyable {
     private var frameWatermark: CommitPosition = 0
 
     /// Segments with bytes that are not synced, oldest first, and last the open one.
-    private let ring: UnsafeMutablePointer<Open>
+    private let ring: UnsafeMutablePointer<OpenSegment>
     private var ringFirst = 0
     private var ringCount = 1
     /// All segments before this ring index are fully written.
     private var writing = 0
     /// All segments before this ring index are synced and wait to be trimmed.
     private var trimmable = 0
-    private var spare: Open?
-    private var spareAsked: UInt32 = 0
+    private var spare: OpenSegment?
+    private var requestedSpareSequence: UInt32 = 0
     private var isSyncing = false
     private var isRotationWanted = false
 
-    /// Creates a shard's journal for a new epoch. The `firstSegment` must already exist. The first
+    /// Creates a shard's journal for a new epoch. The first segment must already exist. The first
     /// change gets position 1, as in a new keyspace.
     public init(_ first: ReadySegment, sizes: Sizes = Sizes()) {
         epoch = first.segment.epoch
@@ -258,29 +259,31 @@ public struct JournalWriter: ~Copyable {
         appended = position
         written = position
         synced = position
-        stated = position
+        writtenWatermark = position
         unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
         unsafe ring = .allocate(capacity: JournalWriter.unsyncedMax)
         unsafe ring.initialize(
-            repeating: JournalWriter.begin(first, position), count: JournalWriter.unsyncedMax)
+            repeating: JournalWriter.makeOpenSegment(first, at: position),
+            count: JournalWriter.unsyncedMax)
     }
 
-    /// Creates a journal whose first segment could not be made. It has no room for any write.
-    public init(awaiting first: SegmentWish, after failure: DiskFailure, sizes: Sizes = Sizes()) {
+    /// Creates a journal whose first segment could not be made. It has no space for any write.
+    public init(awaiting first: SegmentRequest, after failure: DiskFailure, sizes: Sizes = Sizes())
+    {
         self.init(ReadySegment(segment: first.segment, bytes: 0, file: DiskFile(-1)), sizes: sizes)
         state = .unopened
         self.failure = failure
     }
 
     /// Reports that the awaited segment exists, and that the manifest names it.
-    public mutating func firstSegmentReady(_ first: ReadySegment) {
-        // Evictions do not ask for room. Their frames may already be sealed with this key.
+    public mutating func didCreateFirstSegment(_ first: ReadySegment) {
+        // Evictions do not check for space. Their frames may already be sealed with this key.
         invariant(
             state == .unopened && first.segment.key == current.key,
             "a first segment came that was not awaited")
         current.file = first.file
         current.allocated = first.bytes
-        recover(from: .unopened)
+        clearFailure(ifIn: .unopened)
     }
 
     deinit {
@@ -289,117 +292,118 @@ public struct JournalWriter: ~Copyable {
     }
 
     /// The segment that must be created before the writer.
-    public static func firstSegment(
+    public static func firstSegmentRequest(
         _ epoch: Epoch, shard: Int, sizes: Sizes = Sizes()
-    ) -> SegmentWish {
-        SegmentWish(
+    ) -> SegmentRequest {
+        SegmentRequest(
             segment: Segment(epoch, shard: shard, sequence: 1), bytes: sizes.firstBytes,
             bytesMin: sizes.growthBytes)
     }
 
-    private static func begin(
-        _ ready: ReadySegment, _ position: CommitPosition
-    ) -> Open {
-        Open(
+    private static func makeOpenSegment(
+        _ ready: ReadySegment, at position: CommitPosition
+    ) -> OpenSegment {
+        OpenSegment(
             file: ready.file, sequence: ready.segment.sequence, allocated: ready.bytes,
             used: Segment.headerBytes, written: Segment.headerBytes, key: ready.segment.key,
             pendingAt: 0, lastWritten: position, lastClosed: position)
     }
 
-    // MARK: Room
+    // MARK: Space
 
-    /// Whether the journal has room for records whose `encodedBytes` add up to `bytes`. Called before
-    /// the write is carried out.
-    public mutating func room(for bytes: Int) -> Room {
-        if state.rawValue >= State.writesShort.rawValue { return .refused }
-        let need = aligned(bytes) + 2 * Frame.headBytes
-        if aligned(current.used) + need <= current.allocated { return .ready }
-        return roomBeyondOpenSegment(for: need)
+    /// Whether the journal has space for records whose `encodedBytes` add up to `bytes`. Called
+    /// before the write is executed.
+    public mutating func checkSpace(for bytes: Int) -> SpaceStatus {
+        if state.rawValue >= State.writeOutOfSpace.rawValue { return .refused }
+        let need = alignedToEight(bytes) + 2 * Frame.headBytes
+        if alignedToEight(current.used) + need <= current.allocated { return .ready }
+        return checkSpaceBeyondOpenSegment(for: need)
     }
 
     @inline(never)
-    private mutating func roomBeyondOpenSegment(for need: Int) -> Room {
+    private mutating func checkSpaceBeyondOpenSegment(for need: Int) -> SpaceStatus {
         if let spare, Segment.headerBytes + need <= spare.allocated,
             ringCount < JournalWriter.unsyncedMax
         {
             return .ready
         }
-        if state == .short { return .refused }
+        if state == .lowOnSpace { return .refused }
         guard need < Frame.bytesMax else { return .refused }
-        return .afterGrowing(growth(current, need))
+        return .afterGrowing(requiredGrowth(of: current, toFit: need))
     }
 
-    /// Set when appends exceeded the allocated room, as after a write that evicted many records.
-    /// Nothing more is written until the segment has grown. Also set in state `short` if a spare
-    /// exists: growing is then the only way to test for free space.
+    /// Set when appends exceeded the allocated space, as after a write that evicted many records.
+    /// Nothing more is written until the segment has grown. Also set in state `lowOnSpace` if a
+    /// spare exists: growing is then the only way to test for free space.
     public var wantsGrowth: Growth? {
         mutating get {
             if state == .failed || state == .unopened { return nil }
             // An earlier segment that overflowed grows before the open one.
-            for number in writing..<ringCount {
-                let open = self[segment: number]
+            for index in writing..<ringCount {
+                let open = self[segment: index]
                 if open.used > open.allocated {
-                    return growth(open, 0)
+                    return requiredGrowth(of: open, toFit: 0)
                 }
             }
-            return state == .short && spare != nil ? growth(current, 0) : nil
+            return state == .lowOnSpace && spare != nil
+                ? requiredGrowth(of: current, toFit: 0) : nil
         }
     }
 
-    private mutating func growth(_ open: Open, _ need: Int) -> Growth {
-        let bytes = aligned(open.used) + need + sizes.growthBytes
+    private mutating func requiredGrowth(of open: OpenSegment, toFit need: Int) -> Growth {
+        let bytes = alignedToEight(open.used) + need + sizes.growthBytes
         return Growth(file: open.file, bytes: bytes / sizes.growthBytes * sizes.growthBytes)
     }
 
     /// Reports that the requested growth has succeeded.
-    public mutating func grown(_ growth: Growth) {
-        for number in writing..<ringCount {
-            let open = self[segment: number]
+    public mutating func didGrow(_ growth: Growth) {
+        for index in writing..<ringCount {
+            let open = self[segment: index]
             guard open.file == growth.file else { continue }
-            self[segment: number].allocated = max(open.allocated, growth.bytes)
-            recover(from: .short)
+            self[segment: index].allocated = max(open.allocated, growth.bytes)
+            clearFailure(ifIn: .lowOnSpace)
         }
     }
 
     /// Requests a spare segment once the open one is half full. Returns nil if a spare exists or is
-    /// being created. After `failed`, the request is repeated.
-    public mutating func wantsSegment() -> SegmentWish? {
+    /// being created. After `didFail`, the request is repeated.
+    public mutating func requestSpareSegment() -> SegmentRequest? {
         if state == .failed || state == .unopened { return nil }
         let open = current
-        guard spare == nil, spareAsked <= open.sequence,
-            open.used > open.allocated / 2 || state == .short || isRotationWanted
+        guard spare == nil, requestedSpareSequence <= open.sequence,
+            open.used > open.allocated / 2 || state == .lowOnSpace || isRotationWanted
         else { return nil }
-        spareAsked = open.sequence + 1
+        requestedSpareSequence = open.sequence + 1
         let bytes = min(sizes.bytesMax, sizes.firstBytes << min(30, Int(open.sequence)))
-        return SegmentWish(
+        return SegmentRequest(
             segment: Segment(epoch, shard: shard, sequence: open.sequence + 1), bytes: bytes,
             bytesMin: sizes.growthBytes)
     }
 
     /// Requests a new segment before the open one is full, so that a snapshot starting there makes
     /// the open one obsolete. Returns true once the journal is on a fresh segment.
-    public mutating func rotate() -> Bool {
+    public mutating func tryRotateSegment() -> Bool {
         if state == .unopened { return false }
         if current.used == Segment.headerBytes { return true }
         isRotationWanted = true
         guard spare != nil, ringCount < JournalWriter.unsyncedMax else { return false }
         closeFrame()
-        openNext()
+        switchToSpareSegment()
         return true
     }
 
     /// Reports that the spare segment has its header, and that the file and its directory are
     /// synced.
-    public mutating func segmentReady(_ ready: ReadySegment) {
+    public mutating func didCreateSpareSegment(_ ready: ReadySegment) {
         invariant(
             spare == nil && ready.segment.sequence == openSequence + 1,
             "a segment came that was not asked for")
-        spare = JournalWriter.begin(ready, appended)
-        recover(from: .short)
+        spare = JournalWriter.makeOpenSegment(ready, at: appended)
+        clearFailure(ifIn: .lowOnSpace)
     }
 
-    private mutating func recover(from short: State) {
-        guard state == short else { return }
+    private mutating func clearFailure(ifIn failedState: State) {
+        guard state == failedState else { return }
         state = .healthy
         failure = nil
     }
@@ -411,7 +415,7 @@ public struct JournalWriter: ~Copyable {
     @discardableResult
     @unsafe public mutating func append(_ record: borrowing JournalRecord) -> CommitPosition {
         let bytes = unsafe record.encodedBytes
-        let at = makePlace(bytes)
+        let at = reserveInFrame(bytes)
         unsafe record.encode(bytes, at: buffer + at)
         if record.takesPosition { appended += 1 }
         return appended
@@ -423,7 +427,7 @@ public struct JournalWriter: ~Copyable {
         invariant(
             end.others.count <= Slot.shardsMax,
             "a transaction has more participants than there can be shards")
-        let at = makePlace(end.encodedBytes)
+        let at = reserveInFrame(end.encodedBytes)
         unsafe end.encode(at: buffer + at)
         appended += 1
         return appended
@@ -435,15 +439,17 @@ public struct JournalWriter: ~Copyable {
     public var wantsWatermark: Bool {
         mutating get {
             if state == .failed { return false }
-            guard synced > stated, frameAt < 0, fill == 0, synced == appended else { return false }
-            return state == .healthy || hasRoomForHead
+            guard synced > writtenWatermark, frameAt < 0, fill == 0, synced == appended else {
+                return false
+            }
+            return state == .healthy || hasSpaceForFrameHead
         }
     }
 
-    private var hasRoomForHead: Bool {
+    private var hasSpaceForFrameHead: Bool {
         mutating get {
             let open = current
-            return aligned(open.used) + 2 * Frame.headBytes <= open.allocated
+            return alignedToEight(open.used) + 2 * Frame.headBytes <= open.allocated
         }
     }
 
@@ -455,19 +461,19 @@ public struct JournalWriter: ~Copyable {
 
     /// Reserves `bytes` in the open frame. Starts a new frame or segment if needed.
     @inline(__always)
-    private mutating func makePlace(_ bytes: Int) -> Int {
+    private mutating func reserveInFrame(_ bytes: Int) -> Int {
         if frameAt < 0 || fill - frameAt + bytes > JournalWriter.frameBytesTarget {
             beginFrame(bytes)
         } else {
             let open = current
-            if aligned(open.used + bytes) > open.allocated - Frame.headBytes {
+            if alignedToEight(open.used + bytes) > open.allocated - Frame.headBytes {
                 beginFrame(bytes)
             }
         }
         let at = fill
         fill += bytes
         current.used += bytes
-        if fill > capacity { grow() }
+        if fill > capacity { growBuffer() }
         return at
     }
 
@@ -475,20 +481,20 @@ public struct JournalWriter: ~Copyable {
     private mutating func beginFrame(_ bytes: Int) {
         closeFrame()
         let open = current
-        // Room for one more head is left at the end of each segment.
-        let end = aligned(open.used + Frame.headBytes + bytes) + Frame.headBytes
+        // Space for one more head is left at the end of each segment.
+        let end = alignedToEight(open.used + Frame.headBytes + bytes) + Frame.headBytes
         if spare != nil, ringCount < JournalWriter.unsyncedMax,
             end > open.allocated || open.used >= sizes.bytesMax
         {
-            openNext()
+            switchToSpareSegment()
         }
         openFrame()
     }
 
     /// Ends the open segment with a frame marked as last, and switches to the spare.
-    private mutating func openNext() {
+    private mutating func switchToSpareSegment() {
         guard var next = spare else { return }
-        // If appends exceeded the requested room and this frame does not fit, the segment grows
+        // If appends exceeded the requested space and this frame does not fit, the segment grows
         // before the write. Without the frame, recovery could not notice that the next segment is
         // missing.
         openFrame()
@@ -501,11 +507,11 @@ public struct JournalWriter: ~Copyable {
         current = next
         spare = nil
         isRotationWanted = false
-        passWritten()
+        skipWrittenSegments()
     }
 
     /// Skips segments that are fully written.
-    private mutating func passWritten() {
+    private mutating func skipWrittenSegments() {
         while writing < ringCount - 1 {
             let open = self[segment: writing]
             if open.used > open.written { break }
@@ -519,15 +525,15 @@ public struct JournalWriter: ~Copyable {
         frameWatermark = synced
         fill += Frame.headBytes
         current.used += Frame.headBytes
-        if fill > capacity { grow() }
+        if fill > capacity { growBuffer() }
     }
 
     /// Pads the open frame, and writes its head.
     private mutating func closeFrame(isLast: Bool = false) {
         guard frameAt >= 0 else { return }
         let bytes = fill - frameAt
-        let end = frameAt + aligned(bytes)
-        while end > capacity { grow() }
+        let end = frameAt + alignedToEight(bytes)
+        while end > capacity { growBuffer() }
         unsafe (buffer + fill).initializeMemory(as: UInt8.self, repeating: 0, count: end - fill)
         current.used += end - fill
         current.lastClosed = appended
@@ -539,7 +545,7 @@ public struct JournalWriter: ~Copyable {
     }
 
     @inline(never)
-    private mutating func grow() {
+    private mutating func growBuffer() {
         var larger = capacity
         while larger < fill + 8 { larger *= 2 }
         if larger == capacity { larger *= 2 }
@@ -550,16 +556,16 @@ public struct JournalWriter: ~Copyable {
         capacity = larger
     }
 
-    private var current: Open {
+    private var current: OpenSegment {
         @_transparent _read { yield self[segment: ringCount &- 1] }
         @_transparent _modify { yield &self[segment: ringCount &- 1] }
     }
 
-    private subscript(segment number: Int) -> Open {
+    private subscript(segment index: Int) -> OpenSegment {
         @_transparent unsafeAddress {
-            unsafe UnsafePointer(ring + (ringFirst &+ number) & Self.ringMask)
+            unsafe UnsafePointer(ring + (ringFirst &+ index) & Self.ringMask)
         }
-        @_transparent unsafeMutableAddress { unsafe ring + (ringFirst &+ number) & Self.ringMask }
+        @_transparent unsafeMutableAddress { unsafe ring + (ringFirst &+ index) & Self.ringMask }
     }
 
     private static var ringMask: Int { unsyncedMax - 1 }
@@ -588,16 +594,16 @@ public struct JournalWriter: ~Copyable {
     }
 
     /// Reports that the pending write has completed in full.
-    public mutating func wrote() {
+    public mutating func didWrite() {
         let open = self[segment: writing]
         bytesWritten += UInt64(open.used - open.written)
         self[segment: writing].written = open.used
         self[segment: writing].lastWritten = open.lastClosed
         written = open.lastClosed
-        stated = frameWatermark
-        recover(from: .writesShort)
+        writtenWatermark = frameWatermark
+        clearFailure(ifIn: .writeOutOfSpace)
         // A newly opened segment may have no pending bytes yet.
-        passWritten()
+        skipWrittenSegments()
         guard writing == ringCount - 1, current.used == current.written else { return }
         fill = 0
         current.pendingAt = 0
@@ -630,12 +636,12 @@ public struct JournalWriter: ~Copyable {
     }
 
     /// A file of the sync just begun. The writer must not change between `beginSync` and this call.
-    public mutating func syncFile(_ number: Int) -> DiskFile {
-        self[segment: trimmable + number].file
+    public mutating func fileToSync(at index: Int) -> DiskFile {
+        self[segment: trimmable + index].file
     }
 
     /// Reports that all files of the sync are durable.
-    public mutating func synced(_ sync: Sync) {
+    public mutating func didSync(_ sync: Sync) {
         invariant(isSyncing, "a sync ended that never began")
         isSyncing = false
         synced = max(synced, sync.position)
@@ -647,7 +653,7 @@ public struct JournalWriter: ~Copyable {
     }
 
     /// The next full, synced segment to truncate and close. Each is returned once.
-    public mutating func nextTrim() -> Trim? {
+    public mutating func takeSegmentToTrim() -> Trim? {
         guard trimmable > 0 else { return nil }
         let open = self[segment: 0]
         ringFirst = (ringFirst + 1) % JournalWriter.unsyncedMax
@@ -666,7 +672,7 @@ public struct JournalWriter: ~Copyable {
     }
 
     /// The spare that was never used, to be closed and removed when the run ends.
-    public mutating func takeSpare() -> (file: DiskFile, sequence: UInt32)? {
+    public mutating func takeSpareSegment() -> (file: DiskFile, sequence: UInt32)? {
         guard let spare else { return nil }
         self.spare = nil
         return (spare.file, spare.sequence)
@@ -684,32 +690,34 @@ public struct JournalWriter: ~Copyable {
 
     /// Whether the journal is ready for a snapshot that began at `segment` and ended at `end`: it is
     /// synced up to `end`, and no earlier segment is still in use.
-    public mutating func covers(_ end: CommitPosition, from segment: UInt32) -> Bool {
+    public mutating func isReadyForSnapshot(endingAt end: CommitPosition, from segment: UInt32)
+        -> Bool
+    {
         synced >= end && unsyncedSequence >= segment
     }
 
     // MARK: Failure
 
     /// Records a disk failure. No part of the failed operation counts as done.
-    public mutating func failed(_ failure: DiskFailure, during work: Work) {
+    public mutating func didFail(_ failure: DiskFailure, during work: Work) {
         guard state != .failed else { return }
         self.failure = failure
         switch work {
         case .segment:
-            spareAsked = 0
-            if state == .healthy { state = .short }
+            requestedSpareSequence = 0
+            if state == .healthy { state = .lowOnSpace }
         case .growth:
-            if state == .healthy { state = .short }
-        case .write: state = Shortage.isMeant(by: failure.errno) ? .writesShort : .failed
+            if state == .healthy { state = .lowOnSpace }
+        case .write: state = OutOfSpace.matches(errno: failure.errno) ? .writeOutOfSpace : .failed
         case .sync: state = .failed
         }
     }
 }
 
 /// The two errno values for a lack of space, which may be temporary.
-enum Shortage {
+enum OutOfSpace {
     static let noSpace: Int32 = 28
     static let quota: Int32 = 122
 
-    static func isMeant(by errno: Int32) -> Bool { errno == noSpace || errno == quota }
+    static func matches(errno: Int32) -> Bool { errno == noSpace || errno == quota }
 }

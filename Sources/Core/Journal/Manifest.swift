@@ -61,61 +61,63 @@ public struct Manifest: Hashable, Sendable {
         self.runs = runs
     }
 
-    func epoch(_ run: Run) -> Epoch {
+    func epoch(of run: Run) -> Epoch {
         Epoch(node: node, number: run.number, salt: run.salt, shards: run.journals.count)
     }
 
     public var bytes: [UInt8] {
-        var maker = ByteMaker()
-        maker.put(Manifest.magic)
-        maker.put(Manifest.version)
-        maker.put(node.high)
-        maker.put(node.low)
-        maker.put(snapshot)
-        maker.put(UInt32(runs.count))
+        var builder = ByteBuilder()
+        builder.put(Manifest.magic)
+        builder.put(Manifest.version)
+        builder.put(node.high)
+        builder.put(node.low)
+        builder.put(snapshot)
+        builder.put(UInt32(runs.count))
         for run in runs {
-            maker.put(run.number)
-            maker.put(run.salt)
-            maker.put(UInt32(run.journals.count))
+            builder.put(run.number)
+            builder.put(run.salt)
+            builder.put(UInt32(run.journals.count))
             for journal in run.journals {
-                maker.put(journal.start)
-                maker.put(journal.end ?? Manifest.running)
-                maker.put(journal.firstSegment)
+                builder.put(journal.start)
+                builder.put(journal.end ?? Manifest.running)
+                builder.put(journal.firstSegment)
             }
         }
-        maker.seal()
-        return maker.bytes
+        builder.appendChecksum()
+        return builder.bytes
     }
 
-    public static func read(_ bytes: [UInt8]) throws(Damage) -> Manifest {
-        var taker = ByteTaker(bytes)
-        guard taker.take(magic), let version = taker.take(UInt32.self) else {
-            throw Damage(FileNames.manifest, 0, "this is not a manifest")
+    public static func decode(_ bytes: [UInt8]) throws(Damage) -> Manifest {
+        var parser = ByteParser(bytes)
+        guard parser.readMagic(magic), let version = parser.read(UInt32.self) else {
+            throw Damage(FileNames.manifest, at: 0, "this is not a manifest")
         }
         guard version == 0 || version == Manifest.version else {
             throw Damage(FileNames.manifest, version: version, expected: Manifest.version)
         }
-        guard version > 0, let manifest = body(&taker), taker.takeSeal(), taker.left == 0 else {
-            throw Damage(FileNames.manifest, taker.offset, "its checksum does not match")
+        guard version > 0, let manifest = decodeBody(&parser), parser.verifyChecksum(),
+            parser.remainingBytes == 0
+        else {
+            throw Damage(FileNames.manifest, at: parser.offset, "its checksum does not match")
         }
         return manifest
     }
 
-    private static func body(_ taker: inout ByteTaker) -> Manifest? {
-        guard let high = taker.take(UInt64.self), let low = taker.take(UInt64.self),
-            let snapshot = taker.take(UInt64.self), let count = taker.take(UInt32.self)
+    private static func decodeBody(_ parser: inout ByteParser) -> Manifest? {
+        guard let high = parser.read(UInt64.self), let low = parser.read(UInt64.self),
+            let snapshot = parser.read(UInt64.self), let count = parser.read(UInt32.self)
         else { return nil }
         var manifest = Manifest(
             node: NodeID(high: high, low: low), snapshot: snapshot, runs: [])
         for _ in 0..<count {
-            guard let number = taker.take(UInt64.self), let salt = taker.take(UInt64.self),
-                let shards = taker.take(UInt32.self), shards > 0, shards <= Slot.shardsMax,
+            guard let number = parser.read(UInt64.self), let salt = parser.read(UInt64.self),
+                let shards = parser.read(UInt32.self), shards > 0, shards <= Slot.shardsMax,
                 number > manifest.runs.last?.number ?? 0
             else { return nil }
             var run = Run(number: number, salt: salt, journals: [])
             for _ in 0..<shards {
-                guard let start = taker.take(UInt64.self), let end = taker.take(UInt64.self),
-                    let first = taker.take(UInt32.self)
+                guard let start = parser.read(UInt64.self), let end = parser.read(UInt64.self),
+                    let first = parser.read(UInt32.self)
                 else { return nil }
                 run.journals.append(
                     Extent(start: start, end: end == running ? nil : end, firstSegment: first))
@@ -127,7 +129,7 @@ public struct Manifest: Hashable, Sendable {
 
     /// The manifest after a clean shutdown, with all journals synced up to these positions. If the
     /// next start finds a shorter journal, that is damage.
-    public func closed(at ends: [CommitPosition]) -> Manifest {
+    public func afterCleanShutdown(endingAt ends: [CommitPosition]) -> Manifest {
         var closed = self
         guard var run = closed.runs.popLast() else { return self }
         for (shard, end) in zip(run.journals.indices, ends) { run.journals[shard].end = end }
@@ -136,7 +138,7 @@ public struct Manifest: Hashable, Sendable {
     }
 
     /// Replaces the manifest on disk.
-    public func write(_ disk: any Disk) throws(DiskFailure) {
+    public func write(to disk: any Disk) throws(DiskFailure) {
         try disk.replace(FileNames.manifest, with: bytes)
     }
 }

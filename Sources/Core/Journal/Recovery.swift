@@ -6,14 +6,14 @@ import Safety
 /// ```swift
 /// let recovery = try Recovery.open(disk)
 /// let verdicts = try recovery.examine(disk)        // or each journal on a thread of its own
-/// try recovery.settle(disk, verdicts)              // makes what counts safe, removes leftovers
-/// let undone = recovery.undone(verdicts)
-/// try recovery.read(disk, for: shard, of: count, …) { … } // each shard's thread
+/// try recovery.syncAndRemoveLeftovers(disk, verdicts: verdicts)
+/// let incomplete = recovery.incompleteTransactions(verdicts)
+/// try recovery.readRecords(disk, for: shard, of: count, …) { … } // each shard's thread
 /// let epoch = …                                    // number: recovery.nextEpoch
 /// …                                                // first segments of all shards, synced
-/// let manifest = recovery.manifest(verdicts, beginning: epoch, …)
-/// try manifest.write(disk)
-/// recovery.trim(disk, verdicts, manifest)          // gives back the space behind what counts
+/// let manifest = recovery.makeManifest(verdicts, beginning: epoch, …)
+/// try manifest.write(to: disk)
+/// recovery.trimJournals(disk, verdicts: verdicts, manifest: manifest) // frees unused space
 /// ```
 ///
 /// Nothing of the new run may be acknowledged before that manifest is written. A crash anywhere
@@ -41,36 +41,38 @@ public struct Recovery: Sendable {
     public static func open(
         _ disk: any Disk, endingAt ends: [CommitPosition]? = nil
     ) throws(JournalFailure) -> Recovery {
-        let contents = try Contents.read(disk)
+        let contents = try DirectoryContents.read(disk)
         guard var manifest = contents.manifest else {
-            return try empty(disk, contents)
+            return try openWithoutManifest(disk, contents: contents)
         }
-        if let ends, var run = manifest.closed(at: ends).runs.last {
+        if let ends, var run = manifest.afterCleanShutdown(endingAt: ends).runs.last {
             for (shard, journal) in run.journals.enumerated() where journal.end == journal.start {
                 run.journals[shard].firstSegment = 0
             }
             manifest.runs[manifest.runs.count - 1] = run
         }
-        let snapshot = try snapshot(disk, contents, manifest)
-        return try Recovery(manifest, snapshot, contents)
+        let snapshot = try openSnapshot(on: disk, contents: contents, manifest: manifest)
+        return try Recovery(manifest, snapshot: snapshot, contents: contents)
     }
 
     /// Determines which journals to replay. `isGuessed`: the manifest was lost and reconstructed,
     /// so the journals' ends are guesses.
     init(
-        _ manifest: Manifest, _ snapshot: SnapshotSource?, _ contents: Contents,
+        _ manifest: Manifest, snapshot: SnapshotSource?, contents: DirectoryContents,
         isGuessed: Bool = false
     ) throws(JournalFailure) {
         var epochs: [[JournalSource]] = []
         var named: Set<String> = []
         for run in manifest.runs {
-            let epoch = manifest.epoch(run)
+            let epoch = manifest.epoch(of: run)
             // Skip earlier runs: the snapshot contains all of their changes.
             if let snapshot, run.number < snapshot.header.epoch.number { continue }
             let covered = snapshot?.header.epoch.number == run.number ? snapshot : nil
             if let covered, covered.header.epoch != epoch {
                 throw .damage(
-                    Damage(FileNames.snapshot, 0, "it belongs to a different run than the manifest")
+                    Damage(
+                        FileNames.snapshot, at: 0, "it belongs to a different run than the manifest"
+                    )
                 )
             }
             var journals: [JournalSource] = []
@@ -108,25 +110,29 @@ public struct Recovery: Sendable {
     }
 
     /// Follows every journal to its end, one after the other.
-    public func examine(_ disk: any Disk) throws(JournalFailure) -> [[JournalSource.Verdict]] {
+    public func scanAndValidateJournals(_ disk: any Disk) throws(JournalFailure) -> [[JournalSource
+        .Verdict]]
+    {
         var verdicts: [[JournalSource.Verdict]] = []
         for journals in epochs {
-            var each: [JournalSource.Verdict] = []
-            for journal in journals { each.append(try journal.examine(disk)) }
-            verdicts.append(each)
+            var epochVerdicts: [JournalSource.Verdict] = []
+            for journal in journals { epochVerdicts.append(try journal.scanAndValidate(disk)) }
+            verdicts.append(epochVerdicts)
         }
         return verdicts
     }
 
     /// Syncs the data that was read, and removes unreferenced files.
-    public func settle(
-        _ disk: any Disk, _ verdicts: [[JournalSource.Verdict]]
+    public func syncAndRemoveLeftovers(
+        _ disk: any Disk, verdicts: [[JournalSource.Verdict]]
     ) throws(JournalFailure) {
         do throws(DiskFailure) {
             // After a kill, a manifest that was just renamed into place may not be durable yet.
             try disk.syncDirectory("")
-            for (journals, each) in zip(epochs, verdicts) {
-                for (journal, verdict) in zip(journals, each) { try journal.settle(disk, verdict) }
+            for (journals, epochVerdicts) in zip(epochs, verdicts) {
+                for (journal, verdict) in zip(journals, epochVerdicts) {
+                    try journal.syncSegments(disk, verdict: verdict)
+                }
             }
             for path in leftovers { try disk.remove(path) }
             if leftovers.contains(where: { $0.hasPrefix(FileNames.journals) }) {
@@ -139,12 +145,15 @@ public struct Recovery: Sendable {
 
     /// Frees obsolete journal space once `manifest` records where the journals end. Failed
     /// operations are retried at the next start.
-    public func trim(_ disk: any Disk, _ verdicts: [[JournalSource.Verdict]], _ manifest: Manifest)
-    {
-        for (journals, each) in zip(epochs, verdicts) {
-            for (journal, verdict) in zip(journals, each) { try? journal.trim(disk, verdict) }
+    public func trimJournals(
+        _ disk: any Disk, verdicts: [[JournalSource.Verdict]], manifest: Manifest
+    ) {
+        for (journals, epochVerdicts) in zip(epochs, verdicts) {
+            for (journal, verdict) in zip(journals, epochVerdicts) {
+                try? journal.trimSegments(disk, verdict: verdict)
+            }
         }
-        for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }
+        for path in (try? manifest.obsoleteFiles(on: disk)) ?? [] { try? disk.remove(path) }
     }
 
     /// Passes all valid records for one shard of `count` to `body`: the snapshot, then the journals,
@@ -154,31 +163,31 @@ public struct Recovery: Sendable {
     ///
     /// The slots of records of the snapshot are left out unless `withSlots`.
     ///
-    /// Records of uncommitted transactions go to `passedOver` instead. Pass those transactions as
-    /// `undone` if they are already computed.
+    /// Records of uncommitted transactions go to `skipped` instead. Pass those transactions as
+    /// `incomplete` if they are already computed.
     ///
     /// Every shard of the new run calls this on its own thread.
-    public func read(
+    public func readRecords(
         _ disk: any Disk, for shard: Int, of count: Int, verdicts: [[JournalSource.Verdict]],
-        undone: [Set<UInt64>]? = nil, withSlots: Bool = true,
-        passedOver: (borrowing JournalRecord) -> Void = { _ in },
+        incomplete: [Set<UInt64>]? = nil, withSlots: Bool = true,
+        skipped: (borrowing JournalRecord) -> Void = { _ in },
         _ body: (borrowing JournalRecord) -> Void
     ) throws(JournalFailure) {
-        let undone = undone ?? self.undone(verdicts)
+        let incomplete = incomplete ?? self.incompleteTransactions(verdicts)
         if let snapshot {
-            try snapshot.read(disk, for: shard, of: count, withSlots: withSlots, body)
+            try snapshot.readRecords(disk, for: shard, of: count, withSlots: withSlots, body)
         }
-        for (number, journals) in epochs.enumerated() {
-            for journal in journals where journal.hasRecords(for: shard, of: count) {
-                try journal.read(
-                    disk, for: shard, of: count, verdicts: verdicts[number],
-                    undone: undone[number], passedOver: passedOver, body)
+        for (index, journals) in epochs.enumerated() {
+            for journal in journals where journal.mayHaveRecords(for: shard, of: count) {
+                try journal.readRecords(
+                    disk, for: shard, of: count, verdicts: verdicts[index],
+                    incomplete: incomplete[index], skipped: skipped, body)
             }
         }
     }
 
-    /// Estimates how many records `read` will deliver to a shard, from the snapshot alone.
-    public func recordsExpected(for shard: Int, of count: Int) -> Int {
+    /// Estimates how many records `readRecords` will deliver to a shard, from the snapshot alone.
+    public func estimatedRecordCount(for shard: Int, of count: Int) -> Int {
         guard let snapshot else { return 0 }
         let blocks = snapshot.footer.blocks
         if snapshot.header.epoch.shards != count {
@@ -188,21 +197,21 @@ public struct Recovery: Sendable {
     }
 
     /// The incomplete transactions of each epoch.
-    public func undone(_ verdicts: [[JournalSource.Verdict]]) -> [Set<UInt64>] {
-        verdicts.map { TransactionsSeen.undone($0) }
+    public func incompleteTransactions(_ verdicts: [[JournalSource.Verdict]]) -> [Set<UInt64>] {
+        verdicts.map { TransactionsSeen.incompleteTransactions($0) }
     }
 
     /// The manifest for a new run on top of the recovered state. Each new journal starts at segment
     /// 1, after position 0.
-    public func manifest(
+    public func makeManifest(
         _ verdicts: [[JournalSource.Verdict]], beginning epoch: Epoch
     ) -> Manifest {
         var runs: [Manifest.Run] = []
-        for (journals, each) in zip(epochs, verdicts) {
-            let isEmpty = zip(journals, each).allSatisfy { $0.start >= $1.last }
+        for (journals, epochVerdicts) in zip(epochs, verdicts) {
+            let isEmpty = zip(journals, epochVerdicts).allSatisfy { $0.start >= $1.last }
             // Omit a run that has no changes beyond the snapshot.
             if isEmpty { continue }
-            runs.append(Self.ended(journals, each))
+            runs.append(Self.endedRun(of: journals, verdicts: epochVerdicts))
         }
         runs.append(
             Manifest.Run(
@@ -216,15 +225,16 @@ public struct Recovery: Sendable {
 
     /// What a copy of the directory needs beside the snapshot: a manifest in which every journal has
     /// ended, and the valid part of each segment. Nil for an empty directory.
-    func closed(
+    func planDirectoryCopy(
         _ verdicts: [[JournalSource.Verdict]]
     ) -> (manifest: Manifest, segments: [(path: String, bytes: Int)])? {
         guard let node else { return nil }
         var closed = Manifest(node: node, snapshot: snapshot?.header.number ?? 0, runs: [])
         var segments: [(path: String, bytes: Int)] = []
-        for (journals, each) in zip(epochs, verdicts) {
-            closed.runs.append(Self.ended(journals, each))
-            for (journal, verdict) in zip(journals, each) where verdict.last > journal.start {
+        for (journals, epochVerdicts) in zip(epochs, verdicts) {
+            closed.runs.append(Self.endedRun(of: journals, verdicts: epochVerdicts))
+            for (journal, verdict) in zip(journals, epochVerdicts)
+            where verdict.last > journal.start {
                 segments += zip(journal.sequences, verdict.segmentBytes).map {
                     (journal.segment($0).path, $1)
                 }
@@ -234,7 +244,7 @@ public struct Recovery: Sendable {
     }
 
     /// An epoch whose journals end where they were found to end.
-    private static func ended(_ journals: [JournalSource], _ verdicts: [JournalSource.Verdict])
+    private static func endedRun(of journals: [JournalSource], verdicts: [JournalSource.Verdict])
         -> Manifest.Run
     {
         let ended = zip(journals, verdicts).map { journal, verdict in
@@ -248,12 +258,12 @@ public struct Recovery: Sendable {
 
     // MARK: Parts
 
-    private static func snapshot(
-        _ disk: any Disk, _ contents: Contents, _ manifest: Manifest
+    private static func openSnapshot(
+        on disk: any Disk, contents: DirectoryContents, manifest: Manifest
     ) throws(JournalFailure) -> SnapshotSource? {
         guard contents.hasSnapshot else {
             guard manifest.snapshot == 0 else {
-                throw .damage(Damage(FileNames.snapshot, 0, "the file is missing"))
+                throw .damage(Damage(FileNames.snapshot, at: 0, "the file is missing"))
             }
             return nil
         }
@@ -262,41 +272,43 @@ public struct Recovery: Sendable {
             snapshot.header.number >= manifest.snapshot
         else {
             throw .damage(
-                Damage(FileNames.snapshot, 0, "it is not the snapshot that the manifest names"))
+                Damage(FileNames.snapshot, at: 0, "it is not the snapshot that the manifest names"))
         }
         return snapshot
     }
 
     /// Handles a directory without a manifest: either it is new, or the node must not start in it.
-    private static func empty(
-        _ disk: any Disk, _ contents: Contents
+    private static func openWithoutManifest(
+        _ disk: any Disk, contents: DirectoryContents
     ) throws(JournalFailure) -> Recovery {
         if contents.hasSnapshot {
             throw .damage(
-                Damage(FileNames.manifest, 0, "it is missing, but there is a snapshot"))
+                Damage(FileNames.manifest, at: 0, "it is missing, but there is a snapshot"))
         }
         // A first start that crashed before writing its manifest leaves segments without frames.
         for segment in contents.segments {
-            let path = FileNames.segment(
+            let path = FileNames.segmentPath(
                 epoch: segment.epoch, shard: segment.shard, sequence: segment.sequence)
-            let window = try Window.open(disk, path)
+            let window = try FileWindow.open(disk, path)
             let hasFrames = try hasMoreThanHeader(window)
             if segment.epoch != 1 || segment.sequence != 1 || hasFrames {
                 throw .damage(
-                    Damage(FileNames.manifest, 0, "it is missing, but there are journals"))
+                    Damage(FileNames.manifest, at: 0, "it is missing, but there are journals"))
             }
         }
         return Recovery(leftovers: contents.files)
     }
 
     private static func hasMoreThanHeader(
-        _ window: consuming Window
+        _ window: consuming FileWindow
     ) throws(JournalFailure) -> Bool {
         var window = window
         var offset = Segment.headerBytes
         while offset + 8 <= window.size {
-            guard try window.load(offset, 8) else { break }
-            if window.bytes(offset, 8).integer(at: 0, as: UInt64.self) != 0 { return true }
+            guard try window.load(at: offset, count: 8) else { break }
+            if window.bytes(at: offset, count: 8).integer(at: 0, as: UInt64.self) != 0 {
+                return true
+            }
             offset += 8
         }
         return false
@@ -304,7 +316,7 @@ public struct Recovery: Sendable {
 }
 
 /// The files of a directory, by kind.
-struct Contents {
+struct DirectoryContents {
     var manifest: Manifest?
     var hasManifest = false
     var hasSnapshot = false
@@ -312,24 +324,24 @@ struct Contents {
     /// All segments and unfinished files. Other files do not belong to the journal.
     var files: [String] = []
 
-    static func read(_ disk: any Disk) throws(JournalFailure) -> Contents {
+    static func read(_ disk: any Disk) throws(JournalFailure) -> DirectoryContents {
         var contents = try list(disk)
         if contents.hasManifest { contents.manifest = try readManifest(disk) }
         return contents
     }
 
     /// Lists the files without reading them.
-    static func list(_ disk: any Disk) throws(JournalFailure) -> Contents {
-        var contents = Contents()
+    static func list(_ disk: any Disk) throws(JournalFailure) -> DirectoryContents {
+        var contents = DirectoryContents()
         do throws(DiskFailure) {
             let names = try disk.list("")
             contents.hasSnapshot = names.contains(FileNames.snapshot)
             for name in [FileNames.manifest, FileNames.snapshot] {
-                let beside = name + FileNames.besideSuffix
-                if names.contains(beside) { contents.files.append(beside) }
+                let temporary = name + FileNames.temporarySuffix
+                if names.contains(temporary) { contents.files.append(temporary) }
             }
             for name in try disk.list(FileNames.journals) {
-                guard let segment = FileNames.parse(name) else { continue }
+                guard let segment = FileNames.parseSegmentName(name) else { continue }
                 contents.segments.append(segment)
                 contents.files.append("\(FileNames.journals)/\(name)")
             }
@@ -339,12 +351,12 @@ struct Contents {
     }
 
     static func readManifest(_ disk: any Disk) throws(JournalFailure) -> Manifest {
-        let bytes = try asking { () throws(DiskFailure) in
+        let bytes = try wrappingDiskFailure { () throws(DiskFailure) in
             try disk.contents(FileNames.manifest, bytesMax: Manifest.bytesMax)
         }
-        return try judging { () throws(Damage) in
-            guard let bytes else { throw Damage(FileNames.manifest, 0, "it is far too long") }
-            return try Manifest.read(bytes)
+        return try wrappingDamage { () throws(Damage) in
+            guard let bytes else { throw Damage(FileNames.manifest, at: 0, "it is far too long") }
+            return try Manifest.decode(bytes)
         }
     }
 }

@@ -6,17 +6,17 @@ public import Keyspace
 /// reasons:
 ///
 /// - The snapshot has a newer value, or found the key deleted. The splice is then obsolete.
-/// - An uncommitted transaction last changed the value. Its records were kept (`passOver`) and are
+/// - An uncommitted transaction last changed the value. Its records were kept (`stashUncommitted`) and are
 ///   applied now: a write includes the writes that it builds on, just as when whole values are
 ///   journaled.
 /// - The record was evicted.
-/// - Otherwise something is wrong, and the result is `changed`.
+/// - Otherwise something is wrong, and the result is `baseMismatch`.
 ///
 /// It is safe because it keeps copies of the bytes, and each call that applies a record needs an
 /// `unsafe` mark.
 @safe public struct Replay {
-    @unsafe private struct Passed {
-        var record: Incoming
+    @unsafe private struct UncommittedChange {
+        var record: IncomingRecord
         var splice: ListSplice?
         var base: Stamp
         var key: [UInt8]
@@ -24,13 +24,13 @@ public import Keyspace
     }
 
     /// Records of uncommitted transactions, by key hash, in journal order.
-    private var passed: [UInt64: [Passed]] = unsafe [:]
+    private var uncommitted: [UInt64: [UncommittedChange]] = unsafe [:]
 
     public init() {}
 
     /// Keeps an uncommitted transaction's change to a value that a later splice may build on.
-    @unsafe public mutating func passOver(
-        _ record: borrowing JournalRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
+    @unsafe public mutating func stashUncommitted(
+        _ record: borrowing JournalRecord, key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64
     ) {
         let isSplice = record.kind == .spliced
@@ -39,49 +39,52 @@ public import Keyspace
         let hasParts = record.valueKind != .json || !isShortString
         let isExpired = record.isExpired(at: now) && isShortString
         guard isSplice || isUpdate && hasParts, !isExpired else { return }
-        let one = unsafe Passed(
-            record: Replay.incoming(record, key, owner, contentType),
+        let one = unsafe UncommittedChange(
+            record: Replay.makeIncoming(record, key: key, owner: owner, contentType: contentType),
             splice: isSplice ? record.splice : nil,
             base: record.base, key: Array(record.key), value: Array(record.value))
-        unsafe passed[key.hash, default: []].append(one)
+        unsafe uncommitted[key.hash, default: []].append(one)
     }
 
     /// Applies a record to the keyspace. `contentType` is this run's number for the record's
     /// content type.
-    @unsafe public mutating func take(
-        _ record: borrowing JournalRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
+    @unsafe public mutating func apply(
+        _ record: borrowing JournalRecord, key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64, into keyspace: inout Keyspace
-    ) -> Keyspace.Applied {
+    ) -> Keyspace.ApplyResult {
         if record.kind == .evicted {
-            unsafe keyspace.forget(key, upTo: record.stamp)
-            return .taken
+            unsafe keyspace.dropEvicted(key, upTo: record.stamp)
+            return .applied
         }
-        var incoming = unsafe Replay.incoming(record, key, owner, contentType)
+        var incoming = unsafe Replay.makeIncoming(
+            record, key: key, owner: owner, contentType: contentType)
         let isExpired = record.isExpired(at: now)
         // A later record may extend the expiry of any value but a short string without repeating
         // the value. So an expired one is still loaded: it is invisible, and the keyspace removes
         // it later.
-        if isExpired, record.isShortString { unsafe incoming.expire() }
+        if isExpired, record.isShortString { unsafe incoming.convertToTombstone() }
         guard record.kind == .spliced, unsafe !incoming.isTombstone else {
             return unsafe keyspace.apply(incoming, at: now, isJournaled: false)
         }
         let splice = record.splice
         var applied = unsafe keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
-        if applied == .changed, unsafe bringBack(key, to: record.base, at: now, into: &keyspace) {
+        if applied == .baseMismatch,
+            unsafe applyUncommitted(of: key, upTo: record.base, at: now, into: &keyspace)
+        {
             applied = unsafe keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
         }
-        if applied == .changed, isExpired {
-            unsafe incoming.expire()
+        if applied == .baseMismatch, isExpired {
+            unsafe incoming.convertToTombstone()
             return unsafe keyspace.apply(incoming, at: now, isJournaled: false)
         }
-        if applied == .changed, record.isOvertaken || keyspace.evicts { return .stale }
+        if applied == .baseMismatch, record.isOvertaken || keyspace.evicts { return .stale }
         return applied
     }
 
-    private static func incoming(
-        _ record: borrowing JournalRecord, _ key: Key, _ owner: Principal, _ contentType: UInt16
-    ) -> Incoming {
-        unsafe Incoming(
+    private static func makeIncoming(
+        _ record: borrowing JournalRecord, key: Key, owner: Principal, contentType: UInt16
+    ) -> IncomingRecord {
+        unsafe IncomingRecord(
             key, Value(record.valueKind, record.value, contentType: contentType),
             version: record.version,
             stamp: record.stamp, created: record.created, owner: owner,
@@ -90,28 +93,28 @@ public import Keyspace
 
     /// Applies the kept records that led to the list with this stamp, and returns whether there
     /// were any. Ignores other records of the list, which an earlier run may have abandoned.
-    private mutating func bringBack(
-        _ key: Key, to stamp: Stamp, at now: Int64, into keyspace: inout Keyspace
+    private mutating func applyUncommitted(
+        of key: Key, upTo stamp: Stamp, at now: Int64, into keyspace: inout Keyspace
     ) -> Bool {
-        guard let all = unsafe passed[key.hash] else { return false }
+        guard let all = unsafe uncommitted[key.hash] else { return false }
         var steps: [Int] = []
         var wanted = stamp
-        for place in unsafe all.indices.reversed() where unsafe all[place].record.stamp == wanted {
-            guard unsafe all[place].record.key.table == key.table,
-                unsafe all[place].key.elementsEqual(key.bytes)
+        for index in unsafe all.indices.reversed() where unsafe all[index].record.stamp == wanted {
+            guard unsafe all[index].record.key.table == key.table,
+                unsafe all[index].key.elementsEqual(key.bytes)
             else { continue }
-            steps.append(place)
-            if unsafe all[place].splice == nil { break }
-            wanted = unsafe all[place].base
+            steps.append(index)
+            if unsafe all[index].splice == nil { break }
+            wanted = unsafe all[index].base
         }
-        for place in steps.reversed() {
-            var record = unsafe all[place].record
+        for index in steps.reversed() {
+            var record = unsafe all[index].record
             unsafe record.key = key
-            unsafe all[place].value.withUnsafeBytes { bytes in
-                if var splice = unsafe all[place].splice {
+            unsafe all[index].value.withUnsafeBytes { bytes in
+                if var splice = unsafe all[index].splice {
                     unsafe splice.inserted = bytes
                     _ = unsafe keyspace.apply(
-                        record, splicing: splice, on: all[place].base, at: now)
+                        record, splicing: splice, on: all[index].base, at: now)
                 } else {
                     unsafe record.value.bytes = bytes
                     _ = unsafe keyspace.apply(record, at: now, isJournaled: false)
@@ -125,16 +128,16 @@ public import Keyspace
 extension JournalRecord {
     /// Whether this is a whole string that is journaled again whenever its expiry changes.
     fileprivate var isShortString: Bool {
-        unsafe kind == .updated && valueKind.isString && value.count < Record.roomyFrom
+        unsafe kind == .updated && valueKind.isString && value.count < Record.fullHeaderThreshold
     }
 }
 
-extension Incoming {
+extension IncomingRecord {
     /// Turns an expired record into the tombstone that the keyspace would have left.
-    fileprivate mutating func expire() {
+    fileprivate mutating func convertToTombstone() {
         unsafe value = .none
         unsafe version += 1
-        unsafe created = Record.expiry(of: stamp, atMs: expiresAt)
+        unsafe created = Record.expiryStamp(of: stamp, atMs: expiresAt)
         unsafe expiresAt = 0
         unsafe isTombstone = true
     }

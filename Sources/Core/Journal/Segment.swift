@@ -34,37 +34,37 @@ public struct Segment: Hashable, Sendable {
     }
 
     public var path: String {
-        FileNames.segment(epoch: epoch.number, shard: shard, sequence: sequence)
+        FileNames.segmentPath(epoch: epoch.number, shard: shard, sequence: sequence)
     }
 
     /// The encoded header. It is written and synced before the segment is used.
     public var header: [UInt8] {
-        var maker = ByteMaker()
-        maker.put(Segment.magic)
-        maker.put(Segment.version)
-        maker.put(UInt32(Segment.headerBytes))
-        maker.put(epoch.node.high)
-        maker.put(epoch.node.low)
-        maker.put(epoch.number)
-        maker.put(epoch.salt)
-        maker.put(UInt16(shard))
-        maker.put(UInt16(epoch.shards))
-        maker.put(sequence)
-        maker.put(bytes)
-        maker.seal()
-        return maker.bytes
+        var builder = ByteBuilder()
+        builder.put(Segment.magic)
+        builder.put(Segment.version)
+        builder.put(UInt32(Segment.headerBytes))
+        builder.put(epoch.node.high)
+        builder.put(epoch.node.low)
+        builder.put(epoch.number)
+        builder.put(epoch.salt)
+        builder.put(UInt16(shard))
+        builder.put(UInt16(epoch.shards))
+        builder.put(sequence)
+        builder.put(bytes)
+        builder.appendChecksum()
+        return builder.bytes
     }
 
     /// Parses a header without knowing which segment to expect; nil if it is damaged or of an
     /// unknown version.
     init?(reading header: [UInt8]) {
-        var taker = ByteTaker(header)
-        guard taker.take(Segment.magic), taker.take(UInt32.self) != nil,
-            taker.take(UInt32.self) != nil, let high = taker.take(UInt64.self),
-            let low = taker.take(UInt64.self), let number = taker.take(UInt64.self),
-            let salt = taker.take(UInt64.self), let shard = taker.take(UInt16.self),
-            let shards = taker.take(UInt16.self), let sequence = taker.take(UInt32.self),
-            let bytes = taker.take(UInt32.self), shards > 0, shards <= Slot.shardsMax,
+        var parser = ByteParser(header)
+        guard parser.readMagic(Segment.magic), parser.read(UInt32.self) != nil,
+            parser.read(UInt32.self) != nil, let high = parser.read(UInt64.self),
+            let low = parser.read(UInt64.self), let number = parser.read(UInt64.self),
+            let salt = parser.read(UInt64.self), let shard = parser.read(UInt16.self),
+            let shards = parser.read(UInt16.self), let sequence = parser.read(UInt32.self),
+            let bytes = parser.read(UInt32.self), shards > 0, shards <= Slot.shardsMax,
             shard < shards
         else { return nil }
         let epoch = Epoch(
@@ -75,19 +75,19 @@ public struct Segment: Hashable, Sendable {
 
     /// The seed of every frame checksum in this segment. So frames from another segment, from an
     /// earlier file, or inside a stored value never pass the check.
-    var key: UInt32 { checksum(of: header, Segment.headerBytes) }
+    var key: UInt32 { checksum(of: header, count: Segment.headerBytes) }
 
     enum HeaderVerdict: Equatable { case good, otherVersion(UInt32), bad }
 
     /// Checks that `header` belongs to this segment. The file size is stored only there, so it is
     /// adopted even from a damaged header. The frames that follow can then still be recognised.
-    mutating func judge(_ header: [UInt8]) -> HeaderVerdict {
+    mutating func validateHeader(_ header: [UInt8]) -> HeaderVerdict {
         guard header.count == Segment.headerBytes else { return .bad }
-        var end = ByteTaker(Array(header[56...]))
-        bytes = end.take(UInt32.self) ?? 0
+        var end = ByteParser(Array(header[56...]))
+        bytes = end.read(UInt32.self) ?? 0
         if header == self.header { return .good }
-        var taker = ByteTaker(header)
-        guard taker.take(Segment.magic), let version = taker.take(UInt32.self),
+        var parser = ByteParser(header)
+        guard parser.readMagic(Segment.magic), let version = parser.read(UInt32.self),
             version > 0, version != Segment.version
         else { return .bad }
         return .otherVersion(version)
@@ -118,7 +118,7 @@ struct Frame {
     var watermark: CommitPosition?
 
     static let headBytes = 24
-    /// Larger than any frame: it fits the largest value inside a transaction, with room to spare.
+    /// Larger than any frame: it fits the largest value inside a transaction, with a wide margin.
     static let bytesMax = 1 << 31
     private static let unknown = UInt32.max
     private static let lastBit: UInt32 = 1 << 31
@@ -130,20 +130,20 @@ struct Frame {
     ) {
         let distance = first &- 1 &- watermark
         unsafe base.put(UInt32(truncatingIfNeeded: bytes) | (isLast ? lastBit : 0), at: 0)
-        unsafe base.put(checksum(key, base + headBytes, bytes - headBytes), at: 4)
+        unsafe base.put(checksum(key, start: base + headBytes, count: bytes - headBytes), at: 4)
         unsafe base.put(first, at: 8)
         unsafe base.put(
             distance < UInt64(unknown) ? UInt32(truncatingIfNeeded: distance) : unknown, at: 16)
-        unsafe base.put(checksum(key, base, 20), at: 20)
+        unsafe base.put(checksum(key, start: base, count: 20), at: 20)
     }
 
     /// Parses the frame header in the first `headBytes` of `head`; nil if it is invalid.
     @inline(__always)
-    static func read(_ head: RawSpan, key: UInt32) -> Frame? {
+    static func decode(_ head: RawSpan, key: UInt32) -> Frame? {
         let opening = head.integer(at: 0, as: UInt32.self)
         let bytes = Int(opening & ~lastBit)
         guard bytes >= headBytes,
-            checksum(key, head.part(0, 20)) == head.integer(at: 20, as: UInt32.self)
+            checksum(key, head.slice(at: 0, count: 20)) == head.integer(at: 20, as: UInt32.self)
         else { return nil }
         let first = head.integer(at: 8, as: UInt64.self)
         let distance = head.integer(at: 16, as: UInt32.self)

@@ -6,15 +6,16 @@ struct SegmentReader: ~Copyable {
     let segment: Segment
     let header: Segment.HeaderVerdict
     private let key: UInt32
-    private var window: Window
+    private var window: FileWindow
     /// Where the next frame has to begin.
     private(set) var offset = Segment.headerBytes
 
     init(_ disk: any Disk, _ segment: Segment) throws(JournalFailure) {
         var segment = segment
-        var window = try Window.open(disk, segment.path)
-        let hasHeader = try window.load(0, Segment.headerBytes)
-        header = segment.judge(hasHeader ? Array(window.bytes(0, Segment.headerBytes)) : [])
+        var window = try FileWindow.open(disk, segment.path)
+        let hasHeader = try window.load(at: 0, count: Segment.headerBytes)
+        header = segment.validateHeader(
+            hasHeader ? Array(window.bytes(at: 0, count: Segment.headerBytes)) : [])
         key = segment.key
         self.segment = segment
         self.window = window
@@ -25,15 +26,15 @@ struct SegmentReader: ~Copyable {
     var missingBytes: Int { max(0, Int(segment.bytes) - window.size) }
 
     /// The head of the next frame; nil where there is none.
-    mutating func head() throws(JournalFailure) -> Frame? {
-        guard try window.load(offset, Frame.headBytes) else { return nil }
-        return Frame.read(window.bytes(offset, Frame.headBytes), key: key)
+    mutating func readFrameHead() throws(JournalFailure) -> Frame? {
+        guard try window.load(at: offset, count: Frame.headBytes) else { return nil }
+        return Frame.decode(window.bytes(at: offset, count: Frame.headBytes), key: key)
     }
 
     /// Loads the records of the frame whose header was just read; false if they are corrupt.
     /// `isChecked` means that an earlier pass has verified them.
     mutating func loadRecords(of frame: Frame, isChecked: Bool) throws(JournalFailure) -> Bool {
-        guard try window.load(offset, frame.bytes) else { return false }
+        guard try window.load(at: offset, count: frame.bytes) else { return false }
         if isChecked { return true }
         return checksum(key, records(of: frame)) == frame.sum
     }
@@ -41,13 +42,13 @@ struct SegmentReader: ~Copyable {
     /// The records that were just loaded.
     @_lifetime(borrow self)
     borrowing func records(of frame: Frame) -> RawSpan {
-        window.bytes(offset + Frame.headBytes, frame.bytes - Frame.headBytes)
+        window.bytes(at: offset + Frame.headBytes, count: frame.bytes - Frame.headBytes)
     }
 
-    mutating func step(over frame: Frame) { offset += aligned(frame.bytes) }
+    mutating func advance(past frame: Frame) { offset += alignedToEight(frame.bytes) }
 
     /// A summary of the bytes after the last good frame.
-    struct Rest {
+    struct TailSummary {
         /// The number of valid frame headers, whether or not their records are intact.
         var frames = 0
         /// The highest watermark in those headers.
@@ -57,43 +58,44 @@ struct SegmentReader: ~Copyable {
     }
 
     /// Scans the rest of the file.
-    mutating func rest() throws(JournalFailure) -> Rest {
-        var rest = Rest()
+    mutating func scanTail() throws(JournalFailure) -> TailSummary {
+        var rest = TailSummary()
         var at = offset
         while at < window.size {
-            let count = min(Window.bytes, window.size - at)
-            guard try window.load(at, count) else { break }
-            let bytes = window.bytes(at, count)
-            var place = 0
-            while place < count {
-                if count - place < 8 {
-                    for last in place..<count {
+            let count = min(FileWindow.bytes, window.size - at)
+            guard try window.load(at: at, count: count) else { break }
+            let bytes = window.bytes(at: at, count: count)
+            var position = 0
+            while position < count {
+                if count - position < 8 {
+                    for last in position..<count {
                         if bytes[last] == 0 { continue }
                         rest.bytes = at + last + 1 - offset
                     }
                     break
                 }
-                let word = bytes.integer(at: place, as: UInt64.self)
+                let word = bytes.integer(at: position, as: UInt64.self)
                 if word != 0 {
-                    rest.bytes = at + place + 8 - word.leadingZeroBitCount / 8 - offset
-                    if count - place >= Frame.headBytes,
-                        let frame = Frame.read(bytes.part(place, Frame.headBytes), key: key)
+                    rest.bytes = at + position + 8 - word.leadingZeroBitCount / 8 - offset
+                    if count - position >= Frame.headBytes,
+                        let frame = Frame.decode(
+                            bytes.slice(at: position, count: Frame.headBytes), key: key)
                     {
                         rest.frames += 1
                         rest.watermark = max(rest.watermark, frame.watermark ?? 0)
                     }
                 }
-                place += 8
+                position += 8
             }
             // A header may straddle the window's end, so the last bytes are scanned again.
-            at += count == Window.bytes ? count - Frame.headBytes : count
+            at += count == FileWindow.bytes ? count - Frame.headBytes : count
         }
         return rest
     }
 }
 
 /// Iterates over the records of a frame.
-struct RecordSteps: ~Escapable {
+struct RecordIterator: ~Escapable {
     enum Step {
         case record(JournalRecord)
         /// A transaction's end record.
@@ -116,7 +118,7 @@ struct RecordSteps: ~Escapable {
         guard left >= 8 else { return .unknown }
         let count = Int(bytes.integer(at: offset, as: UInt32.self))
         guard count >= TransactionEnd.fixedBytes, count <= left else { return .unknown }
-        let piece = bytes.part(offset, count)
+        let piece = bytes.slice(at: offset, count: count)
         offset += count
         if let record = JournalRecord.decode(piece) { return .record(record) }
         if let end = TransactionEnd.decode(piece) { return .transaction(end) }

@@ -48,51 +48,52 @@ public struct SnapshotHeader: Hashable, Sendable {
     }
 
     var bytes: [UInt8] {
-        var maker = ByteMaker()
-        maker.put(SnapshotFormat.opening)
-        maker.put(SnapshotFormat.version)
-        maker.put(UInt32(64 + starts.count * 8))
-        maker.put(epoch.node.high)
-        maker.put(epoch.node.low)
-        maker.put(epoch.number)
-        maker.put(epoch.salt)
-        maker.put(number)
-        maker.put(UInt32(starts.count))
-        for start in starts { maker.put(start) }
-        maker.seal()
-        return maker.bytes
+        var builder = ByteBuilder()
+        builder.put(SnapshotFormat.opening)
+        builder.put(SnapshotFormat.version)
+        builder.put(UInt32(64 + starts.count * 8))
+        builder.put(epoch.node.high)
+        builder.put(epoch.node.low)
+        builder.put(epoch.number)
+        builder.put(epoch.salt)
+        builder.put(number)
+        builder.put(UInt32(starts.count))
+        for start in starts { builder.put(start) }
+        builder.appendChecksum()
+        return builder.bytes
     }
 
     /// The seed of the block and footer checksums.
-    var key: UInt32 { checksum(of: bytes, bytes.count - 4) }
+    var key: UInt32 { checksum(of: bytes, count: bytes.count - 4) }
 
     /// Parses a header. `bytes` may extend past its end.
-    static func read(_ bytes: [UInt8]) throws(Damage) -> SnapshotHeader {
-        var taker = ByteTaker(bytes)
-        guard taker.take(SnapshotFormat.opening), let version = taker.take(UInt32.self) else {
-            throw Damage(FileNames.snapshot, 0, "this is not a snapshot")
+    static func decode(_ bytes: [UInt8]) throws(Damage) -> SnapshotHeader {
+        var parser = ByteParser(bytes)
+        guard parser.readMagic(SnapshotFormat.opening), let version = parser.read(UInt32.self)
+        else {
+            throw Damage(FileNames.snapshot, at: 0, "this is not a snapshot")
         }
         guard version <= SnapshotFormat.version else {
             throw Damage(FileNames.snapshot, version: version, expected: SnapshotFormat.version)
         }
-        guard let header = body(&taker), taker.takeSeal(), version > 0 else {
-            throw Damage(FileNames.snapshot, taker.offset, "its header is corrupt")
+        guard let header = decodeBody(&parser), parser.verifyChecksum(), version > 0 else {
+            throw Damage(FileNames.snapshot, at: parser.offset, "its header is corrupt")
         }
         return header
     }
 
-    private static func body(_ taker: inout ByteTaker) -> SnapshotHeader? {
-        guard let count = taker.take(UInt32.self), let high = taker.take(UInt64.self),
-            let low = taker.take(UInt64.self), let number = taker.take(UInt64.self),
-            let salt = taker.take(UInt64.self), let snapshot = taker.take(UInt64.self),
-            let shards = taker.take(UInt32.self), shards > 0, shards <= Slot.shardsMax,
+    private static func decodeBody(_ parser: inout ByteParser) -> SnapshotHeader? {
+        guard let count = parser.read(UInt32.self), let high = parser.read(UInt64.self),
+            let low = parser.read(UInt64.self), let number = parser.read(UInt64.self),
+            let salt = parser.read(UInt64.self), let snapshot = parser.read(UInt64.self),
+            let shards = parser.read(UInt32.self), shards > 0, shards <= Slot.shardsMax,
             count == 64 + shards * 8
         else { return nil }
         let epoch = Epoch(
             node: NodeID(high: high, low: low), number: number, salt: salt, shards: Int(shards))
         var header = SnapshotHeader(epoch: epoch, number: snapshot, starts: [])
         for _ in 0..<shards {
-            guard let start = taker.take(UInt64.self) else { return nil }
+            guard let start = parser.read(UInt64.self) else { return nil }
             header.starts.append(start)
         }
         return header
@@ -116,61 +117,62 @@ public struct SnapshotFooter: Hashable, Sendable {
     public internal(set) var records: UInt64 = 0
     public internal(set) var tombstones: UInt64 = 0
 
-    func bytes(at offset: Int, key: UInt32) -> [UInt8] {
-        var maker = ByteMaker()
+    func encode(at offset: Int, key: UInt32) -> [UInt8] {
+        var builder = ByteBuilder()
         for block in blocks {
-            maker.put(block.offset)
-            maker.put(block.bytes)
-            maker.put(block.rawBytes)
-            maker.put(block.records)
-            maker.put(block.shard)
-            maker.put(UInt16(0))
+            builder.put(block.offset)
+            builder.put(block.bytes)
+            builder.put(block.rawBytes)
+            builder.put(block.records)
+            builder.put(block.shard)
+            builder.put(UInt16(0))
         }
-        for end in ends { maker.put(end) }
-        maker.put(records)
-        maker.put(tombstones)
-        maker.put(UInt64(offset))
-        maker.put(UInt32(blocks.count))
-        maker.put(checksum(key, of: maker.bytes, maker.bytes.count))
-        maker.put(SnapshotFormat.closing)
-        return maker.bytes
+        for end in ends { builder.put(end) }
+        builder.put(records)
+        builder.put(tombstones)
+        builder.put(UInt64(offset))
+        builder.put(UInt32(blocks.count))
+        builder.put(checksum(key, of: builder.bytes, count: builder.bytes.count))
+        builder.put(SnapshotFormat.closing)
+        return builder.bytes
     }
 
     /// Parses the footer that begins at `offset` in a file of `size` bytes; nil if it is invalid.
-    static func read(
+    static func decode(
         _ bytes: [UInt8], at offset: Int, blocks: Int, header: SnapshotHeader
     ) -> SnapshotFooter? {
-        var taker = ByteTaker(bytes)
+        var parser = ByteParser(bytes)
         var footer = SnapshotFooter()
         footer.blocks.reserveCapacity(blocks)
-        var place = UInt64(header.bytes.count)
+        var nextOffset = UInt64(header.bytes.count)
         for _ in 0..<blocks {
-            guard let from = taker.take(UInt64.self), let count = taker.take(UInt32.self),
-                let rawBytes = taker.take(UInt32.self), let records = taker.take(UInt32.self),
-                let shard = taker.take(UInt16.self), let zero = taker.take(UInt16.self),
-                zero == 0, from == place, shard < header.starts.count,
+            guard let from = parser.read(UInt64.self), let count = parser.read(UInt32.self),
+                let rawBytes = parser.read(UInt32.self), let records = parser.read(UInt32.self),
+                let shard = parser.read(UInt16.self), let zero = parser.read(UInt16.self),
+                zero == 0, from == nextOffset, shard < header.starts.count,
                 count >= SnapshotBlock.headBytes, Int(count) <= offset - Int(from),
                 rawBytes <= SnapshotBlock.rawBytesMax, records <= SnapshotBlock.recordsMax
             else { return nil }
-            place += UInt64(count)
+            nextOffset += UInt64(count)
             footer.blocks.append(
                 Block(
                     offset: from, bytes: count, rawBytes: rawBytes, records: records,
                     shard: shard))
         }
-        guard place == offset else { return nil }
+        guard nextOffset == offset else { return nil }
         for _ in header.starts {
-            guard let end = taker.take(UInt64.self) else { return nil }
+            guard let end = parser.read(UInt64.self) else { return nil }
             footer.ends.append(end)
         }
-        guard let records = taker.take(UInt64.self), let tombstones = taker.take(UInt64.self),
-            taker.take(UInt64.self) == UInt64(offset),
-            taker.take(UInt32.self) == UInt32(blocks)
+        guard let records = parser.read(UInt64.self), let tombstones = parser.read(UInt64.self),
+            parser.read(UInt64.self) == UInt64(offset),
+            parser.read(UInt32.self) == UInt32(blocks)
         else { return nil }
         footer.records = records
         footer.tombstones = tombstones
-        let sum = checksum(header.key, of: bytes, taker.offset)
-        guard taker.take(UInt32.self) == sum, taker.take(SnapshotFormat.closing), taker.left == 0
+        let sum = checksum(header.key, of: bytes, count: parser.offset)
+        guard parser.read(UInt32.self) == sum, parser.readMagic(SnapshotFormat.closing),
+            parser.remainingBytes == 0
         else { return nil }
         return footer
     }

@@ -21,28 +21,30 @@ struct SnapshotBlockReader: ~Copyable {
     deinit { unsafe _ = ZSTD_freeDCtx(context) }
 
     /// Returns a buffer for the block's compressed bytes.
-    mutating func room(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
-        packed.need(bytes)
+    mutating func inputBuffer(bytes: Int) -> UnsafeMutableRawBufferPointer {
+        packed.ensureCapacity(bytes)
         return unsafe UnsafeMutableRawBufferPointer(start: packed.base, count: bytes)
     }
 
-    /// Passes the records of the block in `room` to `body`. Returns false if the block is corrupt,
-    /// possibly after passing some records.
-    mutating func read(
+    /// Passes the records of the block in `inputBuffer` to `body`. Returns false if the block is
+    /// corrupt, possibly after passing some records.
+    mutating func readRecords(
         _ entry: SnapshotFooter.Block, key: UInt32, withSlots: Bool = true,
         _ body: (borrowing JournalRecord) -> Void
     ) -> Bool {
         guard isIntact(entry, key: key) else { return false }
         let packedCount = Int(entry.bytes) - SnapshotBlock.headBytes
         let rawCount = Int(entry.rawBytes)
-        raw.need(rawCount)
+        raw.ensureCapacity(rawCount)
         let made = unsafe ZSTD_decompressDCtx(
             context, raw.base, rawCount, packed.base + SnapshotBlock.headBytes, packedCount)
         guard made == rawCount else { return false }
-        return decoder.decode(raw, rawCount, Int(entry.records), withSlots, values: &values, body)
+        return decoder.decode(
+            raw, size: rawCount, count: Int(entry.records), withSlots: withSlots, values: &values,
+            body)
     }
 
-    /// Whether the block in `room` has the head that `entry` describes, and a good checksum.
+    /// Whether the block in `inputBuffer` has the head that `entry` describes, and a good checksum.
     private func isIntact(_ entry: SnapshotFooter.Block, key: UInt32) -> Bool {
         let count = Int(entry.bytes)
         guard count <= packed.capacity, count >= SnapshotBlock.headBytes else { return false }
@@ -56,14 +58,15 @@ struct SnapshotBlockReader: ~Copyable {
         else { return false }
         let packedCount = count - SnapshotBlock.headBytes
         let sum = checksum(
-            checksum(key, block.part(0, 20)), block.part(SnapshotBlock.headBytes, packedCount))
+            checksum(key, block.slice(at: 0, count: 20)),
+            block.slice(at: SnapshotBlock.headBytes, count: packedCount))
         return sum == block.integer(at: 20, as: UInt32.self)
     }
 
     /// Releases the extra memory that a large value needed.
-    mutating func shrink() {
-        packed.keep(SnapshotRows.bytesTarget * 4)
-        raw.keep(SnapshotRows.bytesTarget * 4)
+    mutating func shrinkBuffers() {
+        packed.shrink(to: SnapshotRows.bytesTarget * 4)
+        raw.shrink(to: SnapshotRows.bytesTarget * 4)
     }
 
 }
@@ -84,7 +87,7 @@ struct BlockDecoder {
 
     /// `values` takes the values, if they are coded as words.
     mutating func decode(
-        _ raw: borrowing Scratch, _ size: Int, _ count: Int, _ withSlots: Bool,
+        _ raw: borrowing Scratch, size: Int, count: Int, withSlots: Bool,
         values: inout Scratch, _ body: (borrowing JournalRecord) -> Void
     ) -> Bool {
         let block = raw.bytes(size)
@@ -95,8 +98,9 @@ struct BlockDecoder {
         let created = Int(block.integer(at: 16, as: UInt32.self))
         let expires = Int(block.integer(at: 20, as: UInt32.self))
         let replicated = Int(block.integer(at: 24, as: UInt32.self))
-        var columns = Columns(start, count, tables: names.count, owners: owners.count)
-        columns.some(types: typed, created: created, expires: expires, replicated: replicated)
+        var columns = ColumnLayout(start, count, tables: names.count, owners: owners.count)
+        columns.addOptionalColumns(
+            types: typed, created: created, expires: expires, replicated: replicated)
         guard columns.keys + keyBytes <= size else { return false }
         let keysEnd = columns.keys + keyBytes
         var keyAt = columns.keys
@@ -116,29 +120,42 @@ struct BlockDecoder {
         var expiresAt = 0
         var replicatedAt = 0
         var record = JournalRecord()
-        for place in 0..<count {
-            let flags = block[columns.flags + place]
+        for row in 0..<count {
+            let flags = block[columns.flags + row]
             guard flags & ~SnapshotBlock.Flag.all == 0 else { return false }
             record.kind = flags & SnapshotBlock.Flag.tombstone != 0 ? .deleted : .updated
-            let table = columns.table == 0 ? 0 : Int(gather(block, columns.table, count, place, 2))
-            let owner = columns.owner == 0 ? 0 : Int(gather(block, columns.owner, count, place, 2))
+            let table =
+                columns.table == 0
+                ? 0
+                : Int(
+                    readFromBytePlanes(block, in: columns.table, count: count, row: row, width: 2))
+            let owner =
+                columns.owner == 0
+                ? 0
+                : Int(
+                    readFromBytePlanes(block, in: columns.owner, count: count, row: row, width: 2))
             guard table < names.count, owner < owners.count else { return false }
             record.space = names[table].space
             unsafe record.table = block.extracting(names[table].text).unsafeBuffer
             record.owner = owners[owner]
-            record.stamp = Stamp(rawValue: gather(block, columns.stamp, count, place, 8))
-            record.version = gather(block, columns.version, count, place, 6)
+            record.stamp = Stamp(
+                rawValue: readFromBytePlanes(
+                    block, in: columns.stamp, count: count, row: row, width: 8))
+            record.version = readFromBytePlanes(
+                block, in: columns.version, count: count, row: row, width: 6)
             record.created = record.stamp
             record.expiresAt = 0
             record.term = 0
             record.index = 0
-            let keyCount = Int(gather(block, columns.keyCount, count, place, 2))
-            let valueCount = Int(gather(block, columns.valueCount, count, place, 4))
+            let keyCount = Int(
+                readFromBytePlanes(block, in: columns.keyCount, count: count, row: row, width: 2))
+            let valueCount = Int(
+                readFromBytePlanes(block, in: columns.valueCount, count: count, row: row, width: 4))
             guard keyAt + keyCount <= keysEnd, valueAt + valueCount <= valuesEnd,
                 keyCount <= Key.bytesMax
             else { return false }
-            unsafe record.key = block.part(keyAt, keyCount).unsafeBuffer
-            unsafe record.value = allValues.part(valueAt, valueCount).unsafeBuffer
+            unsafe record.key = block.slice(at: keyAt, count: keyCount).unsafeBuffer
+            unsafe record.value = allValues.slice(at: valueAt, count: valueCount).unsafeBuffer
             var kind = flags & SnapshotBlock.Flag.kinds
             if kind == SnapshotBlock.Flag.kinds, valueCount > 0 { kind = allValues[valueAt] & 15 }
             guard let kind = ValueKind(rawValue: kind) else { return false }
@@ -147,7 +164,9 @@ struct BlockDecoder {
             valueAt += valueCount
             if flags & SnapshotBlock.Flag.contentType != 0 {
                 guard typeAt < typed else { return false }
-                let type = Int(gather(block, columns.type, typed, typeAt, 2))
+                let type = Int(
+                    readFromBytePlanes(block, in: columns.type, count: typed, row: typeAt, width: 2)
+                )
                 guard type < types.count else { return false }
                 unsafe record.contentType = block.extracting(types[type].text).unsafeBuffer
                 typeAt += 1
@@ -156,24 +175,28 @@ struct BlockDecoder {
             }
             if flags & SnapshotBlock.Flag.created != 0 {
                 guard createdAt < created else { return false }
-                let age = gather(block, columns.created, created, createdAt, 8)
+                let age = readFromBytePlanes(
+                    block, in: columns.created, count: created, row: createdAt, width: 8)
                 record.created = Stamp(rawValue: record.stamp.rawValue &- age)
                 createdAt += 1
             }
             if flags & SnapshotBlock.Flag.expires != 0 {
                 guard expiresAt < expires else { return false }
                 record.expiresAt = Int64(
-                    bitPattern: gather(block, columns.expires, expires, expiresAt, 8))
+                    bitPattern: readFromBytePlanes(
+                        block, in: columns.expires, count: expires, row: expiresAt, width: 8))
                 expiresAt += 1
             }
             if flags & SnapshotBlock.Flag.replicated != 0 {
                 guard replicatedAt < replicated else { return false }
-                record.term = gather(block, columns.term, replicated, replicatedAt, 8)
-                record.index = gather(block, columns.index, replicated, replicatedAt, 8)
+                record.term = readFromBytePlanes(
+                    block, in: columns.term, count: replicated, row: replicatedAt, width: 8)
+                record.index = readFromBytePlanes(
+                    block, in: columns.index, count: replicated, row: replicatedAt, width: 8)
                 replicatedAt += 1
             }
             if withSlots {
-                record.slot = unsafe Slot.of(record.key.bytes, offset: names[table].offset)
+                record.slot = unsafe Slot.forKey(record.key.bytes, offset: names[table].offset)
             }
             body(record)
         }
@@ -183,14 +206,16 @@ struct BlockDecoder {
     /// Decodes values that are coded as words into `values`. Returns their bytes, or nil if they are
     /// corrupt.
     private static func decodeWords(
-        _ block: RawSpan, from start: Int, _ columns: Columns, into values: inout Scratch
+        _ block: RawSpan, from start: Int, _ columns: ColumnLayout, into values: inout Scratch
     ) -> Int? {
         var bytes = 0
-        for place in 0..<columns.count {
-            bytes += Int(gather(block, columns.valueCount, columns.count, place, 4))
+        for row in 0..<columns.count {
+            bytes += Int(
+                readFromBytePlanes(
+                    block, in: columns.valueCount, count: columns.count, row: row, width: 4))
         }
         guard bytes <= WordCoding.bytesMax else { return nil }
-        values.need(bytes)
+        values.ensureCapacity(bytes)
         let isWhole = unsafe WordCoding.decode(
             block.extracting(droppingFirst: start), into: values.base, size: bytes)
         return isWhole ? bytes : nil
@@ -214,22 +239,22 @@ struct BlockDecoder {
         let ownersAt = typesAt + typeCount * 2
         var at = ownersAt + ownerCount * 16
         guard at <= size else { return nil }
-        for place in 0..<tableCount {
-            let space = Space(rawValue: block.integer(at: tablesAt + place * 9, as: UInt64.self))
-            let count = Int(block[tablesAt + place * 9 + 8])
+        for index in 0..<tableCount {
+            let space = Space(rawValue: block.integer(at: tablesAt + index * 9, as: UInt64.self))
+            let count = Int(block[tablesAt + index * 9 + 8])
             guard at + count <= size, count <= Tables.nameBytesMax else { return nil }
-            let offset = Slot.offset(space, table: block.part(at, count))
+            let offset = Slot.offset(space, table: block.slice(at: at, count: count))
             names.append(Name(space: space, offset: offset, text: at..<at + count))
             at += count
         }
-        for place in 0..<typeCount {
-            let count = Int(block.integer(at: typesAt + place * 2, as: UInt16.self))
+        for index in 0..<typeCount {
+            let count = Int(block.integer(at: typesAt + index * 2, as: UInt16.self))
             guard at + count <= size else { return nil }
             types.append(Name(text: at..<at + count))
             at += count
         }
-        for place in 0..<ownerCount {
-            let owner = ownersAt + place * 16
+        for index in 0..<ownerCount {
+            let owner = ownersAt + index * 16
             owners.append(
                 OwnerID(
                     high: block.integer(at: owner, as: UInt64.self),
@@ -241,11 +266,11 @@ struct BlockDecoder {
 
 /// Reads a number of `width` bytes out of a column's planes.
 @inline(__always)
-private func gather(
-    _ block: RawSpan, _ column: Int, _ count: Int, _ place: Int, _ width: Int
+private func readFromBytePlanes(
+    _ block: RawSpan, in column: Int, count: Int, row: Int, width: Int
 ) -> UInt64 {
     var value: UInt64 = 0
-    var at = column + place
+    var at = column + row
     for plane in 0..<width {
         value |= UInt64(block[at]) << UInt64(plane * 8)
         at += count

@@ -9,7 +9,7 @@ public import Keyspace
 /// try file.finish(ends: …)                       // each journal's position now, after all walks
 /// …                                              // every journal is synced up to its end
 /// try file.publish()                             // storage.db
-/// try manifest.covered(by: file, …).write(disk)  // then older segments may go
+/// try manifest.covered(by: file, …).write(to: disk)  // then older segments may go
 /// ```
 ///
 /// `starts` and `ends` are taken while no transaction over shards is under way, so that the
@@ -23,19 +23,19 @@ public final class SnapshotFile: @unchecked Sendable {
     private let disk: any Disk
     private let file: DiskFile
     private let key: UInt32
-    private var maker = SnapshotBlockMaker()
+    private var encoder = SnapshotBlockEncoder()
     private var isOpen = true
 
     public init(_ disk: any Disk, _ header: SnapshotHeader) throws(DiskFailure) {
         invariant(
             header.starts.count == header.epoch.shards, "a snapshot's starts are not its shards'")
-        try? disk.remove(FileNames.snapshotBeside)
+        try? disk.remove(FileNames.temporarySnapshot)
         self.disk = disk
         self.header = header
         key = header.key
         let opening = header.bytes
         bytes = opening.count
-        file = try disk.create(FileNames.snapshotBeside)
+        file = try disk.create(FileNames.temporarySnapshot)
         do throws(DiskFailure) { try disk.write(file, opening) } catch {
             disk.close(file)
             throw error
@@ -45,16 +45,16 @@ public final class SnapshotFile: @unchecked Sendable {
     deinit { if isOpen { disk.close(file) } }
 
     /// Packs rows into a block and writes it. The rows are empty afterwards.
-    public func add(_ rows: SnapshotRows) throws(DiskFailure) {
+    public func writeBlock(_ rows: SnapshotRows) throws(DiskFailure) {
         defer { rows.clear() }
         if rows.isEmpty { return }
-        let block = unsafe maker.make(rows, key: key, at: UInt64(bytes))
+        let block = unsafe encoder.encode(rows, key: key, at: UInt64(bytes))
         unsafe try disk.write(file, at: bytes, block.bytes)
         bytes += unsafe block.bytes.count
         unsafe footer.blocks.append(block.entry)
         footer.records += UInt64(rows.records - rows.tombstones)
         footer.tombstones += UInt64(rows.tombstones)
-        maker.shrink()
+        encoder.shrinkBuffers()
     }
 
     /// Completes and syncs the file. It takes effect only with `publish`.
@@ -63,7 +63,7 @@ public final class SnapshotFile: @unchecked Sendable {
             zip(header.starts, ends).allSatisfy { $0 <= $1 } && ends.count == header.starts.count,
             "a snapshot ends before it begins")
         footer.ends = ends
-        let closing = footer.bytes(at: bytes, key: key)
+        let closing = footer.encode(at: bytes, key: key)
         try disk.write(file, closing, at: bytes)
         bytes += closing.count
         try disk.sync(file)
@@ -75,14 +75,14 @@ public final class SnapshotFile: @unchecked Sendable {
     /// `ends`.
     public func publish() throws(DiskFailure) {
         invariant(!isOpen, "a snapshot was published before it was finished")
-        try disk.rename(FileNames.snapshotBeside, to: FileNames.snapshot)
+        try disk.rename(FileNames.temporarySnapshot, to: FileNames.snapshot)
         try disk.syncDirectory("")
     }
 
     public func abandon() {
         if isOpen { disk.close(file) }
         isOpen = false
-        try? disk.remove(FileNames.snapshotBeside)
+        try? disk.remove(FileNames.temporarySnapshot)
     }
 }
 
@@ -90,7 +90,7 @@ extension Manifest {
     /// The manifest after a snapshot of the running epoch is published. Earlier runs are no longer
     /// needed, nor are this run's segments before `firstSegments`: for each shard, the segment that
     /// was open when `starts` was taken.
-    public func covered(by header: SnapshotHeader, firstSegments: [UInt32]) -> Manifest {
+    public func afterSnapshot(_ header: SnapshotHeader, firstSegments: [UInt32]) -> Manifest {
         let journals = zip(header.starts, firstSegments).map {
             Extent(start: $0, end: nil, firstSegment: $1)
         }
@@ -101,9 +101,9 @@ extension Manifest {
 
     /// Lists the journal files that are obsolete once this manifest is written. Their removal may fail
     /// and needs no sync: the next start removes any that remain.
-    public func unneeded(_ disk: any Disk) throws(DiskFailure) -> [String] {
+    public func obsoleteFiles(on disk: any Disk) throws(DiskFailure) -> [String] {
         try disk.list(FileNames.journals).filter { name in
-            guard let segment = FileNames.parse(name) else { return false }
+            guard let segment = FileNames.parseSegmentName(name) else { return false }
             guard let run = runs.first(where: { $0.number == segment.epoch }),
                 segment.shard < run.journals.count
             else { return segment.epoch < runs.last?.number ?? 0 }

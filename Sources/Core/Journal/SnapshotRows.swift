@@ -66,8 +66,8 @@ public final class SnapshotRows: @unchecked Sendable {
     }
 
     /// Calls `body` for each row, in order.
-    @unsafe func each(_ body: (borrowing JournalRecord) -> Void) {
-        var steps = unsafe RecordSteps(RawSpan(unsafeBuffer: .init(start: bytes, count: fill)))
+    @unsafe func forEach(_ body: (borrowing JournalRecord) -> Void) {
+        var steps = unsafe RecordIterator(RawSpan(unsafeBuffer: .init(start: bytes, count: fill)))
         while case .record(let record) = steps.next() { body(record) }
     }
 }

@@ -43,9 +43,11 @@ public struct TransactionEnd: Hashable, Sendable {
     public static let fixedBytes = 24
     private static let participantBytes = 16
 
-    public static func bytes(others count: Int) -> Int { fixedBytes + count * participantBytes }
+    public static func encodedBytes(otherParticipants count: Int) -> Int {
+        fixedBytes + count * participantBytes
+    }
 
-    var encodedBytes: Int { TransactionEnd.bytes(others: others.count) }
+    var encodedBytes: Int { TransactionEnd.encodedBytes(otherParticipants: others.count) }
 
     func encode(at base: UnsafeMutableRawPointer) {
         unsafe base.put(UInt32(encodedBytes), at: 0)
@@ -72,8 +74,8 @@ public struct TransactionEnd: Hashable, Sendable {
         guard bytes.count == fixedBytes + count * participantBytes else { return nil }
         var end = TransactionEnd(id: bytes.integer(at: 8, as: UInt64.self))
         end.others.reserveCapacity(count)
-        for place in 0..<count {
-            let offset = fixedBytes + place * participantBytes
+        for index in 0..<count {
+            let offset = fixedBytes + index * participantBytes
             let shard = bytes.integer(at: offset + 8, as: UInt64.self)
             guard shard < UInt64(Slot.shardsMax) else { return nil }
             end.others.append(
@@ -92,12 +94,12 @@ struct TransactionsSeen: Sendable {
     /// then each participant's shard and last position.
     private var ended: [UInt64] = []
 
-    mutating func note(_ record: borrowing JournalRecord) {
+    mutating func add(_ record: borrowing JournalRecord) {
         guard record.transaction != 0, record.transaction != begun.last else { return }
         begun.append(record.transaction)
     }
 
-    mutating func note(_ end: TransactionEnd) {
+    mutating func add(_ end: TransactionEnd) {
         ended.append(end.id)
         ended.append(UInt64(end.others.count))
         for other in end.others {
@@ -107,17 +109,17 @@ struct TransactionsSeen: Sendable {
     }
 
     /// The transactions that ended in this journal and have all their parts.
-    private func whole(_ reaches: (Int, CommitPosition) -> Bool) -> [UInt64] {
+    private func completeTransactions(_ reaches: (Int, CommitPosition) -> Bool) -> [UInt64] {
         var whole: [UInt64] = []
-        var place = 0
-        while place < ended.count {
-            let id = ended[place]
-            let count = Int(ended[place + 1])
-            place += 2
+        var index = 0
+        while index < ended.count {
+            let id = ended[index]
+            let count = Int(ended[index + 1])
+            index += 2
             var isWhole = true
             for _ in 0..<count {
-                isWhole = reaches(Int(ended[place]), ended[place + 1]) && isWhole
-                place += 2
+                isWhole = reaches(Int(ended[index]), ended[index + 1]) && isWhole
+                index += 2
             }
             if isWhole { whole.append(id) }
         }
@@ -126,22 +128,22 @@ struct TransactionsSeen: Sendable {
 
     /// The epoch's transactions that lack some records or their end record. There are few: only
     /// those in flight when the run ended.
-    static func undone(_ verdicts: [JournalSource.Verdict]) -> Set<UInt64> {
+    static func incompleteTransactions(_ verdicts: [JournalSource.Verdict]) -> Set<UInt64> {
         var whole: [UInt64] = []
         for verdict in verdicts {
-            whole += verdict.transactions.whole { shard, last in
+            whole += verdict.transactions.completeTransactions { shard, last in
                 shard < verdicts.count && verdicts[shard].last >= last
             }
         }
         whole.sort()
-        var undone: Set<UInt64> = []
+        var incomplete: Set<UInt64> = []
         for verdict in verdicts {
             var next = 0
             for id in verdict.transactions.begun.sorted() {
                 while next < whole.count, whole[next] < id { next += 1 }
-                if next == whole.count || whole[next] != id { undone.insert(id) }
+                if next == whole.count || whole[next] != id { incomplete.insert(id) }
             }
         }
-        return undone
+        return incomplete
     }
 }

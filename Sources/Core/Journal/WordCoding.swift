@@ -23,7 +23,7 @@ struct WordCoding: ~Copyable {
     fileprivate static let wordBytesMax = 32
     /// Rarer words cost more in the list than they save.
     private static let countMin: UInt32 = 4
-    private static let placesMax = 1 << 14
+    private static let slotsMax = 1 << 14
     /// The size of the sample that decides whether the input is text.
     private static let sampleBytes = 32 << 10
 
@@ -35,7 +35,7 @@ struct WordCoding: ~Copyable {
         var number: UInt16 = 0
     }
 
-    private var places = [Word](repeating: Word(), count: WordCoding.placesMax)
+    private var slots = [Word](repeating: Word(), count: WordCoding.slotsMax)
     private var used: [Int] = []
 
     @inline(__always)
@@ -43,8 +43,8 @@ struct WordCoding: ~Copyable {
 
     /// Returns the end of the word that begins at this letter.
     @inline(__always)
-    private static func end(
-        _ text: RawSpan, _ from: Int, _ size: Int, _ hash: inout UInt64
+    private static func wordEnd(
+        in text: RawSpan, from: Int, size: Int, hash: inout UInt64
     ) -> Int {
         var at = from
         let last = min(size, from + wordBytesMax - 1)
@@ -63,37 +63,38 @@ struct WordCoding: ~Copyable {
 
     /// The word's slot in the hash table, or a free slot; -1 after too many collisions.
     @inline(__always)
-    private func place(_ text: RawSpan, _ from: Int, _ count: Int, _ hash: UInt64) -> Int {
-        var place = Int(hash >> 40) & (WordCoding.placesMax - 1)
+    private func findSlot(in text: RawSpan, from: Int, count: Int, hash: UInt64) -> Int {
+        var slot = Int(hash >> 40) & (WordCoding.slotsMax - 1)
         for _ in 0..<32 {
-            let word = places[place]
-            if word.count == 0 { return place }
+            let word = slots[slot]
+            if word.count == 0 { return slot }
             if Int(word.bytes) == count,
-                text.part(Int(word.offset), count).equals(text.part(from, count))
+                text.slice(at: Int(word.offset), count: count).equals(
+                    text.slice(at: from, count: count))
             {
-                return place
+                return slot
             }
-            place = (place + 1) & (WordCoding.placesMax - 1)
+            slot = (slot + 1) & (WordCoding.slotsMax - 1)
         }
         return -1
     }
 
-    mutating func code(_ input: borrowing Scratch, _ range: Range<Int>, into room: inout Scratch)
+    mutating func encode(_ input: borrowing Scratch, range: Range<Int>, into output: inout Scratch)
         -> Int?
     {
-        code(input.bytes(range.upperBound).extracting(range), into: &room)
+        encode(input.bytes(range.upperBound).extracting(range), into: &output)
     }
 
-    /// Codes `text` into `room`; nil when that saves less than an eighth of it.
-    mutating func code(_ text: RawSpan, into room: inout Scratch) -> Int? {
+    /// Codes `text` into `output`; nil when that saves less than an eighth of it.
+    mutating func encode(_ text: RawSpan, into output: inout Scratch) -> Int? {
         let size = text.count
-        for place in used { places[place] = Word() }
+        for slot in used { slots[slot] = Word() }
         used.removeAll(keepingCapacity: true)
         var at = 0
         var sampleEnd = WordCoding.sampleBytes
         while at < size {
             if at >= sampleEnd {
-                guard isWorthIt(for: at) else { return nil }
+                guard sampleSavesEnough(for: at) else { return nil }
                 sampleEnd = size
             }
             guard WordCoding.isLetter(text[at]) else {
@@ -101,55 +102,55 @@ struct WordCoding: ~Copyable {
                 continue
             }
             var hash: UInt64 = 0
-            let end = WordCoding.end(text, at, size, &hash)
-            if end - at >= 2, used.count < WordCoding.placesMax / 2 {
-                let place = place(text, at, end - at, hash)
-                if place >= 0 {
-                    if places[place].count == 0 {
-                        places[place].offset = UInt32(at)
-                        places[place].bytes = UInt16(end - at)
-                        used.append(place)
+            let end = WordCoding.wordEnd(in: text, from: at, size: size, hash: &hash)
+            if end - at >= 2, used.count < WordCoding.slotsMax / 2 {
+                let slot = findSlot(in: text, from: at, count: end - at, hash: hash)
+                if slot >= 0 {
+                    if slots[slot].count == 0 {
+                        slots[slot].offset = UInt32(at)
+                        slots[slot].bytes = UInt16(end - at)
+                        used.append(slot)
                     }
-                    places[place].count += 1
+                    slots[slot].count += 1
                 }
             }
             at = end
         }
-        return write(text, into: &room)
+        return writeCoded(text, into: &output)
     }
 
     /// Whether the sample promises at least half of the required saving.
-    private func isWorthIt(for bytes: Int) -> Bool {
+    private func sampleSavesEnough(for bytes: Int) -> Bool {
         var saved = 0
-        for place in used {
-            let word = places[place]
+        for slot in used {
+            let word = slots[slot]
             guard word.count >= WordCoding.countMin else { continue }
             saved += Int(word.count) * (Int(word.bytes) - 2)
         }
         return saved >= bytes / 16
     }
 
-    private mutating func write(_ text: RawSpan, into room: inout Scratch) -> Int? {
+    private mutating func writeCoded(_ text: RawSpan, into output: inout Scratch) -> Int? {
         let size = text.count
-        var listed = used.filter { places[$0].count >= WordCoding.countMin }
+        var listed = used.filter { slots[$0].count >= WordCoding.countMin }
         // The order must not depend on chance: the same rows make the same block.
         listed.sort {
-            let one = places[$0]
-            let other = places[$1]
+            let one = slots[$0]
+            let other = slots[$1]
             return one.count != other.count ? one.count > other.count : one.offset < other.offset
         }
         if listed.count > WordCoding.wordsMax {
             listed.removeLast(listed.count - WordCoding.wordsMax)
         }
         // In the worst case, each input byte takes two coded bytes.
-        room.need(2 + listed.count * (1 + WordCoding.wordBytesMax) + 4 + size * 2)
-        room.put(UInt16(listed.count), at: 0)
+        output.ensureCapacity(2 + listed.count * (1 + WordCoding.wordBytesMax) + 4 + size * 2)
+        output.put(UInt16(listed.count), at: 0)
         var to = 2 + listed.count
-        for (number, place) in listed.enumerated() {
-            places[place].number = UInt16(number + 1)
-            let count = Int(places[place].bytes)
-            room.put(UInt8(count), at: 2 + number)
-            room.put(text.part(Int(places[place].offset), count), at: to)
+        for (number, slot) in listed.enumerated() {
+            slots[slot].number = UInt16(number + 1)
+            let count = Int(slots[slot].bytes)
+            output.put(UInt8(count), at: 2 + number)
+            output.put(text.slice(at: Int(slots[slot].offset), count: count), at: to)
             to += count
         }
         let countAt = to
@@ -159,33 +160,34 @@ struct WordCoding: ~Copyable {
             let byte = text[at]
             if WordCoding.isLetter(byte) {
                 var hash: UInt64 = 0
-                let end = WordCoding.end(text, at, size, &hash)
-                let place = end - at >= 2 ? place(text, at, end - at, hash) : -1
-                let number = place < 0 ? 0 : Int(places[place].number)
+                let end = WordCoding.wordEnd(in: text, from: at, size: size, hash: &hash)
+                let slot =
+                    end - at >= 2 ? findSlot(in: text, from: at, count: end - at, hash: hash) : -1
+                let number = slot < 0 ? 0 : Int(slots[slot].number)
                 if number == 0 {
-                    room.put(text.part(at, end - at), at: to)
+                    output.put(text.slice(at: at, count: end - at), at: to)
                     to += end - at
                 } else if number <= WordCoding.shortWords {
-                    room.put(UInt8(0x80 + number - 1), at: to)
+                    output.put(UInt8(0x80 + number - 1), at: to)
                     to += 1
                 } else {
                     let rest = number - 1 - WordCoding.shortWords
-                    room.put(UInt8(0xE0 + rest / 256), at: to)
-                    room.put(UInt8(rest % 256), at: to + 1)
+                    output.put(UInt8(0xE0 + rest / 256), at: to)
+                    output.put(UInt8(rest % 256), at: to + 1)
                     to += 2
                 }
                 at = end
             } else {
                 if byte >= 0x80 {
-                    room.put(UInt8(0xFF), at: to)
+                    output.put(UInt8(0xFF), at: to)
                     to += 1
                 }
-                room.put(byte, at: to)
+                output.put(byte, at: to)
                 to += 1
                 at += 1
             }
         }
-        room.put(UInt32(to - countAt - 4), at: countAt)
+        output.put(UInt32(to - countAt - 4), at: countAt)
         return to < size - size / 8 ? to : nil
     }
 
@@ -208,22 +210,23 @@ struct WordCoding: ~Copyable {
         guard codesAt <= coded.count,
             Int(coded.integer(at: codesAt - 4, as: UInt32.self)) == coded.count - codesAt
         else { return false }
-        let room = unsafe Meanings.bytes + textBytes + wordBytesMax
-        return unsafe withUnsafeTemporaryAllocation(byteCount: room, alignment: 16) { room in
-            let meanings = unsafe Meanings(
-                room.baseAddress.unsafelyUnwrapped, coded.part(2, words),
-                coded.part(textAt, textBytes))
+        let tableBytes = unsafe DecodingTable.bytes + textBytes + wordBytesMax
+        return unsafe withUnsafeTemporaryAllocation(byteCount: tableBytes, alignment: 16) {
+            memory in
+            let table = unsafe DecodingTable(
+                in: memory.baseAddress.unsafelyUnwrapped, counts: coded.slice(at: 2, count: words),
+                wordTexts: coded.slice(at: textAt, count: textBytes))
             var at = codesAt
             var to = 0
-            return unsafe meanings.decodeMost(coded, &at, into: out, size, &to)
-                && meanings.decodeRest(coded, at, into: out, size, to)
+            return unsafe table.decodeFast(coded, at: &at, into: out, size: size, written: &to)
+                && table.decodeRemainder(coded, from: at, into: out, size: size, written: to)
         }
     }
 }
 
 /// The decoding table. Literal bytes and words are looked up in the same way.
 @unsafe
-private struct Meanings {
+private struct DecodingTable {
     /// One-byte codes are indexed by their byte. Two-byte codes start at this index.
     private static let longFrom = 256
     private static let firstOfLong = 0xE0
@@ -234,60 +237,61 @@ private struct Meanings {
 
     /// For each code, the offset of its text, with the length in the lowest byte. Zero for an
     /// invalid code.
-    private let places: UnsafeMutablePointer<UInt32>
+    private let entries: UnsafeMutablePointer<UInt32>
     private let text: UnsafeRawPointer
 
-    init(_ room: UnsafeMutableRawPointer, _ counts: RawSpan, _ wordTexts: RawSpan) {
-        unsafe places = room.bindMemory(to: UInt32.self, capacity: Meanings.count)
-        unsafe text = UnsafeRawPointer(room + Meanings.textAt)
-        unsafe places.initialize(repeating: 0, count: Meanings.count)
-        let escaped = unsafe Meanings.count - 256
+    init(in memory: UnsafeMutableRawPointer, counts: RawSpan, wordTexts: RawSpan) {
+        unsafe entries = memory.bindMemory(to: UInt32.self, capacity: DecodingTable.count)
+        unsafe text = UnsafeRawPointer(memory + DecodingTable.textAt)
+        unsafe entries.initialize(repeating: 0, count: DecodingTable.count)
+        let escaped = unsafe DecodingTable.count - 256
         for byte in 0..<256 {
-            unsafe room.put(UInt8(byte), at: Meanings.textAt + byte)
-            let place = UInt32(byte << 8 | 1)
-            if byte < 0x80 { unsafe places[byte] = place }
-            unsafe places[escaped + byte] = place
+            unsafe memory.put(UInt8(byte), at: DecodingTable.textAt + byte)
+            let entry = UInt32(byte << 8 | 1)
+            if byte < 0x80 { unsafe entries[byte] = entry }
+            unsafe entries[escaped + byte] = entry
         }
-        unsafe room.put(wordTexts.unsafeBuffer, at: Meanings.bytes)
+        unsafe memory.put(wordTexts.unsafeBuffer, at: DecodingTable.bytes)
         var from = 256
         for word in 0..<counts.count {
             let code =
                 unsafe word < WordCoding.shortWords
-                ? 0x80 + word : Meanings.longFrom + word - WordCoding.shortWords
+                ? 0x80 + word : DecodingTable.longFrom + word - WordCoding.shortWords
             let count = Int(counts[word])
-            unsafe places[code] = UInt32(from << 8 | count)
+            unsafe entries[code] = UInt32(from << 8 | count)
             from += count
         }
     }
 
-    /// The fast path, used while there is room to copy past a word's end. It copies a word without
+    /// The fast path, used while there is space to copy past a word's end. It copies a word without
     /// a loop or a call, and takes four codes from each eight-byte load: words are short, and there
     /// are millions. Returns false for an invalid code.
-    func decodeMost(
-        _ coded: RawSpan, _ at: inout Int, into out: UnsafeMutableRawPointer,
-        _ size: Int, _ to: inout Int
+    func decodeFast(
+        _ coded: RawSpan, at: inout Int, into out: UnsafeMutableRawPointer,
+        size: Int, written to: inout Int
     ) -> Bool {
         let codes = 4
         let atMax = coded.count - 8
         let toMax = size - codes * 32
-        var place = at
+        var offset = at
         var made = to
         // Becomes negative once a code has length zero.
         var lengths = 0
-        while place <= atMax, made <= toMax {
-            var bits = coded.integer(at: place, as: UInt64.self)
-            var taken = 0
+        while offset <= atMax, made <= toMax {
+            var bits = coded.integer(at: offset, as: UInt64.self)
+            var consumedBits = 0
             for _ in 0..<codes {
                 let byte = Int(truncatingIfNeeded: bits & 0xFF)
                 let next = Int(truncatingIfNeeded: bits >> 8 & 0xFF)
                 // Branch-free, because short and long codes alternate unpredictably.
-                let isLong = unsafe (byte &+ 256 &- Meanings.firstOfLong) &>> 8
+                let isLong = unsafe (byte &+ 256 &- DecodingTable.firstOfLong) &>> 8
                 let more =
-                    unsafe Meanings.longFrom &- Meanings.firstOfLong &* 256 &+ byte &* 255 &+ next
-                let meaning = unsafe Int(places[byte &+ (more & (0 &- isLong))])
+                    unsafe DecodingTable.longFrom &- DecodingTable.firstOfLong &* 256 &+ byte &* 255
+                    &+ next
+                let meaning = unsafe Int(entries[byte &+ (more & (0 &- isLong))])
                 let width = 8 &<< isLong
                 bits &>>= UInt64(truncatingIfNeeded: width)
-                taken &+= width
+                consumedBits &+= width
                 let from = meaning &>> 8
                 let count = meaning & 0xFF
                 let word = unsafe text.loadUnaligned(fromByteOffset: from, as: SIMD32<UInt8>.self)
@@ -295,28 +299,30 @@ private struct Meanings {
                 lengths |= count &- 1
                 made &+= count
             }
-            place &+= taken &>> 3
+            offset &+= consumedBits &>> 3
         }
-        at = place
+        at = offset
         to = made
         return lengths >= 0
     }
 
-    func decodeRest(
-        _ coded: RawSpan, _ start: Int, into out: UnsafeMutableRawPointer, _ size: Int, _ done: Int
+    func decodeRemainder(
+        _ coded: RawSpan, from start: Int, into out: UnsafeMutableRawPointer, size: Int,
+        written done: Int
     ) -> Bool {
         var at = start
         var to = done
         while at < coded.count {
             var code = Int(coded[at])
             at += 1
-            if unsafe code >= Meanings.firstOfLong {
+            if unsafe code >= DecodingTable.firstOfLong {
                 guard at < coded.count else { return false }
                 let next = Int(coded[at])
-                code = unsafe Meanings.longFrom + (code - Meanings.firstOfLong) * 256 + next
+                code =
+                    unsafe DecodingTable.longFrom + (code - DecodingTable.firstOfLong) * 256 + next
                 at += 1
             }
-            let meaning = unsafe Int(places[code])
+            let meaning = unsafe Int(entries[code])
             let count = meaning & 0xFF
             guard count > 0, to + count <= size else { return false }
             unsafe out.put(UnsafeRawBufferPointer(start: text + meaning >> 8, count: count), at: to)

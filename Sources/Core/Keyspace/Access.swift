@@ -64,7 +64,7 @@ public struct Caller: Hashable, Sendable, BitwiseCopyable {
 
     /// `Principal.postgres` or `Principal.pusher` at work. No rule binds it, and a record that it
     /// puts becomes its own.
-    public static func node(_ part: Principal) -> Caller {
+    public static func nodeComponent(_ part: Principal) -> Caller {
         Caller(part, [.admin, .ownerless, .backend, .sparesReserve])
     }
 
@@ -147,7 +147,8 @@ public enum WriteRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
 public struct TableRules: Hashable, Sendable, BitwiseCopyable {
     public var read: ReadRule
     public var write: WriteRule
-    /// The admin set `read` explicitly for this table, so it also covers what `unlisted` hides.
+    /// The admin set `read` explicitly for this table, so it also covers the records that are
+    /// otherwise hidden. See `readableHiddenOwners`.
     public var isReadSet: Bool
     /// With `ReadRule.channels`: the rule that the admin has set. It opens only public channels.
     public var channelRule: ReadRule?
@@ -167,55 +168,57 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
 
     /// The owners whose records the caller may read.
     @inlinable @inline(__always)
-    public func reading(_ caller: Caller) -> OwnerSet {
-        if read == .open { return OwnerSet.owned.union(unlisted(caller)) }
-        return readingClosed(caller)
+    public func readableOwners(for caller: Caller) -> OwnerSet {
+        if read == .open { return OwnerSet.owned.union(readableHiddenOwners(for: caller)) }
+        return readableOwnersIfNotOpen(for: caller)
     }
 
     /// Which of the records that are hidden without an explicit `read` rule the caller may read.
     @inlinable @inline(__always)
-    func unlisted(_ caller: Caller) -> OwnerSet {
+    func readableHiddenOwners(for caller: Caller) -> OwnerSet {
         guard isReadSet || caller.rights.contains(.ownerless) else { return .nothing }
         return isReadSet || caller.isAdmin ? OwnerSet.ownerless.union(.hiddenAdmin) : .ownerless
     }
 
     /// Whether every record that the caller can read in the table is public. Only such lists are
     /// compressed.
-    public func showsOnlyPublic(to caller: Caller) -> Bool {
-        read == .open && reading(caller) == reading(.nobody) && (isReadSet || !caller.isBackend)
+    public func canReadOnlyPublicRecords(_ caller: Caller) -> Bool {
+        read == .open && readableOwners(for: caller) == readableOwners(for: .nobody)
+            && (isReadSet || !caller.isBackend)
     }
 
     @inlinable
-    func readingClosed(_ caller: Caller) -> OwnerSet {
-        if read == .channels { return readingChannels(caller) }
+    func readableOwnersIfNotOpen(for caller: Caller) -> OwnerSet {
+        if read == .channels { return readableChannelOwners(for: caller) }
         guard caller.isSignedIn, !caller.rights.contains(.readsNothing) else { return .nothing }
-        let reach: OwnerSet
+        let owners: OwnerSet
         switch read {
-        case .open: return OwnerSet.owned.union(unlisted(caller))
-        case .authenticated: reach = OwnerSet.owned.union(unlisted(caller))
-        case .owner: reach = caller.isAdmin ? .all : .own
-        case .granted: reach = caller.isAdmin || caller.opensTopics ? .all : .nothing
-        case .admin, .channels: reach = caller.isAdmin ? .all : .nothing
-        case .folder: reach = caller.folders
+        case .open: return OwnerSet.owned.union(readableHiddenOwners(for: caller))
+        case .authenticated: owners = OwnerSet.owned.union(readableHiddenOwners(for: caller))
+        case .owner: owners = caller.isAdmin ? .all : .own
+        case .granted: owners = caller.isAdmin || caller.opensTopics ? .all : .nothing
+        case .admin, .channels: owners = caller.isAdmin ? .all : .nothing
+        case .folder: owners = caller.folderOwners
         }
-        return reach.narrowed(by: caller)
+        return owners.narrowedToGrants(of: caller)
     }
 
     @inline(never) @usableFromInline
-    func readingChannels(_ caller: Caller) -> OwnerSet {
+    func readableChannelOwners(for caller: Caller) -> OwnerSet {
         let mayRead = !caller.rights.contains(.readsNothing)
-        let hearsAll = mayRead && (caller.isAdmin || caller.isBackend && channelRule != .admin)
-        if hearsAll, caller.grants == 0 { return .all }
+        let readsAll = mayRead && (caller.isAdmin || caller.isBackend && channelRule != .admin)
+        if readsAll, caller.grants == 0 { return .all }
         if channelRule == .open { return [.all, .onlyNamed, .orPublicChannels] }
-        if hearsAll { return [.all, .onlyNamed] }
-        let reach = TableRules(read: channelRule ?? .admin, isReadSet: true).reading(caller)
-        if reach == .nothing || caller.opensTopics { return reach }
-        return caller.grants == 0 ? reach.union([.onlyNamed, .orPublicChannels]) : .nothing
+        if readsAll { return [.all, .onlyNamed] }
+        let owners = TableRules(read: channelRule ?? .admin, isReadSet: true).readableOwners(
+            for: caller)
+        if owners == .nothing || caller.opensTopics { return owners }
+        return caller.grants == 0 ? owners.union([.onlyNamed, .orPublicChannels]) : .nothing
     }
 
     /// The owners whose records the caller may change. `.nothing` also forbids creating records.
     @inlinable
-    public func writing(_ caller: Caller) -> OwnerSet {
+    public func writableOwners(for caller: Caller) -> OwnerSet {
         guard caller.isSignedIn else {
             return write == .owner && caller.rights.contains(.writesAsNobody)
                 ? .ownerless : .nothing
@@ -223,18 +226,18 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
         if caller.rights.contains(.writesNothing) { return .nothing }
         // The right to read a record does not include the right to change it.
         let ownerless: OwnerSet = caller.rights.contains(.ownerless) ? .ownerless : .nothing
-        let reach: OwnerSet
+        let owners: OwnerSet
         switch write {
-        case .owner: reach = caller.isAdmin ? .all : OwnerSet.own.union(ownerless)
-        case .authenticated: reach = OwnerSet.owned.union(.hiddenAdmin).union(ownerless)
-        case .granted: reach = caller.isAdmin || caller.opensTopics ? .all : .nothing
-        case .admin: reach = caller.isAdmin ? .all : .nothing
-        case .channels: reach = caller.mayUsePrivateChannels ? .all : .nothing
+        case .owner: owners = caller.isAdmin ? .all : OwnerSet.own.union(ownerless)
+        case .authenticated: owners = OwnerSet.owned.union(.hiddenAdmin).union(ownerless)
+        case .granted: owners = caller.isAdmin || caller.opensTopics ? .all : .nothing
+        case .admin: owners = caller.isAdmin ? .all : .nothing
+        case .channels: owners = caller.mayUsePrivateChannels ? .all : .nothing
         case .folder:
-            reach = caller.folders.union(
+            owners = caller.folderOwners.union(
                 caller.rights.contains(.writesFiles) ? [] : [.onlyNamed, .onlyDeletes])
         }
-        return reach.narrowed(by: caller)
+        return owners.narrowedToGrants(of: caller)
     }
 }
 
@@ -244,7 +247,7 @@ extension Caller {
     /// Within its topic lists, if it has any.
     @inlinable public var mayUsePrivateChannels: Bool { isAdmin || isBackend || opensTopics }
 
-    @inlinable var folders: OwnerSet {
+    @inlinable var folderOwners: OwnerSet {
         isAdmin || opensTopics ? .all : [.all, .onlyNamed, .inFolder]
     }
 }
@@ -274,15 +277,15 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     @inlinable public static var owned: OwnerSet { OwnerSet(rawValue: 5) }
     @inlinable public static var all: OwnerSet { OwnerSet(rawValue: 23) }
 
-    @inlinable func narrowed(by caller: Caller) -> OwnerSet {
+    @inlinable func narrowedToGrants(of caller: Caller) -> OwnerSet {
         self == .nothing || caller.grants == 0 ? self : union(.onlyNamed)
     }
 
     /// Whether the client may access a record of this owner. `isNamed` says whether the
     /// credential's topics match the key, and is evaluated only if needed.
     @inlinable @inline(__always)
-    public func covers(
-        recordOf owner: Principal, for caller: Caller, isNamed: @autoclosure () -> Bool
+    public func allowsAccess(
+        toRecordOf owner: Principal, for caller: Caller, isNamed: @autoclosure () -> Bool
     ) -> Bool {
         if self == .all { return true }
         let whose: OwnerSet =
@@ -293,7 +296,7 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
             } else {
                 owner == caller.principal ? .own : .others
             }
-        if contains(whose) { return admits(isNamed: isNamed()) }
+        if contains(whose) { return mayRevealExistence(isNamed: isNamed()) }
         // This has no bit of its own, because nodes of different versions compare their sets.
         return caller.isBackend && owner.isPartOfNode && contains(.others)
             && !caller.rights.contains(.readsNothing) && (caller.grants == 0 || isNamed())
@@ -302,7 +305,7 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     /// Whether the client may learn if a record exists. `isNamed`: whether the credential names the
     /// key, or a key that may be in the requested part of the table.
     @inlinable @inline(__always)
-    public func admits(isNamed: @autoclosure () -> Bool) -> Bool {
+    public func mayRevealExistence(isNamed: @autoclosure () -> Bool) -> Bool {
         self != .nothing && (!contains(.onlyNamed) || isNamed())
     }
 }

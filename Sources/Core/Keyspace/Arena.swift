@@ -40,7 +40,7 @@ import Safety
     let segmentBytes: Int
     let segmentsMax: Int
     /// A block larger than this gets segments of its own.
-    let largeFrom: Int
+    let largeThreshold: Int
     private let shift: Int
     private let segments: UnsafeMutablePointer<Segment>
 
@@ -49,14 +49,14 @@ import Safety
     /// No segment below this one is free.
     private var lowestFree: Int
     private var freeCount = 0
-    private var writing = -1
-    private var surviving = -1
+    private var writeSegment = -1
+    private var survivorSegment = -1
     private var warm = InlineArray<2, Int>(repeating: -1)
     private var warmCount = 0
     /// Large records freed during the current call to the keyspace. They can still be read.
     private var deadLarge: UInt32 = 0
     /// Large records freed in earlier calls. Their memory is released incrementally.
-    private var leavingLarge: UInt32 = 0
+    private var retiredLarge: UInt32 = 0
 
     /// Bytes of live blocks, large ones in whole pages.
     private(set) var live = 0
@@ -70,7 +70,7 @@ import Safety
     /// Whether there were no recent writes.
     var isQuiet = false
     /// Whether a new segment is prefaulted, because it is about to be filled.
-    var fillsAhead = false
+    var prefaultsSegments = false
 
     /// `table` must be writable, zeroed memory for `segmentsMax` entries.
     init(
@@ -80,7 +80,7 @@ import Safety
         unsafe self.base = base
         self.segmentBytes = segmentBytes
         self.segmentsMax = segmentsMax
-        largeFrom = segmentBytes / 4
+        largeThreshold = segmentBytes / 4
         shift = segmentBytes.trailingZeroBitCount
         used = max(1, Arena.firstOffset / segmentBytes)
         opened = 0
@@ -89,7 +89,7 @@ import Safety
     }
 
     /// The size in bytes of a table of `count` segments.
-    static func tableBytes(_ count: Int) -> Int { count * MemoryLayout<Segment>.stride }
+    static func segmentTableBytes(count: Int) -> Int { count * MemoryLayout<Segment>.stride }
 
     private subscript(segment: Int) -> Segment {
         get {
@@ -109,12 +109,13 @@ import Safety
 
     /// Resident bytes that belong to no live record, and that cleaning can free.
     var garbage: Int {
-        heldSegments * segmentBytes - (live - largeBytes) - room(writing) - room(surviving)
+        heldSegments * segmentBytes - (live - largeBytes) - freeBytes(in: writeSegment)
+            - freeBytes(in: survivorSegment)
             - packedEndBytes
     }
 
     @inline(__always)
-    private func room(_ segment: Int) -> Int {
+    private func freeBytes(in segment: Int) -> Int {
         segment < 0 ? 0 : segmentBytes - Int(unsafe segments[segment].fill)
     }
 
@@ -141,33 +142,37 @@ import Safety
 
     /// Whether a block fits into the open segment.
     @inline(__always)
-    mutating func fits(_ bytes: Int) -> Bool { bytes <= largeFrom && room(writing) >= bytes }
+    mutating func fitsInOpenSegment(_ bytes: Int) -> Bool {
+        bytes <= largeThreshold && freeBytes(in: writeSegment) >= bytes
+    }
 
     /// Whether a block can be written without exceeding `limit` resident bytes.
-    mutating func hasRoom(_ bytes: Int, limit: Int) -> Bool {
-        if fits(bytes) { return true }
-        if bytes > largeFrom { return canHold(bytes + Pages.pageBytes, limit: limit) }
-        return canHold(warmCount > 0 ? 0 : segmentBytes, limit: limit)
+    mutating func hasCapacity(for bytes: Int, limit: Int) -> Bool {
+        if fitsInOpenSegment(bytes) { return true }
+        if bytes > largeThreshold { return reclaimToFit(bytes + Pages.pageBytes, limit: limit) }
+        return reclaimToFit(warmCount > 0 ? 0 : segmentBytes, limit: limit)
     }
 
     /// Whether `bytes` more bytes stay within `limit`. Releases the memory of dead large records at
     /// once if it is needed.
-    private mutating func canHold(_ bytes: Int, limit: Int) -> Bool {
-        while leavingLarge != 0, residentBytes + bytes > limit { giveBackLarge(Int.max) }
+    private mutating func reclaimToFit(_ bytes: Int, limit: Int) -> Bool {
+        while retiredLarge != 0, residentBytes + bytes > limit {
+            releaseDeadLargeRecords(budget: Int.max)
+        }
         return residentBytes + bytes <= limit
     }
 
     /// Allocates a block. Returns 0 if a new segment would exceed `limit` resident bytes.
     mutating func allocate(_ bytes: Int, surviving isSurvivor: Bool = false, limit: Int) -> Ref {
-        if bytes > largeFrom { return allocateLarge(bytes, limit: limit) }
-        var segment = isSurvivor ? surviving : writing
+        if bytes > largeThreshold { return allocateLarge(bytes, limit: limit) }
+        var segment = isSurvivor ? survivorSegment : writeSegment
         if segment < 0 || Int(unsafe segments[segment].fill) + bytes > segmentBytes {
             guard isSurvivor || spareSegments > Arena.cleanerReserve else { return 0 }
-            let taken = takeSegment(limit: limit)
-            guard taken >= 0 else { return 0 }
-            if segment >= 0 { close(segment, isPacked: isSurvivor) }
-            segment = taken
-            if isSurvivor { surviving = taken } else { writing = taken }
+            let acquired = acquireSegment(limit: limit)
+            guard acquired >= 0 else { return 0 }
+            if segment >= 0 { closeSegment(segment, isPacked: isSurvivor) }
+            segment = acquired
+            if isSurvivor { survivorSegment = acquired } else { writeSegment = acquired }
         }
         let offset = Int(unsafe segments[segment].fill)
         unsafe segments[segment].fill += UInt32(truncatingIfNeeded: bytes)
@@ -181,13 +186,13 @@ import Safety
         if new == old { return true }
         let segment = (Int(ref) << 3) >> shift
         if unsafe segments[segment].state == .large {
-            let growth = unsafe Arena.wholePages(new) - Int(segments[segment].live)
+            let growth = unsafe Arena.roundedUpToPages(new) - Int(segments[segment].live)
             return unsafe new <= Int(segments[segment].fill) << shift
                 && residentBytes + growth <= limit
         }
         let end = Int(ref) << 3 - segment << shift + old
-        return unsafe segment == writing && end == Int(segments[segment].fill)
-            && end + new - old <= segmentBytes && new <= largeFrom
+        return unsafe segment == writeSegment && end == Int(segments[segment].fill)
+            && end + new - old <= segmentBytes && new <= largeThreshold
     }
 
     /// Extends a block in place, if possible.
@@ -200,19 +205,19 @@ import Safety
             live += new - old
             return true
         }
-        let growth = unsafe Arena.wholePages(new) - Int(segments[segment].live)
+        let growth = unsafe Arena.roundedUpToPages(new) - Int(segments[segment].live)
         unsafe segments[segment].live += UInt32(truncatingIfNeeded: growth)
         largeBytes += growth
         live += growth
         return true
     }
 
-    private static func wholePages(_ bytes: Int) -> Int {
+    private static func roundedUpToPages(_ bytes: Int) -> Int {
         (bytes + Pages.pageBytes - 1) & ~(Pages.pageBytes - 1)
     }
 
-    /// Marks a block as dead. Its bytes stay readable until the next `retireLarge` or
-    /// `releaseVictim`, so a change can be published after it was made.
+    /// Marks a block as dead. Its bytes stay readable until the next `retireDeadLargeRecords` or
+    /// `releaseCleanedSegment`, so a change can be published after it was made.
     mutating func markDead(_ ref: Ref, _ record: Record) {
         let segment = (Int(ref) << 3) >> shift
         if unsafe segments[segment].state == .large {
@@ -243,35 +248,36 @@ import Safety
 
     // MARK: Emptying
 
-    /// Ends read access to dead large records. `giveBackLarge` then releases their memory.
-    mutating func retireLarge() {
+    /// Ends read access to dead large records. `releaseDeadLargeRecords` then releases their
+    /// memory.
+    mutating func retireDeadLargeRecords() {
         while deadLarge != 0 {
             let first = Int(deadLarge)
             deadLarge = unsafe segments[first].next
-            unsafe segments[first].next = leavingLarge
-            leavingLarge = UInt32(truncatingIfNeeded: first)
+            unsafe segments[first].next = retiredLarge
+            retiredLarge = UInt32(truncatingIfNeeded: first)
         }
     }
 
     /// Whether dead large records still hold memory to release.
-    var holdsDeadLarge: Bool { leavingLarge != 0 }
+    var holdsDeadLarge: Bool { retiredLarge != 0 }
 
     /// Releases at most `budget` bytes of dead large records. The kernel needs milliseconds for a
     /// hundred megabytes, which would stall the shard.
-    mutating func giveBackLarge(_ budget: Int) {
+    mutating func releaseDeadLargeRecords(budget: Int) {
         var left = budget
-        while leavingLarge != 0, left > 0 {
-            let first = Int(leavingLarge)
+        while retiredLarge != 0, left > 0 {
+            let first = Int(retiredLarge)
             let bytes = Int(unsafe segments[first].live)
             let part = min(bytes, left)
             // Release from the end: the header must mark the record as dead for as long as its
             // segments are allocated.
-            unsafe Region.giveBack(base + first << shift + bytes - part, part)
+            unsafe Region.releaseMemory(base + first << shift + bytes - part, bytes: part)
             unsafe segments[first].live = UInt32(truncatingIfNeeded: bytes - part)
             largeBytes -= part
             left -= part
             guard part == bytes else { return }
-            leavingLarge = unsafe segments[first].next
+            retiredLarge = unsafe segments[first].next
             let count = Int(unsafe segments[first].fill)
             for segment in first..<first + count {
                 unsafe segments[segment] = Segment(live: 0, fill: 0, next: 0, state: .free)
@@ -282,18 +288,18 @@ import Safety
     }
 
     /// Chooses the emptiest closed segment for cleaning. Returns false if none is worth cleaning.
-    mutating func chooseVictim() -> Bool {
+    mutating func chooseSegmentToClean() -> Bool {
         var best = -1
-        var least = UInt32(segmentBytes - segmentBytes / 16)
+        var liveMin = UInt32(segmentBytes - segmentBytes / 16)
         // Fewer dead bytes do not pay for moving a whole segment.
         let deadBytesMin = UInt32(segmentBytes / 32)
         for segment in 0..<used {
             let entry = unsafe segments[segment]
-            guard entry.state == .closed, entry.live < least else { continue }
+            guard entry.state == .closed, entry.live < liveMin else { continue }
             if entry.isPacked, entry.fill - entry.live < deadBytesMin { continue }
             best = segment
-            least = entry.live
-            if least == 0 { break }
+            liveMin = entry.live
+            if liveMin == 0 { break }
         }
         victim = best
         victimOffset = 0
@@ -302,47 +308,49 @@ import Safety
 
     /// Returns the next live block of the segment being cleaned (ref 0 if none was found), and the
     /// bytes skipped to find it. It skips little more than `budget` bytes.
-    @unsafe mutating func nextSurvivor(budget: Int) -> (ref: Ref, passed: Int) {
+    @unsafe mutating func nextLiveBlock(budget: Int) -> (ref: Ref, skipped: Int) {
         let end = Int(unsafe segments[victim].fill)
         if unsafe segments[victim].live == 0 { victimOffset = end }
-        var passed = 0
-        while victimOffset < end, passed <= budget {
+        var skipped = 0
+        while victimOffset < end, skipped <= budget {
             let offset = victim << shift + victimOffset
             let record = unsafe Record(at: base + offset)
             let bytes = unsafe record.blockBytes
             victimOffset += bytes
             if unsafe !record.isDead {
-                return (Ref(truncatingIfNeeded: offset >> 3), passed + bytes)
+                return (Ref(truncatingIfNeeded: offset >> 3), skipped + bytes)
             }
             // Skipping a dead block has a fixed cost, whatever its size.
-            passed += 32
+            skipped += 32
         }
-        return (0, passed)
+        return (0, skipped)
     }
 
-    /// Steps back over a live block that could not be moved, so `nextSurvivor` returns it again.
+    /// Steps back over a live block that could not be moved, so `nextLiveBlock` returns it again.
     @unsafe mutating func stepBack(over bytes: Int) { victimOffset -= bytes }
 
     var isVictimEmpty: Bool { victimOffset >= Int(unsafe segments[victim].fill) }
 
-    @unsafe mutating func releaseVictim() {
+    @unsafe mutating func releaseCleanedSegment() {
         invariant(unsafe segments[victim].live == 0, "a segment was given back with live records")
-        giveSegment(victim)
+        releaseSegment(victim)
         victim = -1
     }
 
     // MARK: Segments
 
-    private mutating func takeSegment(limit: Int) -> Int {
-        guard canHold(warmCount > 0 ? 0 : segmentBytes, limit: limit) else { return -1 }
+    private mutating func acquireSegment(limit: Int) -> Int {
+        guard reclaimToFit(warmCount > 0 ? 0 : segmentBytes, limit: limit) else { return -1 }
         let segment: Int
         if warmCount > 0 {
             warmCount -= 1
             segment = warm[warmCount]
         } else {
-            segment = firstFree(run: 1)
+            segment = findFreeSegments(count: 1)
             guard segment >= 0 else { return -1 }
-            if fillsAhead { unsafe Region.fill(base + segment << shift, segmentBytes) }
+            if prefaultsSegments {
+                unsafe Region.prefault(base + segment << shift, bytes: segmentBytes)
+            }
         }
         if segment == lowestFree { lowestFree += 1 }
         freeCount -= 1
@@ -351,14 +359,14 @@ import Safety
         return segment
     }
 
-    private mutating func close(_ segment: Int, isPacked: Bool) {
+    private mutating func closeSegment(_ segment: Int, isPacked: Bool) {
         self[segment].state = .closed
         self[segment].isPacked = isPacked
-        if isPacked { packedEndBytes += room(segment) }
+        if isPacked { packedEndBytes += freeBytes(in: segment) }
     }
 
-    private mutating func giveSegment(_ segment: Int) {
-        if self[segment].isPacked { packedEndBytes -= room(segment) }
+    private mutating func releaseSegment(_ segment: Int) {
+        if self[segment].isPacked { packedEndBytes -= freeBytes(in: segment) }
         heldSegments -= 1
         freeCount += 1
         lowestFree = min(lowestFree, segment)
@@ -367,7 +375,7 @@ import Safety
             warm[warmCount] = segment
             warmCount += 1
         } else {
-            unsafe Region.giveBack(base + segment << shift, segmentBytes)
+            unsafe Region.releaseMemory(base + segment << shift, bytes: segmentBytes)
         }
         unsafe segments[segment] = Segment(
             live: 0, fill: 0, next: 0, state: isWarm ? .freeWarm : .free)
@@ -375,18 +383,18 @@ import Safety
 
     /// Removes a segment from the reuse cache, because a large record will use it and counts its
     /// own pages.
-    private mutating func cool(_ segment: Int) {
-        for place in 0..<warmCount where warm[place] == segment {
+    private mutating func removeFromWarmCache(_ segment: Int) {
+        for index in 0..<warmCount where warm[index] == segment {
             warmCount -= 1
-            warm[place] = warm[warmCount]
+            warm[index] = warm[warmCount]
             break
         }
-        unsafe Region.giveBack(base + segment << shift, segmentBytes)
+        unsafe Region.releaseMemory(base + segment << shift, bytes: segmentBytes)
     }
 
     /// Finds `run` consecutive free segments and returns the first. Opens new segments at the end
     /// if needed. Returns -1 if the address space is full.
-    private mutating func firstFree(run: Int) -> Int {
+    private mutating func findFreeSegments(count run: Int) -> Int {
         var found = 0
         var segment = lowestFree
         while segment < used, freeCount > 0 {
@@ -412,7 +420,10 @@ import Safety
             // Opening costs a system call but no memory, so open at least 4 MiB at a time.
             let stride = max(missing, (4 << 20) >> shift)
             let until = min(max(used, opened + stride), segmentsMax)
-            guard unsafe Region.open(base + opened << shift, (until - opened) << shift) else {
+            guard
+                unsafe Region.makeAccessible(
+                    base + opened << shift, bytes: (until - opened) << shift)
+            else {
                 used -= missing
                 freeCount -= missing
                 return -1
@@ -425,20 +436,20 @@ import Safety
     private mutating func allocateLarge(_ bytes: Int, limit: Int) -> Ref {
         // Reserve 50% more address space if enough is left. It takes no memory until the block
         // grows into it.
-        let least = (bytes + segmentBytes - 1) >> shift
-        let roomy = (bytes + bytes / 2 + segmentBytes - 1) >> shift
-        if spareSegments / 4 < roomy { giveBackLarge(Int.max) }
-        let count = spareSegments / 4 >= roomy ? roomy : least
-        let resident = Arena.wholePages(bytes)
-        guard canHold(resident, limit: limit), spareSegments >= count + Arena.cleanerReserve
+        let required = (bytes + segmentBytes - 1) >> shift
+        let padded = (bytes + bytes / 2 + segmentBytes - 1) >> shift
+        if spareSegments / 4 < padded { releaseDeadLargeRecords(budget: Int.max) }
+        let count = spareSegments / 4 >= padded ? padded : required
+        let resident = Arena.roundedUpToPages(bytes)
+        guard reclaimToFit(resident, limit: limit), spareSegments >= count + Arena.cleanerReserve
         else { return 0 }
         // Each allocation also releases dead records, so rewriting large records never piles up
         // memory.
-        giveBackLarge(2 * resident)
-        let first = firstFree(run: count)
+        releaseDeadLargeRecords(budget: 2 * resident)
+        let first = findFreeSegments(count: count)
         guard first >= 0 else { return 0 }
         for segment in first..<first + count {
-            if unsafe segments[segment].state == .freeWarm { cool(segment) }
+            if unsafe segments[segment].state == .freeWarm { removeFromWarmCache(segment) }
             unsafe segments[segment] = Segment(live: 0, fill: 0, next: 0, state: .largeRest)
         }
         unsafe segments[first] = Segment(
@@ -454,7 +465,7 @@ import Safety
 
 extension Arena {
     /// Visits every record that is alive, tombstones included, in the order of their addresses.
-    func each(_ visit: (Ref, Record) -> Void) {
+    func forEach(_ visit: (Ref, Record) -> Void) {
         for segment in 0..<used {
             let entry = unsafe segments[segment]
             let end: Int
@@ -464,14 +475,14 @@ extension Arena {
             case .large: end = 1
             case .open, .closed: end = Int(entry.fill)
             }
-            var place = segment << shift
-            let last = place + end
-            while place < last {
-                let record = unsafe Record(at: base + place)
+            var offset = segment << shift
+            let last = offset + end
+            while offset < last {
+                let record = unsafe Record(at: base + offset)
                 if unsafe !record.isDead {
-                    unsafe visit(Ref(truncatingIfNeeded: place >> 3), record)
+                    unsafe visit(Ref(truncatingIfNeeded: offset >> 3), record)
                 }
-                unsafe place += record.blockBytes
+                unsafe offset += record.blockBytes
             }
         }
     }
@@ -485,7 +496,7 @@ extension Arena {
         var warm = 0
         var packedEnds = 0
         var dead = Set<Int>()
-        for first in [deadLarge, leavingLarge] {
+        for first in [deadLarge, retiredLarge] {
             var next = first
             while next != 0 {
                 dead.insert(Int(next))
@@ -494,7 +505,7 @@ extension Arena {
         }
         for segment in 0..<used {
             let entry = self[segment]
-            if entry.isPacked { packedEnds += room(segment) }
+            if entry.isPacked { packedEnds += freeBytes(in: segment) }
             switch entry.state {
             case .free, .largeRest: break
             case .freeWarm: warm += 1
@@ -509,13 +520,13 @@ extension Arena {
                 var offset = 0
                 var alive = 0
                 while offset < Int(entry.fill) {
-                    let place = segment << shift + offset
-                    let record = unsafe Record(at: base + place)
+                    let address = segment << shift + offset
+                    let record = unsafe Record(at: base + address)
                     let bytes = unsafe record.blockBytes
                     invariant(bytes >= 8 && bytes & 7 == 0, "a block of impossible length")
                     if unsafe !record.isDead {
                         alive += bytes
-                        unsafe visit(Ref(place >> 3), record)
+                        unsafe visit(Ref(address >> 3), record)
                     }
                     offset += bytes
                 }

@@ -20,10 +20,11 @@ extension Keyspace {
         var cursor: UInt64 = 0
         var isMore = true
         while isMore {
-            isMore = unsafe index.walk(&cursor) { ref in
+            isMore = unsafe index.scanPage(&cursor) { ref in
                 invariant(inIndex.insert(ref).inserted, "the index names a record twice")
                 let record = unsafe records[ref]
-                let found = unsafe index.find(index.hash(record), record.table, record.key)
+                let found = unsafe index.find(
+                    index.hash(of: record), table: record.table, key: record.key)
                 invariant(found == ref, "a record of the index can't be found by its key")
             }
         }
@@ -41,27 +42,28 @@ extension Keyspace {
         for table in 0..<tablesCapacity {
             let before = listed.count
             var expiring = 0
-            var endsSum: Int64 = 0
-            blocks += unsafe tables[table].listing.audit(records, pages) { ref in
+            var expirySum: Int64 = 0
+            blocks += unsafe tables[table].listing.audit(records: records, pages: pages) { ref in
                 unsafe invariant(
                     Int(records[ref].table) == table, "a record is in another's listing")
                 listed.insert(ref)
                 guard unsafe records[ref].expiresAt != 0 else { return }
                 expiring += 1
-                unsafe endsSum &+= min(records[ref].expiresAt / 1000, Keyspace.endsSecondsMax)
+                unsafe expirySum &+= min(records[ref].expiresAt / 1000, Keyspace.expirySecondsMax)
             }
-            let ends = ends(of: TableNumber(table))
+            let expiries = expiryTotals(of: TableNumber(table))
             invariant(
-                ends.count == expiring && ends.secondsSum == endsSum,
+                expiries.count == expiring && expiries.secondsSum == expirySum,
                 "a table's expiries are miscounted")
             let count = unsafe tables[table].count
             invariant(listed.count - before == count, "a table's records are miscounted")
         }
-        for (place, clearing) in clearings.enumerated() {
+        for (position, clearing) in clearings.enumerated() {
             let before = listed.count
-            unsafe blocks += clearing.listing.audit(records, pages) { ref in
+            unsafe blocks += clearing.listing.audit(records: records, pages: pages) { ref in
                 unsafe invariant(
-                    clearings.place(of: records[ref]) == place, "a record was cleared by chance")
+                    clearings.index(covering: records[ref]) == position,
+                    "a record was cleared by chance")
                 listed.insert(ref)
             }
             invariant(listed.count - before == clearing.count, "a clearing is miscounted")

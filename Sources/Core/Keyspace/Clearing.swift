@@ -16,8 +16,8 @@ struct Clearing {
 extension Keyspace {
     /// Deletes all records of a table at once. `stamp` must be that of a write made just now, so
     /// that no record of the table has a later one.
-    public mutating func clear(_ table: TableNumber, upTo stamp: Stamp) {
-        let count = count(of: table)
+    public mutating func clearTable(_ table: TableNumber, upTo stamp: Stamp) {
+        let count = recordCount(of: table)
         guard count > 0 else { return }
         clearings.append(
             Clearing(
@@ -33,11 +33,11 @@ extension Keyspace {
 
     /// Removes up to `budget` records of the oldest clearing. Returns true if that clearing is
     /// finished; the next call then starts on the next one.
-    public mutating func takeOutCleared(budget: Int, at now: Int64) -> Bool {
-        begin(expecting: 0)
+    public mutating func removeClearedRecords(budget: Int, at now: Int64) -> Bool {
+        beginWrite(expecting: 0)
         var left = min(budget, Keyspace.removalsPerCallMax)
         while left > 0, let first = clearings.first, first.count > 0 {
-            _ = takeOutNextCleared(at: now)
+            _ = removeNextClearedRecord(at: now)
             left -= 1
         }
         guard let first = clearings.first, first.count == 0 else { return false }
@@ -47,48 +47,52 @@ extension Keyspace {
     }
 
     /// Removes one record from the first clearing that has any. Returns false if there is none.
-    mutating func takeOutNextCleared(at now: Int64) -> Bool {
+    mutating func removeNextClearedRecord(at now: Int64) -> Bool {
         guard let first = clearings.first(where: { $0.count > 0 }) else { return false }
-        let place = unsafe first.listing.seek(
-            UnsafeRawBufferPointer(start: nil, count: 0), past: false, records, pages)
-        invariant(place.block != 0, "a cleared table's count and its listing disagree")
-        let ref = unsafe Listing.entry(place.block, place.place, pages).ref
-        unsafe takeOut(ref, index.hash(records[ref]), at: now)
+        let position = unsafe first.listing.seek(
+            UnsafeRawBufferPointer(start: nil, count: 0), past: false, records: records,
+            pages: pages)
+        invariant(position.block != 0, "a cleared table's count and its listing disagree")
+        let ref = unsafe Listing.entry(in: position.block, at: position.index, pages: pages).ref
+        unsafe deleteRecord(ref, hash: index.hash(of: records[ref]), at: now)
         return true
     }
 
     /// Deletes a record without checking its owner, and records the change.
-    @unsafe mutating func takeOut(_ ref: Ref, _ hash: UInt64, at now: Int64) {
+    @unsafe mutating func deleteRecord(_ ref: Ref, hash: UInt64, at now: Int64) {
         let stamp = clock.next(at: now)
         let version = unsafe min(records[ref].version + 1, Record.versionMax)
-        let tombstone = unsafe bury(ref, hash, version: version, stamp: stamp, at: now)
-        unsafe note(.deleted, tombstone, version: version, stamp: stamp)
+        let tombstone = unsafe replaceWithTombstone(
+            ref, hash: hash, version: version, stamp: stamp, at: now)
+        unsafe recordChange(.deleted, tombstone, version: version, stamp: stamp)
     }
 
     /// Drops the records of a cleared table that were not yet removed when the node stopped. Logs
-    /// nothing, because the files already record the clearing. `isMeant` selects the records that
+    /// nothing, because the files already record the clearing. `isCovered` selects the records that
     /// it covers.
     ///
     /// In a cluster the records leave tombstones for the other nodes. The tombstones have the
     /// clearing's stamp, so they do not override writes made while this node was offline.
     public mutating func resumeClearing(
-        _ table: TableNumber, upTo stamp: Stamp, _ isMeant: (Record) -> Bool
+        _ table: TableNumber, upTo stamp: Stamp, where isCovered: (Record) -> Bool
     ) {
         let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var gone: [Ref] = []
-        var page = unsafe list(table, prefix: nothing.bytes, after: nothing.bytes, steps: .max)
-        while let record = unsafe next(&page, at: .min) {
-            guard unsafe record.stamp <= stamp, unsafe isMeant(record) else { continue }
-            unsafe gone.append(index.find(index.hash(record), table, record.key))
+        var page = unsafe beginListing(
+            table, prefix: nothing.bytes, after: nothing.bytes, steps: .max)
+        while let record = unsafe nextRecord(&page, at: .min) {
+            guard unsafe record.stamp <= stamp, unsafe isCovered(record) else { continue }
+            unsafe gone.append(index.find(index.hash(of: record), table: table, key: record.key))
         }
         for ref in gone {
-            let hash = unsafe index.hash(records[ref])
+            let hash = unsafe index.hash(of: records[ref])
             guard settings.origin > 0 else {
-                unsafe letGo(ref, hash)
+                unsafe removeWithoutTombstone(ref, hash: hash)
                 continue
             }
             let version = unsafe min(records[ref].version + 1, Record.versionMax)
-            _ = unsafe bury(ref, hash, version: version, stamp: stamp, at: clock.last.milliseconds)
+            _ = unsafe replaceWithTombstone(
+                ref, hash: hash, version: version, stamp: stamp, at: clock.last.milliseconds)
         }
     }
 }
@@ -96,7 +100,7 @@ extension Keyspace {
 extension [Clearing] {
     /// The index of the earliest clearing of the record's table that happened after its last write.
     @inline(never)
-    func place(of record: Record) -> Int? {
+    func index(covering record: Record) -> Int? {
         firstIndex { unsafe $0.table == record.table && record.stamp <= $0.upTo }
     }
 }

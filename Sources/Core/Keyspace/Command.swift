@@ -37,9 +37,9 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
     @safe public static let bytesMax = 1024
 
     @inlinable @inline(__always)
-    public init(_ table: TableNumber, _ bytes: UnsafeRawBufferPointer, _ hashing: KeyHash) {
+    public init(_ table: TableNumber, _ bytes: UnsafeRawBufferPointer, hasher: KeyHash) {
         self.table = table
-        self.hash = unsafe hashing.hash(table, bytes.bytes)
+        self.hash = unsafe hasher.hash(table, bytes.bytes)
         unsafe self.bytes = bytes
     }
 
@@ -124,25 +124,27 @@ public enum Condition: Equatable, Sendable, BitwiseCopyable {
     public var key: Key
     /// The owner of a record that the command creates.
     public var principal: Principal
-    /// The owners whose records the command may change, from `TableRules.writing`.
-    public var reach: OwnerSet
+    /// The owners whose records the command may change, from `TableRules.writableOwners`.
+    public var writableOwners: OwnerSet
     public var value: Value
     public var expiry: Expiry
     public var condition: Condition
     /// The command completes an earlier write. Refusing it would lose data, so quotas do not apply.
-    public var isSequel = false
+    public var isContinuation = false
     public var splice = ListSplice.none
 
     @inlinable
     public init(
-        _ kind: Kind, _ key: Key, by principal: Principal = .anonymous, reach: OwnerSet? = nil,
+        _ kind: Kind, _ key: Key, by principal: Principal = .anonymous,
+        writableOwners: OwnerSet? = nil,
         value: Value = unsafe .none, expiry: Expiry = .never, condition: Condition = .none
     ) {
         self.kind = kind
         unsafe self.key = key
         self.principal = principal
-        self.reach =
-            reach ?? TableRules().writing(Caller(principal, [.ownerless, .writesAsNobody]))
+        self.writableOwners =
+            writableOwners
+            ?? TableRules().writableOwners(for: Caller(principal, [.ownerless, .writesAsNobody]))
         unsafe self.value = value
         self.expiry = expiry
         self.condition = condition
@@ -183,8 +185,8 @@ public typealias CommitPosition = UInt64
         /// The journal cannot accept the write, so it was not applied. The shard sets this status,
         /// not the keyspace.
         case unwritable
-        /// The key holds a strong log, which only an agreed write may change. The shard sets this
-        /// status, too.
+        /// The key holds a strong log, which only a write through consensus may change. The shard
+        /// sets this status, too.
         case strongLog
     }
 

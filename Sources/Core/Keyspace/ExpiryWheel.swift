@@ -33,29 +33,29 @@ import Safety
     // MARK: Linking
 
     /// Puts a record with an expiry into the list it belongs to.
-    mutating func link(_ ref: Ref, _ records: RecordSpace) {
+    mutating func link(_ ref: Ref, in records: RecordSpace) {
         // An empty wheel's tick may be stale, so restart it at the record's timestamp.
         if count == 0 { tick = unsafe records[ref].timestamp >> ExpiryWheel.tickShift }
-        unsafe enlist(ref, records)
+        unsafe addToList(ref, in: records)
     }
 
-    private mutating func enlist(_ ref: Ref, _ records: RecordSpace) {
-        let list = unsafe list(for: records[ref].expiresAt >> ExpiryWheel.tickShift)
+    private mutating func addToList(_ ref: Ref, in records: RecordSpace) {
+        let list = unsafe listIndex(forTick: records[ref].expiresAt >> ExpiryWheel.tickShift)
         let record = unsafe records[ref]
         let next = unsafe heads[list]
         unsafe record.wheelNext = next
-        unsafe record.wheelPrevious = ExpiryWheel.mark(list)
+        unsafe record.wheelPrevious = ExpiryWheel.headMark(ofList: list)
         if next != 0 { unsafe records[next].wheelPrevious = ref }
         unsafe heads[list] = ref
         count += 1
     }
 
-    mutating func unlink(_ ref: Ref, _ records: RecordSpace) {
+    mutating func unlink(_ ref: Ref, in records: RecordSpace) {
         let record = unsafe records[ref]
         let next = unsafe record.wheelNext
         let previous = unsafe record.wheelPrevious
         if next != 0 { unsafe records[next].wheelPrevious = previous }
-        if let list = ExpiryWheel.list(previous) {
+        if let list = ExpiryWheel.listIndex(ofHeadMark: previous) {
             unsafe heads[list] = next
         } else {
             unsafe records[previous].wheelNext = next
@@ -64,12 +64,12 @@ import Safety
     }
 
     /// Updates the neighbours' links after a record has moved.
-    mutating func moved(_ new: Ref, _ records: RecordSpace) {
+    mutating func relinkMovedRecord(to new: Ref, in records: RecordSpace) {
         let record = unsafe records[new]
         let next = unsafe record.wheelNext
         let previous = unsafe record.wheelPrevious
         if next != 0 { unsafe records[next].wheelPrevious = new }
-        if let list = ExpiryWheel.list(previous) {
+        if let list = ExpiryWheel.listIndex(ofHeadMark: previous) {
             unsafe heads[list] = new
         } else {
             unsafe records[previous].wheelNext = new
@@ -83,7 +83,7 @@ import Safety
     ///
     /// If the clock steps back, so does the wheel. Lists are then visited too early, never too
     /// late. A record that is not yet due is moved to its proper list.
-    mutating func due(at now: Int64, _ records: RecordSpace, budget: inout Int) -> Ref {
+    mutating func nextExpired(at now: Int64, in records: RecordSpace, budget: inout Int) -> Ref {
         let nowTick = max(0, now) >> ExpiryWheel.tickShift
         tick = count == 0 ? nowTick : min(tick, nowTick)
         while tick < nowTick {
@@ -93,7 +93,7 @@ import Safety
                 while unsafe heads[list] != 0 {
                     guard budget > 0 else { return 0 }
                     budget -= 1
-                    unsafe relink(heads[list], records)
+                    unsafe relink(heads[list], in: records)
                 }
             }
             let list = Int(tick & 255)
@@ -102,7 +102,7 @@ import Safety
                 budget -= 1
                 let ref = unsafe heads[list]
                 if unsafe records[ref].expiresAt <= now { return ref }
-                unsafe relink(ref, records)
+                unsafe relink(ref, in: records)
             }
             guard budget > 0 else { return 0 }
             budget -= 1
@@ -111,8 +111,8 @@ import Safety
         return 0
     }
 
-    /// When to call `due` again, in milliseconds: at or shortly before the next expiry. nil if no
-    /// record has an expiry.
+    /// When to call `nextExpired` again, in milliseconds: at or shortly before the next expiry. nil
+    /// if no record has an expiry.
     var nextDueMs: Int64? {
         guard count > 0 else { return nil }
         var earliest = Int64.max
@@ -135,12 +135,12 @@ import Safety
 
     // MARK: Private parts
 
-    private mutating func relink(_ ref: Ref, _ records: RecordSpace) {
-        unsafe unlink(ref, records)
-        unsafe enlist(ref, records)
+    private mutating func relink(_ ref: Ref, in records: RecordSpace) {
+        unsafe unlink(ref, in: records)
+        unsafe addToList(ref, in: records)
     }
 
-    private func list(for due: Int64) -> Int {
+    private func listIndex(forTick due: Int64) -> Int {
         let last = tick + (1 << Int64(ExpiryWheel.levels * 8)) - 1
         let due = min(max(due, tick), last)
         var level = 0
@@ -158,20 +158,22 @@ import Safety
         // A level's lists become due at ticks whose lower bits are all zero. If the lower levels
         // are empty, there is no work before such a tick.
         var level = 1
-        while level + 1 < ExpiryWheel.levels, isEmpty(level - 1), isEmpty(level) { level += 1 }
+        while level + 1 < ExpiryWheel.levels, isEmpty(level: level - 1), isEmpty(level: level) {
+            level += 1
+        }
         return (tick | (1 << Int64(level * 8) - 1)) + 1
     }
 
-    private func isEmpty(_ level: Int) -> Bool {
+    private func isEmpty(level: Int) -> Bool {
         for list in 0..<ExpiryWheel.listsPerLevel where unsafe heads[level << 8 | list] != 0 {
             return false
         }
         return true
     }
 
-    private static func mark(_ list: Int) -> Ref { Ref(truncatingIfNeeded: list + 1) }
+    private static func headMark(ofList list: Int) -> Ref { Ref(truncatingIfNeeded: list + 1) }
 
-    private static func list(_ mark: Ref) -> Int? {
+    private static func listIndex(ofHeadMark mark: Ref) -> Int? {
         mark <= Ref(levels * listsPerLevel) ? Int(mark) - 1 : nil
     }
 
@@ -179,7 +181,7 @@ import Safety
     func audit(_ records: RecordSpace, _ visit: (Ref) -> Void) {
         var seen = 0
         for list in 0..<ExpiryWheel.levels * ExpiryWheel.listsPerLevel {
-            var previous = ExpiryWheel.mark(list)
+            var previous = ExpiryWheel.headMark(ofList: list)
             var ref = unsafe heads[list]
             while ref != 0 {
                 unsafe invariant(

@@ -13,8 +13,8 @@ import Safety
 /// bucket:  12 tags · overflow u8 · (first bucket: depth u8 · count u16) · 12 refs u32
 /// ```
 ///
-/// A key whose bucket is full goes to the next one with room; each bucket counts how many went
-/// past it, so a miss knows where to stop and removal leaves no markers behind.
+/// A key whose bucket is full goes to the next one with a free slot; each bucket counts how many
+/// went past it, so a miss knows where to stop and removal leaves no markers behind.
 ///
 /// It is safe because each call that gives it pages or a `Ref`, or reads a record, needs an `unsafe`
 /// mark. The pages must outlive it.
@@ -24,25 +24,25 @@ import Safety
     /// A page splits at 90 % of its 768 slots: beyond, runs of full buckets get long.
     static let splitAt = 691
     /// The two halves of a split page merge again when together they fill two thirds of a page.
-    static let joinAt = 512
+    static let mergeAt = 512
     /// The directory's maximum depth. 2^26 pages hold more records than a `Ref` can address.
     static let depthMax = 26
 
     let pagesBase: UnsafeMutableRawPointer
     let records: RecordSpace
-    let hashing: KeyHash
+    let hasher: KeyHash
     private var directory: UnsafeMutablePointer<UInt32>
     private(set) var depth = 1
     private(set) var count = 0
     private let scratch: UnsafeMutableRawPointer
 
-    init(pages: inout Pages, records: RecordSpace, hashing: KeyHash) {
+    init(pages: inout Pages, records: RecordSpace, hasher: KeyHash) {
         unsafe pagesBase = pages.base
         unsafe self.records = records
-        self.hashing = hashing
+        self.hasher = hasher
         unsafe directory = .allocate(capacity: 2)
         unsafe scratch = .allocate(byteCount: Pages.pageBytes, alignment: 64)
-        let first = pages.takePage()
+        let first = pages.allocatePage()
         unsafe pages.page(first).initializeMemory(
             as: UInt8.self, repeating: 0, count: Pages.pageBytes)
         unsafe directory[0] = first
@@ -60,16 +60,16 @@ import Safety
     // MARK: Looking up
 
     @inline(__always)
-    func find(_ hash: UInt64, _ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Ref {
+    func find(_ hash: UInt64, table: TableNumber, key: UnsafeRawBufferPointer) -> Ref {
         let page = unsafe page(of: hash)
         let tag = Index.tag(hash)
-        var bucket = Index.home(hash)
+        var bucket = Index.homeBucket(hash)
         for _ in 0..<Index.bucketsPerPage {
             let line = unsafe page + bucket << 6
-            var hits = unsafe Index.hits(line, tag)
+            var hits = unsafe Index.matchMask(in: line, tag: tag)
             while hits != 0 {
-                let ref = unsafe Index.ref(line, Index.slot(hits))
-                if unsafe records[ref].isNamed(table, key) { return ref }
+                let ref = unsafe Index.ref(in: line, slot: Index.firstSlot(in: hits))
+                if unsafe records[ref].matches(table: table, key: key) { return ref }
                 hits &= hits &- 1
             }
             if unsafe line.load(fromByteOffset: 12, as: UInt8.self) == 0 { return 0 }
@@ -80,31 +80,31 @@ import Safety
 
     /// Prefetches the first cache line that a lookup of this hash reads.
     @inline(__always)
-    func fetchBucket(_ hash: UInt64) {
-        unsafe nt_prefetch(page(of: hash) + Index.home(hash) << 6)
+    func prefetchBucket(_ hash: UInt64) {
+        unsafe nt_prefetch(page(of: hash) + Index.homeBucket(hash) << 6)
     }
 
-    private static let linesFetched = 8
+    private static let prefetchLines = 8
 
     /// Prefetches the record that most likely has this hash, and returns its ref, or 0 if the
     /// bucket has no candidate. Does not compare the key.
     @inline(__always)
-    func fetchRecord(_ hash: UInt64) -> Ref {
-        let line = unsafe page(of: hash) + Index.home(hash) << 6
-        let hits = unsafe Index.hits(line, Index.tag(hash))
+    func prefetchRecord(_ hash: UInt64) -> Ref {
+        let line = unsafe page(of: hash) + Index.homeBucket(hash) << 6
+        let hits = unsafe Index.matchMask(in: line, tag: Index.tag(hash))
         guard hits != 0 else { return 0 }
-        let ref = unsafe Index.ref(line, Index.slot(hits))
+        let ref = unsafe Index.ref(in: line, slot: Index.firstSlot(in: hits))
         // Prefetch enough cache lines for most records, as many as the processor can have in
         // flight. It prefetches the rest of a longer record by itself, but only once that record is
         // read.
-        unsafe fetch(ref)
+        unsafe prefetch(ref)
         return ref
     }
 
     @unsafe @inline(__always)
-    private func fetch(_ ref: Ref) {
+    private func prefetch(_ ref: Ref) {
         let start = unsafe records[ref].base
-        for line in 0..<Index.linesFetched { unsafe nt_prefetch(start + line &<< 6) }
+        for line in 0..<Index.prefetchLines { unsafe nt_prefetch(start + line &<< 6) }
     }
 
     /// The record of this hash for which `accept` holds. Callers remember a record by its hash,
@@ -112,14 +112,14 @@ import Safety
     func find(hash: UInt64, where accept: (Record) -> Bool) -> Ref {
         let page = unsafe page(of: hash)
         let tag = Index.tag(hash)
-        var bucket = Index.home(hash)
+        var bucket = Index.homeBucket(hash)
         for _ in 0..<Index.bucketsPerPage {
             let line = unsafe page + bucket << 6
-            var hits = unsafe Index.hits(line, tag)
+            var hits = unsafe Index.matchMask(in: line, tag: tag)
             while hits != 0 {
-                let ref = unsafe Index.ref(line, Index.slot(hits))
+                let ref = unsafe Index.ref(in: line, slot: Index.firstSlot(in: hits))
                 let record = unsafe records[ref]
-                if unsafe self.hash(record) == hash, unsafe accept(record) { return ref }
+                if unsafe self.hash(of: record) == hash, unsafe accept(record) { return ref }
                 hits &= hits &- 1
             }
             if unsafe line.load(fromByteOffset: 12, as: UInt8.self) == 0 { return 0 }
@@ -129,57 +129,60 @@ import Safety
     }
 
     @inline(__always)
-    func hash(_ record: Record) -> UInt64 {
-        unsafe hashing.hash(record.table, record.key.bytes)
+    func hash(of record: Record) -> UInt64 {
+        unsafe hasher.hash(record.table, record.key.bytes)
     }
 
     // MARK: Changing
 
     /// Preallocates the minimum number of pages for `records` records, to avoid repeated splits.
     /// Has an effect only on an empty index.
-    @unsafe mutating func expect(_ records: Int, _ pages: inout Pages) {
+    @unsafe mutating func reserveCapacity(_ records: Int, pages: inout Pages) {
         guard count == 0, depth == 1 else { return }
         var wanted = depth
         while records >> wanted > Index.splitAt, wanted < Index.depthMax { wanted += 1 }
-        guard wanted > depth, pages.canTake(1 << wanted) else { return }
+        guard wanted > depth, pages.canAllocate(1 << wanted) else { return }
         let first = unsafe directory[0]
         unsafe directory.deallocate()
         unsafe directory = .allocate(capacity: 1 << wanted)
         depth = wanted
         for entry in 0..<1 << wanted {
-            let number = entry == 0 ? first : pages.takePage()
+            let number = entry == 0 ? first : pages.allocatePage()
             unsafe Index.clear(pages.page(number), depth: wanted)
             unsafe directory[entry] = number
         }
     }
 
     /// Inserts a record that is not in the index yet. Its page may split first.
-    @unsafe mutating func insert(_ hash: UInt64, _ ref: Ref, _ pages: inout Pages) {
-        while unsafe Index.filled(page(of: hash)) >= Index.splitAt { unsafe split(hash, &pages) }
-        unsafe Index.place(page(of: hash), hash, ref)
+    @unsafe mutating func insert(_ hash: UInt64, ref: Ref, pages: inout Pages) {
+        while unsafe Index.entryCount(of: page(of: hash)) >= Index.splitAt {
+            unsafe splitPage(of: hash, pages: &pages)
+        }
+        unsafe Index.insert(into: page(of: hash), hash: hash, ref: ref)
         count += 1
     }
 
     /// Updates the ref of a record that has moved.
-    @unsafe mutating func replace(_ hash: UInt64, _ old: Ref, with new: Ref) {
-        let place = unsafe locate(hash, old)
-        unsafe place.storeBytes(of: new, as: Ref.self)
+    @unsafe mutating func replace(_ hash: UInt64, ref old: Ref, with new: Ref) {
+        let address = unsafe slotAddress(hash, ref: old)
+        unsafe address.storeBytes(of: new, as: Ref.self)
     }
 
-    @unsafe mutating func remove(_ hash: UInt64, _ ref: Ref, _ pages: inout Pages) {
+    @unsafe mutating func remove(_ hash: UInt64, ref: Ref, pages: inout Pages) {
         let page = unsafe page(of: hash)
-        var bucket = Index.home(hash)
+        var bucket = Index.homeBucket(hash)
         while true {
             let line = unsafe page + bucket << 6
-            var hits = unsafe Index.hits(line, Index.tag(hash))
+            var hits = unsafe Index.matchMask(in: line, tag: Index.tag(hash))
             while hits != 0 {
-                let slot = Index.slot(hits)
-                if unsafe Index.ref(line, slot) == ref {
+                let slot = Index.firstSlot(in: hits)
+                if unsafe Index.ref(in: line, slot: slot) == ref {
                     unsafe line.storeBytes(of: 0, toByteOffset: slot, as: UInt8.self)
-                    unsafe Index.passBack(page, from: Index.home(hash), to: bucket)
-                    unsafe Index.setFilled(page, Index.filled(page) - 1)
+                    unsafe Index.decrementOverflows(
+                        in: page, from: Index.homeBucket(hash), to: bucket)
+                    unsafe Index.setEntryCount(page, Index.entryCount(of: page) - 1)
                     count -= 1
-                    unsafe joinIfSparse(hash, &pages)
+                    unsafe mergePageIfSparse(of: hash, pages: &pages)
                     return
                 }
                 hits &= hits &- 1
@@ -194,24 +197,25 @@ import Safety
     // MARK: Walking
 
     /// How many records ahead a scan prefetches.
-    private static let fetchedAhead = 6
+    private static let prefetchDistance = 6
 
     /// Visits every record of the page that `cursor` falls into and moves the cursor to the first
     /// hash after that page. Returns false after the last page.
     ///
     /// Pages that split or join between two steps never hide a record from a walk; joined ones
     /// may be visited twice. With `bytesMax`, a step ends within its page once its values have so many.
-    @unsafe func walk(_ cursor: inout UInt64, bytesMax: Int? = nil, _ visit: (Ref) -> Void) -> Bool
+    @unsafe func scanPage(_ cursor: inout UInt64, bytesMax: Int? = nil, _ visit: (Ref) -> Void)
+        -> Bool
     {
         let page = unsafe page(of: cursor)
         var refs = InlineArray<768, Ref>(repeating: 0)
         var count = 0
-        unsafe Index.each(page) {
+        unsafe Index.forEachRef(in: page) {
             refs[count] = $0
             count += 1
         }
         if let bytesMax, unsafe valueBytes(of: refs.span.extracting(0..<count)) > bytesMax {
-            let left = (0..<count).map { unsafe (hash: hash(records[refs[$0]]), ref: refs[$0]) }
+            let left = (0..<count).map { unsafe (hash: hash(of: records[refs[$0]]), ref: refs[$0]) }
                 .filter { $0.hash >= cursor }.sorted { $0.hash < $1.hash }
             var bytes = 0
             for (hash, ref) in left {
@@ -224,15 +228,15 @@ import Safety
             }
         } else {
             // The records are scattered: without prefetching, each would be a cache miss.
-            for place in 0..<count {
-                if place + Index.fetchedAhead < count {
-                    unsafe fetch(refs[place + Index.fetchedAhead])
+            for index in 0..<count {
+                if index + Index.prefetchDistance < count {
+                    unsafe prefetch(refs[index + Index.prefetchDistance])
                 }
-                visit(refs[place])
+                visit(refs[index])
             }
         }
-        if unsafe Index.depth(page) == 0 { return false }
-        let span = UInt64(1) << UInt64(64 - (unsafe Index.depth(page)))
+        if unsafe Index.depth(of: page) == 0 { return false }
+        let span = UInt64(1) << UInt64(64 - (unsafe Index.depth(of: page)))
         let end = (cursor & ~(span - 1)).addingReportingOverflow(span)
         cursor = end.partialValue
         return !end.overflow
@@ -240,7 +244,7 @@ import Safety
 
     @unsafe private func valueBytes(of refs: Span<Ref>) -> Int {
         var bytes = 0
-        for place in refs.indices { unsafe bytes += records[refs[place]].valueCount }
+        for index in refs.indices { unsafe bytes += records[refs[index]].valueCount }
         return bytes
     }
 
@@ -253,63 +257,65 @@ import Safety
         while isMore {
             let page = unsafe page(of: cursor)
             var filled = 0
-            var passed = InlineArray<64, Int>(repeating: 0)
+            var overflows = InlineArray<64, Int>(repeating: 0)
             for bucket in 0..<Index.bucketsPerPage {
                 let line = unsafe page + bucket << 6
                 for slot in 0..<Index.slotsPerBucket
                 where unsafe line.load(fromByteOffset: slot, as: UInt8.self) != 0 {
                     filled += 1
-                    var home = unsafe Index.home(hash(records[unsafe Index.ref(line, slot)]))
+                    var home = unsafe Index.homeBucket(
+                        hash(of: records[unsafe Index.ref(in: line, slot: slot)]))
                     while home != bucket {
-                        passed[home] += 1
+                        overflows[home] += 1
                         home = (home + 1) & (Index.bucketsPerPage - 1)
                     }
                 }
             }
-            invariant(unsafe Index.filled(page) == filled, "a page of the index is miscounted")
+            invariant(
+                unsafe Index.entryCount(of: page) == filled, "a page of the index is miscounted")
             for bucket in 0..<Index.bucketsPerPage {
                 let line = unsafe page + bucket << 6
-                let told = Int(unsafe line.load(fromByteOffset: 12, as: UInt8.self))
+                let stored = Int(unsafe line.load(fromByteOffset: 12, as: UInt8.self))
                 invariant(
-                    told == passed[bucket] || told == 255,
+                    stored == overflows[bucket] || stored == 255,
                     "a bucket miscounts the records that went past it")
             }
             pageCount += 1
-            isMore = unsafe walk(&cursor) { _ in }
+            isMore = unsafe scanPage(&cursor) { _ in }
         }
         return pageCount
     }
 
     /// Visits the records of a few adjacent buckets at a random position, for sampling.
-    func sample(_ random: UInt64, _ visit: (Ref) -> Void) {
+    func forEachSampledRef(_ random: UInt64, _ visit: (Ref) -> Void) {
         let page = unsafe page(of: random)
-        let first = Index.home(random)
+        let first = Index.homeBucket(random)
         for step in 0..<2 {
             let line = unsafe page + ((first + step) & (Index.bucketsPerPage - 1)) << 6
             for slot in 0..<Index.slotsPerBucket
             where unsafe line.load(fromByteOffset: slot, as: UInt8.self) != 0 {
-                visit(unsafe Index.ref(line, slot))
+                visit(unsafe Index.ref(in: line, slot: slot))
             }
         }
     }
 
     // MARK: Splitting and joining
 
-    @unsafe private mutating func split(_ hash: UInt64, _ pages: inout Pages) {
+    @unsafe private mutating func splitPage(of hash: UInt64, pages: inout Pages) {
         let old = unsafe directory[Int(hash >> UInt64(64 - depth))]
         let page = unsafe pages.page(old)
-        let pageDepth = unsafe Index.depth(page)
+        let pageDepth = unsafe Index.depth(of: page)
         if pageDepth == depth { doubleDirectory() }
-        let added = pages.takePage()
+        let added = pages.allocatePage()
         let upper = unsafe pages.page(added)
         unsafe scratch.copyMemory(from: page, byteCount: Pages.pageBytes)
         unsafe Index.clear(page, depth: pageDepth + 1)
         unsafe Index.clear(upper, depth: pageDepth + 1)
         let bit = UInt64(1) << UInt64(63 - pageDepth)
-        unsafe warmScratch()
-        unsafe Index.each(scratch) { ref in
-            let hash = unsafe self.hash(records[ref])
-            unsafe Index.place(hash & bit == 0 ? page : upper, hash, ref)
+        unsafe prefetchScratchRecords()
+        unsafe Index.forEachRef(in: scratch) { ref in
+            let hash = unsafe self.hash(of: records[ref])
+            unsafe Index.insert(into: hash & bit == 0 ? page : upper, hash: hash, ref: ref)
         }
         // The directory entries of the upper half: all that begin with the page's bits and a 1.
         let width = 1 << (depth - pageDepth - 1)
@@ -329,35 +335,35 @@ import Safety
         depth += 1
     }
 
-    @unsafe private mutating func joinIfSparse(_ hash: UInt64, _ pages: inout Pages) {
+    @unsafe private mutating func mergePageIfSparse(of hash: UInt64, pages: inout Pages) {
         let entry = Int(hash >> UInt64(64 - depth))
         let mine = unsafe directory[entry]
         let page = unsafe pages.page(mine)
-        let pageDepth = unsafe Index.depth(page)
-        guard pageDepth > 1, unsafe Index.filled(page) <= Index.joinAt / 2 else { return }
+        let pageDepth = unsafe Index.depth(of: page)
+        guard pageDepth > 1, unsafe Index.entryCount(of: page) <= Index.mergeAt / 2 else { return }
         let width = 1 << (depth - pageDepth)
         let first = entry & ~(width - 1)
         let buddyFirst = first ^ width
         let buddy = unsafe directory[buddyFirst]
         let other = unsafe pages.page(buddy)
-        guard unsafe Index.depth(other) == pageDepth,
-            unsafe Index.filled(page) + Index.filled(other) <= Index.joinAt
+        guard unsafe Index.depth(of: other) == pageDepth,
+            unsafe Index.entryCount(of: page) + Index.entryCount(of: other) <= Index.mergeAt
         else { return }
         unsafe scratch.copyMemory(from: page, byteCount: Pages.pageBytes)
-        unsafe warmScratch()
-        unsafe Index.each(scratch) { ref in
-            unsafe Index.place(other, self.hash(records[ref]), ref)
+        unsafe prefetchScratchRecords()
+        unsafe Index.forEachRef(in: scratch) { ref in
+            unsafe Index.insert(into: other, hash: self.hash(of: records[ref]), ref: ref)
         }
         unsafe Index.setDepth(other, pageDepth - 1)
         for entry in first..<first + width { unsafe directory[entry] = buddy }
-        unsafe pages.givePage(mine)
+        unsafe pages.freePage(mine)
     }
 
     /// Rehashing a page reads hundreds of records from all over the arena. Touching them all first
     /// lets the cache misses overlap.
-    @unsafe private func warmScratch() {
+    @unsafe private func prefetchScratchRecords() {
         var seen: UInt8 = 0
-        unsafe Index.each(scratch) { unsafe seen &+= records[$0].recency }
+        unsafe Index.forEachRef(in: scratch) { unsafe seen &+= records[$0].recency }
         withExtendedLifetime(seen) {}
     }
 
@@ -371,7 +377,7 @@ import Safety
     }
 
     @inline(__always)
-    private static func home(_ hash: UInt64) -> Int { Int(hash >> 8) & (bucketsPerPage - 1) }
+    private static func homeBucket(_ hash: UInt64) -> Int { Int(hash >> 8) & (bucketsPerPage - 1) }
 
     @inline(__always)
     private static func tag(_ hash: UInt64) -> UInt8 {
@@ -381,20 +387,20 @@ import Safety
 
     /// One bit for each of a bucket's twelve slots that has this tag.
     @inline(__always)
-    private static func hits(_ line: UnsafeMutableRawPointer, _ tag: UInt8) -> UInt32 {
+    private static func matchMask(in line: UnsafeMutableRawPointer, tag: UInt8) -> UInt32 {
         let tags = unsafe line.load(as: SIMD16<UInt8>.self)
         return UInt32(nt_top_bits(nt_lanes_equal(tags, tag))) & (1 << slotsPerBucket - 1)
     }
 
     @inline(__always)
-    private static func slot(_ hits: UInt32) -> Int { hits.trailingZeroBitCount }
+    private static func firstSlot(in hits: UInt32) -> Int { hits.trailingZeroBitCount }
 
     @inline(__always)
-    private static func ref(_ line: UnsafeMutableRawPointer, _ slot: Int) -> Ref {
+    private static func ref(in line: UnsafeMutableRawPointer, slot: Int) -> Ref {
         unsafe line.load(fromByteOffset: 16 + slot << 2, as: Ref.self)
     }
 
-    private static func depth(_ page: UnsafeMutableRawPointer) -> Int {
+    private static func depth(of page: UnsafeMutableRawPointer) -> Int {
         // A new index has one page for both halves of its directory: depth 0.
         Int(unsafe page.load(fromByteOffset: 13, as: UInt8.self))
     }
@@ -404,11 +410,11 @@ import Safety
             of: UInt8(truncatingIfNeeded: depth), toByteOffset: 13, as: UInt8.self)
     }
 
-    private static func filled(_ page: UnsafeMutableRawPointer) -> Int {
+    private static func entryCount(of page: UnsafeMutableRawPointer) -> Int {
         Int(unsafe page.load(fromByteOffset: 14, as: UInt16.self))
     }
 
-    private static func setFilled(_ page: UnsafeMutableRawPointer, _ count: Int) {
+    private static func setEntryCount(_ page: UnsafeMutableRawPointer, _ count: Int) {
         unsafe page.storeBytes(
             of: UInt16(truncatingIfNeeded: count), toByteOffset: 14, as: UInt16.self)
     }
@@ -418,58 +424,61 @@ import Safety
         unsafe setDepth(page, depth)
     }
 
-    private static func each(_ page: UnsafeMutableRawPointer, _ visit: (Ref) -> Void) {
+    private static func forEachRef(in page: UnsafeMutableRawPointer, _ visit: (Ref) -> Void) {
         for bucket in 0..<bucketsPerPage {
             let line = unsafe page + bucket << 6
             for slot in 0..<slotsPerBucket
             where unsafe line.load(fromByteOffset: slot, as: UInt8.self) != 0 {
-                visit(unsafe ref(line, slot))
+                visit(unsafe ref(in: line, slot: slot))
             }
         }
     }
 
-    private static func place(_ page: UnsafeMutableRawPointer, _ hash: UInt64, _ ref: Ref) {
-        var bucket = home(hash)
+    private static func insert(into page: UnsafeMutableRawPointer, hash: UInt64, ref: Ref) {
+        var bucket = homeBucket(hash)
         while true {
             let line = unsafe page + bucket << 6
-            let empty = unsafe hits(line, 0)
+            let empty = unsafe matchMask(in: line, tag: 0)
             if empty != 0 {
-                let slot = slot(empty)
+                let slot = firstSlot(in: empty)
                 unsafe line.storeBytes(of: tag(hash), toByteOffset: slot, as: UInt8.self)
                 unsafe line.storeBytes(of: ref, toByteOffset: 16 + slot << 2, as: Ref.self)
-                unsafe setFilled(page, filled(page) + 1)
+                unsafe setEntryCount(page, entryCount(of: page) + 1)
                 return
             }
-            let passed = unsafe line.load(fromByteOffset: 12, as: UInt8.self)
-            if passed < 255 {
-                unsafe line.storeBytes(of: passed + 1, toByteOffset: 12, as: UInt8.self)
+            let overflows = unsafe line.load(fromByteOffset: 12, as: UInt8.self)
+            if overflows < 255 {
+                unsafe line.storeBytes(of: overflows + 1, toByteOffset: 12, as: UInt8.self)
             }
             bucket = (bucket + 1) & (bucketsPerPage - 1)
         }
     }
 
     /// Decrements the overflow counts of these buckets. A count of 255 is saturated and stays.
-    private static func passBack(_ page: UnsafeMutableRawPointer, from: Int, to end: Int) {
+    private static func decrementOverflows(in page: UnsafeMutableRawPointer, from: Int, to end: Int)
+    {
         var bucket = from
         while bucket != end {
             let line = unsafe page + bucket << 6
-            let passed = unsafe line.load(fromByteOffset: 12, as: UInt8.self)
-            if passed < 255 {
-                unsafe line.storeBytes(of: passed - 1, toByteOffset: 12, as: UInt8.self)
+            let overflows = unsafe line.load(fromByteOffset: 12, as: UInt8.self)
+            if overflows < 255 {
+                unsafe line.storeBytes(of: overflows - 1, toByteOffset: 12, as: UInt8.self)
             }
             bucket = (bucket + 1) & (bucketsPerPage - 1)
         }
     }
 
-    private func locate(_ hash: UInt64, _ ref: Ref) -> UnsafeMutableRawPointer {
+    private func slotAddress(_ hash: UInt64, ref: Ref) -> UnsafeMutableRawPointer {
         let page = unsafe page(of: hash)
-        var bucket = Index.home(hash)
+        var bucket = Index.homeBucket(hash)
         while true {
             let line = unsafe page + bucket << 6
-            var hits = unsafe Index.hits(line, Index.tag(hash))
+            var hits = unsafe Index.matchMask(in: line, tag: Index.tag(hash))
             while hits != 0 {
-                let slot = Index.slot(hits)
-                if unsafe Index.ref(line, slot) == ref { return unsafe line + (16 + slot << 2) }
+                let slot = Index.firstSlot(in: hits)
+                if unsafe Index.ref(in: line, slot: slot) == ref {
+                    return unsafe line + (16 + slot << 2)
+                }
                 hits &= hits &- 1
             }
             invariant(

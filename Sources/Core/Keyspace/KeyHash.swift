@@ -14,19 +14,19 @@ public struct KeyHash: Sendable, BitwiseCopyable {
     /// looks it up.
     public init(seed: UInt64) {
         var state = seed
-        func draw() -> UInt64 {
+        func nextRandom() -> UInt64 {
             state &+= 0x9E37_79B9_7F4A_7C15
-            var word = (state ^ state >> 30) &* 0xBF58_476D_1CE4_E5B9
-            word = (word ^ word >> 27) &* 0x94D0_49BB_1331_11EB
-            return word ^ word >> 31
+            var mixed = (state ^ state >> 30) &* 0xBF58_476D_1CE4_E5B9
+            mixed = (mixed ^ mixed >> 27) &* 0x94D0_49BB_1331_11EB
+            return mixed ^ mixed >> 31
         }
-        secret0 = draw() | 1
-        secret1 = draw() | 1
-        secret2 = draw() | 1
+        secret0 = nextRandom() | 1
+        secret1 = nextRandom() | 1
+        secret2 = nextRandom() | 1
     }
 
     @inlinable @inline(__always)
-    static func fold(_ one: UInt64, _ other: UInt64) -> UInt64 {
+    static func foldedMultiply(_ one: UInt64, _ other: UInt64) -> UInt64 {
         let product = one.multipliedFullWidth(by: other)
         return product.high ^ product.low
     }
@@ -34,14 +34,14 @@ public struct KeyHash: Sendable, BitwiseCopyable {
     @inlinable @inline(__always)
     public func hash(_ table: TableNumber, _ key: RawSpan) -> UInt64 {
         let count = key.count
-        var state = KeyHash.fold(
+        var state = KeyHash.foldedMultiply(
             secret0 ^ UInt64(table), secret2 ^ UInt64(truncatingIfNeeded: count))
         let first: UInt64
         let last: UInt64
         if count >= 8 {
             var offset = 0
             while count - offset > 16 {
-                state = KeyHash.fold(
+                state = KeyHash.foldedMultiply(
                     key.integer(at: offset) ^ secret1, key.integer(at: offset + 8) ^ state)
                 offset += 16
             }
@@ -58,7 +58,7 @@ public struct KeyHash: Sendable, BitwiseCopyable {
             first = 0
             last = 0
         }
-        state = KeyHash.fold(first ^ secret1, last ^ state)
-        return KeyHash.fold(state ^ secret2, secret0)
+        state = KeyHash.foldedMultiply(first ^ secret1, last ^ state)
+        return KeyHash.foldedMultiply(state ^ secret2, secret0)
     }
 }

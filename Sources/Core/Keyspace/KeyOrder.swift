@@ -6,9 +6,9 @@
 @unsafe struct KeyOrder {
     struct Entry {
         /// The sort key. While records are collected: the first eight bytes of the key.
-        var head: UInt64
+        var sortKey: UInt64
         /// While records are collected: the next eight bytes of the key.
-        var more: UInt64
+        var nextSortKey: UInt64
         var ref: Ref
         var table: TableNumber
     }
@@ -23,75 +23,80 @@
     /// Sorts entries as they were collected.
     func sort(_ entries: UnsafeMutableBufferPointer<Entry>) {
         guard let first = unsafe entries.first else { return }
-        var heads: UInt64 = 0
-        var mores: UInt64 = 0
-        for place in entries.indices {
-            unsafe heads |= entries[place].head ^ first.head
-            unsafe mores |= entries[place].more ^ first.more
+        var differingBits: UInt64 = 0
+        var nextDifferingBits: UInt64 = 0
+        for index in entries.indices {
+            unsafe differingBits |= entries[index].sortKey ^ first.sortKey
+            unsafe nextDifferingBits |= entries[index].nextSortKey ^ first.nextSortKey
         }
-        if heads | mores == 0 { return unsafe sort(entries, behind: shared(entries)) }
+        if differingBits | nextDifferingBits == 0 {
+            return unsafe sort(entries, skipping: commonPrefixLength(of: entries))
+        }
         // Keys shorter than the common prefix are padded with zeros, which sort like real zero
         // bytes.
-        let skip = heads.leadingZeroBitCount / 8
+        let skip = differingBits.leadingZeroBitCount / 8
         let bits = UInt64(skip * 8)
-        for place in entries.indices {
-            let more = unsafe entries[place].more
+        for index in entries.indices {
+            let more = unsafe entries[index].nextSortKey
             // If `bits` is 0, Swift's shift by 64 gives 0, as needed here.
-            unsafe entries[place].head = entries[place].head << bits | more >> (64 - bits)
+            unsafe entries[index].sortKey = entries[index].sortKey << bits | more >> (64 - bits)
         }
-        unsafe sortByHeads(entries, shift: 56)
-        unsafe sortTies(entries, behind: skip)
+        unsafe radixSort(entries, shift: 56)
+        unsafe sortTies(entries, skipping: skip)
     }
 
     /// The length of the keys' common prefix: at least sixteen bytes, counting zero padding.
-    private func shared(_ entries: UnsafeMutableBufferPointer<Entry>) -> Int {
+    private func commonPrefixLength(of entries: UnsafeMutableBufferPointer<Entry>) -> Int {
         let first = unsafe records[entries[0].ref]
         var count = unsafe max(16, first.keyCount)
-        for place in entries.indices {
-            let record = unsafe records[entries[place].ref]
-            count = unsafe max(16, record.keyPrefix(sharedWith: first, atMost: count))
+        for index in entries.indices {
+            let record = unsafe records[entries[index].ref]
+            count = unsafe max(16, record.commonKeyPrefixLength(with: first, limit: count))
         }
         return count
     }
 
     /// Sorts entries whose keys all begin with the same `skip` bytes.
-    private func sort(_ entries: UnsafeMutableBufferPointer<Entry>, behind skip: Int) {
-        for place in entries.indices {
-            unsafe entries[place].head = records[entries[place].ref].head(behind: skip)
+    private func sort(_ entries: UnsafeMutableBufferPointer<Entry>, skipping skip: Int) {
+        for index in entries.indices {
+            unsafe entries[index].sortKey = records[entries[index].ref].sortKey(skipping: skip)
         }
-        unsafe sortByHeads(entries, shift: 56)
-        unsafe sortTies(entries, behind: skip)
+        unsafe radixSort(entries, shift: 56)
+        unsafe sortTies(entries, skipping: skip)
     }
 
-    /// Sorts each run of entries with equal heads. A head is the eight key bytes after `skip`.
-    private func sortTies(_ entries: UnsafeMutableBufferPointer<Entry>, behind skip: Int) {
+    /// Sorts each run of entries with equal sort keys. A sort key is the eight key bytes after
+    /// `skip`.
+    private func sortTies(_ entries: UnsafeMutableBufferPointer<Entry>, skipping skip: Int) {
         var start = 0
         while start < entries.count {
-            let head = unsafe entries[start].head
+            let head = unsafe entries[start].sortKey
             var end = start + 1
-            while end < entries.count, unsafe entries[end].head == head { end += 1 }
+            while end < entries.count, unsafe entries[end].sortKey == head { end += 1 }
             if end - start > 1 {
                 let same = unsafe UnsafeMutableBufferPointer(rebasing: entries[start..<end])
-                let ended = unsafe sortEnded(same, by: skip + 8)
+                let ended = unsafe moveShortKeysToFront(same, endingBy: skip + 8)
                 if end - start - ended > 1 {
                     unsafe sort(
-                        UnsafeMutableBufferPointer(rebasing: same[ended...]), behind: skip + 8)
+                        UnsafeMutableBufferPointer(rebasing: same[ended...]), skipping: skip + 8)
                 }
             }
             start = end
         }
     }
 
-    /// Among entries with equal heads, moves those whose keys end by `end` to the front, shortest
-    /// first, and returns their count. They differ only in their number of trailing zeros, so there
-    /// are at most nine.
-    private func sortEnded(_ entries: UnsafeMutableBufferPointer<Entry>, by end: Int) -> Int {
+    /// Among entries with equal sort keys, moves those whose keys end by `end` to the front,
+    /// shortest first, and returns their count. They differ only in their number of trailing zeros,
+    /// so there are at most nine.
+    private func moveShortKeysToFront(
+        _ entries: UnsafeMutableBufferPointer<Entry>, endingBy end: Int
+    ) -> Int {
         var ended = 0
-        for place in entries.indices
-        where unsafe records[entries[place].ref].keyCount <= end {
-            unsafe entries.swapAt(place, ended)
+        for index in entries.indices
+        where unsafe records[entries[index].ref].keyCount <= end {
+            unsafe entries.swapAt(index, ended)
             var at = ended
-            while at > 0, unsafe keyCount(entries[at]) < keyCount(entries[at - 1]) {
+            while at > 0, unsafe keyLength(of: entries[at]) < keyLength(of: entries[at - 1]) {
                 unsafe entries.swapAt(at, at - 1)
                 at -= 1
             }
@@ -100,17 +105,18 @@
         return ended
     }
 
-    private func keyCount(_ entry: Entry) -> Int { unsafe records[entry.ref].keyCount }
+    private func keyLength(of entry: Entry) -> Int { unsafe records[entry.ref].keyCount }
 
-    /// Sorts by the head's byte at `shift` and all lower bytes. The higher bytes are already equal.
-    private func sortByHeads(_ entries: UnsafeMutableBufferPointer<Entry>, shift start: UInt64) {
+    /// Sorts by the sort key's byte at `shift` and all lower bytes. The higher bytes are already
+    /// equal.
+    private func radixSort(_ entries: UnsafeMutableBufferPointer<Entry>, shift start: UInt64) {
         var shift = start
         while unsafe entries.count > KeyOrder.fewMax {
             var ends = InlineArray<256, Int>(repeating: 0)
-            for place in entries.indices {
-                ends[unsafe KeyOrder.digit(entries[place], shift)] += 1
+            for index in entries.indices {
+                ends[unsafe KeyOrder.radixDigit(of: entries[index], shift: shift)] += 1
             }
-            if ends[unsafe KeyOrder.digit(entries[0], shift)] == entries.count {
+            if ends[unsafe KeyOrder.radixDigit(of: entries[0], shift: shift)] == entries.count {
                 if shift == 0 { return }
                 shift -= 8
                 continue
@@ -126,18 +132,18 @@
                 while next[digit] < ends[digit] {
                     // Move the entry to its bucket, then the entry that it displaced, until the
                     // cycle returns here.
-                    let place = next[digit]
-                    var entry = unsafe entries[place]
-                    var home = unsafe KeyOrder.digit(entry, shift)
+                    let index = next[digit]
+                    var entry = unsafe entries[index]
+                    var home = unsafe KeyOrder.radixDigit(of: entry, shift: shift)
                     while home != digit {
                         let target = next[home]
                         next[home] += 1
                         let displaced = unsafe entries[target]
                         unsafe entries[target] = entry
                         entry = displaced
-                        home = unsafe KeyOrder.digit(entry, shift)
+                        home = unsafe KeyOrder.radixDigit(of: entry, shift: shift)
                     }
-                    unsafe entries[place] = entry
+                    unsafe entries[index] = entry
                     next[digit] += 1
                 }
             }
@@ -145,7 +151,7 @@
             var from = 0
             for digit in 0..<256 {
                 if ends[digit] - from > 1 {
-                    unsafe sortByHeads(
+                    unsafe radixSort(
                         UnsafeMutableBufferPointer(rebasing: entries[from..<ends[digit]]),
                         shift: shift - 8)
                 }
@@ -153,10 +159,10 @@
             }
             return
         }
-        for place in 1..<max(1, entries.count) {
-            let entry = unsafe entries[place]
-            var at = place
-            while at > 0, unsafe entries[at - 1].head > entry.head {
+        for index in 1..<max(1, entries.count) {
+            let entry = unsafe entries[index]
+            var at = index
+            while at > 0, unsafe entries[at - 1].sortKey > entry.sortKey {
                 unsafe entries[at] = entries[at - 1]
                 at -= 1
             }
@@ -165,18 +171,18 @@
     }
 
     @inline(__always)
-    private static func digit(_ entry: Entry, _ shift: UInt64) -> Int {
-        Int(entry.head >> shift & 0xFF)
+    private static func radixDigit(of entry: Entry, shift: UInt64) -> Int {
+        Int(entry.sortKey >> shift & 0xFF)
     }
 }
 
 extension Record {
     /// Eight bytes of the key as an integer with the same sort order. Missing bytes count as zero.
     @inline(__always)
-    func head(behind skip: Int) -> UInt64 { unsafe Record.head(of: key, behind: skip) }
+    func sortKey(skipping skip: Int) -> UInt64 { unsafe Record.sortKey(of: key, skipping: skip) }
 
     @inline(__always)
-    static func head(of key: UnsafeRawBufferPointer, behind skip: Int) -> UInt64 {
+    static func sortKey(of key: UnsafeRawBufferPointer, skipping skip: Int) -> UInt64 {
         let left = key.count - skip
         guard let start = key.baseAddress, left > 0 else { return 0 }
         if left >= 8 {
@@ -184,16 +190,16 @@ extension Record {
                 bigEndian: unsafe start.loadUnaligned(fromByteOffset: skip, as: UInt64.self))
         }
         var head: UInt64 = 0
-        for place in skip..<key.count { head = head << 8 | UInt64(unsafe key[place]) }
+        for index in skip..<key.count { head = head << 8 | UInt64(unsafe key[index]) }
         return head << UInt64(64 - left * 8)
     }
 
-    /// The length of the common prefix of this key and another, up to `most`.
+    /// The length of the common prefix of this key and another, up to `limit`.
     @inline(__always)
-    fileprivate func keyPrefix(sharedWith other: Record, atMost most: Int) -> Int {
+    fileprivate func commonKeyPrefixLength(with other: Record, limit: Int) -> Int {
         let mine = unsafe key
         let others = unsafe other.key
-        let end = min(most, min(mine.count, others.count))
+        let end = min(limit, min(mine.count, others.count))
         var count = 0
         while count < end, unsafe mine[count] == others[count] { count += 1 }
         return count

@@ -49,7 +49,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         public var quota: Quota?
         /// Tables with a smaller number are the node's own (accounts, rules). Their records are
         /// never evicted, and some memory is reserved for them.
-        public var ownTables: TableNumber = 0
+        public var internalTables: TableNumber = 0
         /// A power of two, at least 4 KiB. Small ones are for tests: they make the cleaner work.
         public var segmentBytes = 256 << 10
         /// The address space for records, a multiple of the segment size. The index and listings
@@ -71,7 +71,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// The most records that one call may evict or expire: about two milliseconds of work.
     public static let removalsPerCallMax = 2048
     /// The most bytes of dead large records that one `runUpkeep` call returns to the kernel.
-    static let givenBackPerCallMax = 2 << 20
+    static let releasedBytesPerCallMax = 2 << 20
     /// The most bytes that cleaning moves in one call, unless memory pressure forces more.
     static let cleaningPerCallMax = 256 << 10
     /// The most bytes that cleaning moves under memory pressure before a write is refused.
@@ -84,15 +84,15 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         var count = 0
         /// Records with an expiry, and the sum of their expiry times in seconds since 1970.
         var expiring = 0
-        var endsSum: Int64 = 0
+        var expirySecondsSum: Int64 = 0
         /// The table's records are never evicted.
-        var isKept = false
+        var isEvictionExempt = false
         /// Its logs are never evicted.
         var keepsLogs = false
     }
 
     var settings: Settings
-    public let hashing: KeyHash
+    public let hasher: KeyHash
     let records: RecordSpace
     var pages: Pages
     var arena: Arena
@@ -111,7 +111,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     public private(set) var changeCount = 0
     /// The most recent splice. Its bytes are valid as long as those of the command.
     public internal(set) var spliced = SplicedChange.none
-    /// The hashes of strings that became roomy by a splice in a journal of an earlier version.
+    /// The hashes of strings that got a full header by a splice in a journal of an earlier version.
     /// Their next expiry is journaled with the value. See `spliceBytes`.
     var grownInOldJournal = Set<UInt64>()
     /// Live records of all tables.
@@ -139,9 +139,9 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// Memory elsewhere in the node that counts against this keyspace's limit.
     public var outsideBytes = 0
     /// The entries from which the listings are built after loading.
-    var arrivals = Arrivals(most: 0)
+    var loadedEntries = LoadedEntries(capacity: 0)
     /// The bytes reserved for those listings.
-    var promisedBytes = 0
+    var reservedListingBytes = 0
     /// The age of records is measured by this counter; see `evictOne`.
     var recency: UInt8 = 0
     var bytesSinceRecency = 0
@@ -152,11 +152,11 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// Behind a pointer, so that a copy of the keyspace retains nothing of it.
     let fieldSchedule: UnsafeMutablePointer<FieldSchedule>
     var scheduleBytes = 0
-    /// When `nextDueFields` next returns a hash; `.max` is never.
-    public internal(set) var nextFieldEndMs = Int64.max
-    /// The earlier of `nextFieldEndMs` and `sweepDueMs`, so that a turn compares only one time.
+    /// When `nextKeyHashWithExpiredFields` next returns a hash; `.max` is never.
+    public internal(set) var nextFieldExpiryMs = Int64.max
+    /// The earlier of `nextFieldExpiryMs` and `sweepDueMs`, so that a turn compares only one time.
     public internal(set) var nextTaskMs = Int64.max
-    let logNotes: UnsafeMutablePointer<LogNotes>
+    let logBookkeeping: UnsafeMutablePointer<LogBookkeeping>
     private let region: Region
 
     /// Creates an empty keyspace. Throws if the kernel refuses the address space.
@@ -164,13 +164,14 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         let layout = Layout(settings)
         guard let base = unsafe Region.reserve(layout.total)
         else { throw ReservationRefused(bytes: layout.total, errno: currentErrno()) }
-        let notes = unsafe base + layout.notes
-        guard unsafe Region.open(notes, layout.total - layout.notes) else {
+        let pageMetadata = unsafe base + layout.pageMetadata
+        guard unsafe Region.makeAccessible(pageMetadata, bytes: layout.total - layout.pageMetadata)
+        else {
             let errno = currentErrno()
             _ = unsafe Region(owning: base, bytes: layout.total)
             throw ReservationRefused(bytes: layout.total, errno: errno)
         }
-        return unsafe Keyspace(settings, layout, base)
+        return unsafe Keyspace(settings, layout: layout, base: base)
     }
 
     /// The offsets of the keyspace's parts in the reserved address space.
@@ -178,7 +179,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         let segments: Int
         let pages: Int
         let pagesMax: Int
-        let notes: Int
+        let pageMetadata: Int
         let table: Int
         let total: Int
 
@@ -190,23 +191,24 @@ public struct ReservationRefused: Error, CustomStringConvertible {
             segments = settings.addressBytes / settings.segmentBytes
             pages = segments * settings.segmentBytes
             pagesMax = pages / 2 / Pages.pageBytes
-            notes = pages + pagesMax * Pages.pageBytes
-            table = notes + (pagesMax + 4095) & ~4095
-            total = table + (Arena.tableBytes(segments) + 4095) & ~4095
+            pageMetadata = pages + pagesMax * Pages.pageBytes
+            table = pageMetadata + (pagesMax + 4095) & ~4095
+            total = table + (Arena.segmentTableBytes(count: segments) + 4095) & ~4095
         }
     }
 
-    private init(_ settings: Settings, _ layout: Layout, _ base: UnsafeMutableRawPointer) {
+    private init(_ settings: Settings, layout: Layout, base: UnsafeMutableRawPointer) {
         self.settings = settings
         unsafe region = Region(owning: base, bytes: layout.total)
-        hashing = KeyHash(seed: settings.seed)
+        hasher = KeyHash(seed: settings.seed)
         unsafe records = RecordSpace(base)
         pages = unsafe Pages(
-            base: base + layout.pages, pagesMax: layout.pagesMax, notes: base + layout.notes)
+            base: base + layout.pages, pagesMax: layout.pagesMax,
+            metadata: base + layout.pageMetadata)
         arena = unsafe Arena(
             base: base, segmentBytes: settings.segmentBytes, segmentsMax: layout.segments,
             table: base + layout.table)
-        index = unsafe Index(pages: &pages, records: records, hashing: hashing)
+        index = unsafe Index(pages: &pages, records: records, hasher: hasher)
         tombstones = Tombstones(
             entriesMax: settings.tombstonesMax, bytesMax: settings.tombstoneBytesMax)
         tombstoneLifeMs = settings.tombstoneLifeMs
@@ -216,8 +218,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         unsafe changes = .allocate(capacity: Keyspace.removalsPerCallMax + 2)
         unsafe fieldSchedule = .allocate(capacity: 1)
         unsafe fieldSchedule.initialize(to: FieldSchedule())
-        unsafe logNotes = .allocate(capacity: 1)
-        unsafe logNotes.initialize(to: LogNotes())
+        unsafe logBookkeeping = .allocate(capacity: 1)
+        unsafe logBookkeeping.initialize(to: LogBookkeeping())
         tracksRecency = settings.eviction == .lru
         keepsAllLogs = settings.origin != 0
         random = settings.seed | 1
@@ -227,7 +229,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
         unsafe tables.deallocate()
         unsafe changes.deallocate()
         unsafe fieldSchedule.deinitialize(count: 1).deallocate()
-        unsafe logNotes.deinitialize(count: 1).deallocate()
+        unsafe logBookkeeping.deinitialize(count: 1).deallocate()
     }
 
     // MARK: Reading
@@ -237,7 +239,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     /// Here and below, read-only methods on the request path are `mutating`, because a non-mutating
     /// call copies the whole keyspace (docs/internals/compiler-workarounds.md).
     public mutating func get(_ key: Key, at now: Int64) -> Record? {
-        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         guard ref != 0 else { return nil }
         let record = unsafe records[ref]
         guard unsafe isVisible(record, at: now) else { return nil }
@@ -247,7 +249,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 
     /// Like `get(_:at:)`, for a key whose hash is not known yet.
     public mutating func get(_ key: RawSpan, in table: TableNumber, at now: Int64) -> Record? {
-        unsafe get(Key(table, key.unsafeBuffer, hashing), at: now)
+        unsafe get(Key(table, key.unsafeBuffer, hasher: hasher), at: now)
     }
 
     /// The record whose key has this hash.
@@ -257,28 +259,28 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     }
 
     /// The state of a key. It remains available after a deletion, as long as the tombstone is kept.
-    public struct Trace {
+    public struct KeyState {
         /// Differs after every change of the key, including deletion and expiry.
-        public var number: UInt64
+        public var revision: UInt64
         public var owner: Principal
-        public var isThere: Bool
+        public var exists: Bool
     }
 
-    public mutating func trace(of key: Key, at now: Int64) -> Trace? {
-        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+    public mutating func keyState(of key: Key, at now: Int64) -> KeyState? {
+        let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         guard ref != 0 else { return nil }
         let record = unsafe records[ref]
-        let isThere = unsafe isVisible(record, at: now)
-        return unsafe Trace(
-            number: isThere ? record.revision : ~record.stamp.rawValue, owner: record.owner,
-            isThere: isThere)
+        let exists = unsafe isVisible(record, at: now)
+        return unsafe KeyState(
+            revision: exists ? record.revision : ~record.stamp.rawValue, owner: record.owner,
+            exists: exists)
     }
 
-    /// Like `get(_:at:)`, with the result of `fetch` as `near`. The keyspace must not have changed
-    /// since that `fetch`.
-    public mutating func get(_ key: Key, near: FetchedRecord, at now: Int64) -> Record? {
-        let ref = near.ref
-        guard ref != 0, unsafe records[ref].isNamed(key.table, key.bytes) else {
+    /// Like `get(_:at:)`, with the result of `prefetchRecord` as `prefetched`. The keyspace must
+    /// not have changed since that `prefetchRecord`.
+    public mutating func get(_ key: Key, prefetched: PrefetchedRecord, at now: Int64) -> Record? {
+        let ref = prefetched.ref
+        guard ref != 0, unsafe records[ref].matches(table: key.table, key: key.bytes) else {
             return unsafe get(key, at: now)
         }
         let record = unsafe records[ref]
@@ -289,35 +291,35 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 
     /// Prefetches the index bucket of this hash.
     ///
-    /// For a pipeline, call this for all hashes, then `fetch` for all hashes, then run the
+    /// For a pipeline, call this for all hashes, then `prefetchRecord` for all hashes, then run the
     /// commands. The cache misses of many records then overlap.
-    public mutating func prepare(_ hash: UInt64) { index.fetchBucket(hash) }
+    public mutating func prefetchBucket(_ hash: UInt64) { index.prefetchBucket(hash) }
 
     /// Prefetches the record that most likely has this hash.
     @discardableResult
-    public mutating func fetch(_ hash: UInt64) -> FetchedRecord {
-        FetchedRecord(ref: index.fetchRecord(hash))
+    public mutating func prefetchRecord(_ hash: UInt64) -> PrefetchedRecord {
+        PrefetchedRecord(ref: index.prefetchRecord(hash))
     }
 
     /// The number of live records in a table. Expired records count until they are removed.
-    public mutating func count(of table: TableNumber) -> Int {
+    public mutating func recordCount(of table: TableNumber) -> Int {
         Int(table) < tablesCapacity ? unsafe tables[Int(table)].count : 0
     }
 
     /// How many of a table's records have an expiry, and the sum of their expiry times in seconds
     /// since 1970. Each time is capped at the year 36,000.
-    public func ends(of table: TableNumber) -> (count: Int, secondsSum: Int64) {
+    public func expiryTotals(of table: TableNumber) -> (count: Int, secondsSum: Int64) {
         guard Int(table) < tablesCapacity else { return (0, 0) }
-        return unsafe (tables[Int(table)].expiring, tables[Int(table)].endsSum)
+        return unsafe (tables[Int(table)].expiring, tables[Int(table)].expirySecondsSum)
     }
 
-    static let endsSecondsMax: Int64 = 1 << 40
+    static let expirySecondsMax: Int64 = 1 << 40
 
     /// Whether a table is internal to the node, such as the table of accounts. The parts of logs
     /// are users' data, and may not take the reserve.
     @inline(__always)
-    func isOwn(_ table: TableNumber) -> Bool {
-        table < settings.ownTables && table != LogParts.table
+    func isInternal(_ table: TableNumber) -> Bool {
+        table < settings.internalTables && table != LogParts.table
     }
 
     /// The shard's resident memory: segments, pages and all other parts, whether in use, garbage or
@@ -338,23 +340,24 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 
     var otherBytes: Int {
         pages.residentBytes + index.directoryBytes + ExpiryWheel.bytes + tombstones.bytes
-            + tablesCapacity * MemoryLayout<TableState>.stride + promisedBytes + scheduleBytes
+            + tablesCapacity * MemoryLayout<TableState>.stride + reservedListingBytes
+            + scheduleBytes
     }
 
     /// The changes of the last modifying call, in order. Valid until the next such call.
-    public mutating func change(_ number: Int) -> Change {
-        invariant(number < changeCount, "a change that didn't happen was asked for")
-        return unsafe changes[number]
+    public mutating func change(at position: Int) -> Change {
+        invariant(position < changeCount, "a change that didn't happen was asked for")
+        return unsafe changes[position]
     }
 
     // MARK: The entry point for protocols
 
-    /// Carries out a command now.
-    @unsafe public mutating func run(_ command: borrowing Command, at now: Int64) -> Reply {
+    /// Executes a command now.
+    @unsafe public mutating func execute(_ command: borrowing Command, at now: Int64) -> Reply {
         // Reset here, not in each command. A command that is refused early would otherwise leave
         // the previous call's changes, and they would be journaled twice.
-        forgetChanges()
-        if let quota = settings.quota, unsafe exceeds(quota, command, at: now) {
+        resetChangeList()
+        if let quota = settings.quota, unsafe exceedsQuota(quota, command: command, at: now) {
             return unsafe Reply(.overQuota)
         }
         switch command.kind {
@@ -365,12 +368,12 @@ public struct ReservationRefused: Error, CustomStringConvertible {
             return unsafe Reply(.found, record)
         case .put: return unsafe put(command, at: now)
         case .delete: return unsafe delete(command, at: now)
-        case .expire: return unsafe expire(command, at: now)
+        case .expire: return unsafe changeExpiry(command, at: now)
         case .splice:
             switch unsafe command.value.kind {
-            case .hash, .set, .sortedSet: return unsafe edit(command, at: now)
+            case .hash, .set, .sortedSet: return unsafe editMembers(command, at: now)
             case .bytes: return unsafe spliceBytes(command, at: now)
-            case .json, .list: return unsafe splice(command, at: now)
+            case .json, .list: return unsafe spliceList(command, at: now)
             case .log: return unsafe editLog(command, at: now)
             }
         case .touch:
@@ -378,7 +381,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
                 return unsafe Reply(.missing)
             }
             return unsafe Reply(.found, record)
-        case .count: return unsafe Reply(.found, number: count(of: command.key.table))
+        case .count: return unsafe Reply(.found, number: recordCount(of: command.key.table))
         }
     }
 
@@ -386,8 +389,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 
     @inline(__always)
     func isVisible(_ record: Record, at now: Int64) -> Bool {
-        let flags = unsafe record.read(4, UInt16.self)
-        if isClearing, unsafe clearings.place(of: record) != nil { return false }
+        let flags = unsafe record.read(at: 4, as: UInt16.self)
+        if isClearing, unsafe clearings.index(covering: record) != nil { return false }
         if flags & (Record.Flag.tombstone | Record.Flag.expires) == 0 { return true }
         if flags & Record.Flag.tombstone != 0 { return false }
         let end = unsafe record.expiresAt
@@ -395,35 +398,35 @@ public struct ReservationRefused: Error, CustomStringConvertible {
     }
 
     /// Schedules the expiry of a live record.
-    @unsafe mutating func awaitEnd(of ref: Ref) {
-        unsafe wheel.link(ref, records)
+    @unsafe mutating func scheduleExpiry(of ref: Ref) {
+        unsafe wheel.link(ref, in: records)
         let state = unsafe tables + Int(records[ref].table)
         unsafe state.pointee.expiring += 1
-        unsafe state.pointee.endsSum &+= min(
-            records[ref].expiresAt / 1000, Keyspace.endsSecondsMax)
+        unsafe state.pointee.expirySecondsSum &+= min(
+            records[ref].expiresAt / 1000, Keyspace.expirySecondsMax)
     }
 
-    /// Undoes `awaitEnd`. The record must not have changed since.
-    @unsafe mutating func dropEnd(of ref: Ref) {
-        unsafe wheel.unlink(ref, records)
-        if isClearing, unsafe clearings.place(of: records[ref]) != nil { return }
+    /// Undoes `scheduleExpiry`. The record must not have changed since.
+    @unsafe mutating func cancelExpiry(of ref: Ref) {
+        unsafe wheel.unlink(ref, in: records)
+        if isClearing, unsafe clearings.index(covering: records[ref]) != nil { return }
         let state = unsafe tables + Int(records[ref].table)
         unsafe state.pointee.expiring -= 1
-        unsafe state.pointee.endsSum &-= min(
-            records[ref].expiresAt / 1000, Keyspace.endsSecondsMax)
+        unsafe state.pointee.expirySecondsSum &-= min(
+            records[ref].expiresAt / 1000, Keyspace.expirySecondsMax)
     }
 
-    mutating func forgetChanges() { changeCount = 0 }
+    mutating func resetChangeList() { changeCount = 0 }
 
     /// Reserves a position for a journal entry that changes no record.
-    public mutating func passPosition() -> CommitPosition {
+    public mutating func reserveCommitPosition() -> CommitPosition {
         position += 1
         return position
     }
 
     /// Records a change. A journaled change gets the next position.
     @discardableResult
-    mutating func note(
+    mutating func recordChange(
         _ kind: Change.Kind, _ record: Record, version: UInt64, stamp: Stamp, journaled: Bool = true
     ) -> CommitPosition {
         invariant(
@@ -439,7 +442,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 
     /// Ensures that `tables` has an entry for this table.
     @inline(__always)
-    mutating func open(_ table: TableNumber) {
+    mutating func ensureTable(_ table: TableNumber) {
         if Int(table) >= tablesCapacity { growTables(toHold: table) }
     }
 
@@ -458,8 +461,8 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 }
 
 /// A record prefetched before its command runs. Valid until the next change.
-public struct FetchedRecord: BitwiseCopyable, Sendable {
+public struct PrefetchedRecord: BitwiseCopyable, Sendable {
     let ref: Ref
 
-    public static let none = FetchedRecord(ref: 0)
+    public static let none = PrefetchedRecord(ref: 0)
 }

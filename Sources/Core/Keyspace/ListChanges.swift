@@ -6,19 +6,19 @@ import Safety
 ///
 /// It is safe because each call that reads its borrowed bytes needs an `unsafe` mark.
 @safe public struct ListSplice {
-    public var place: Int
+    public var offset: Int
     public var removed: Int
     /// The new bytes, which must not lie in the arena. List elements are encoded by
-    /// `ListForm.write`.
+    /// `ListEncoding.write`.
     public var inserted: UnsafeRawBufferPointer
     /// The change in the list's element count; negative if the list shrinks.
     public var countChange: Int
 
     @inlinable
     public init(
-        place: Int, removed: Int, inserted: UnsafeRawBufferPointer, countChange: Int
+        offset: Int, removed: Int, inserted: UnsafeRawBufferPointer, countChange: Int
     ) {
-        self.place = place
+        self.offset = offset
         self.removed = removed
         unsafe self.inserted = inserted
         self.countChange = countChange
@@ -26,7 +26,7 @@ import Safety
 
     @inlinable public static var none: ListSplice {
         unsafe ListSplice(
-            place: 0, removed: 0, inserted: UnsafeRawBufferPointer(start: nil, count: 0),
+            offset: 0, removed: 0, inserted: UnsafeRawBufferPointer(start: nil, count: 0),
             countChange: 0)
     }
 }
@@ -50,25 +50,25 @@ public struct SplicedChange {
 extension Keyspace {
     /// Applies `command.splice` to the key's list. Creates a missing list, and deletes a list that
     /// loses its last element. The caller has checked that the key holds no other kind of value.
-    @unsafe mutating func splice(_ command: borrowing Command, at now: Int64) -> Reply {
+    @unsafe mutating func spliceList(_ command: borrowing Command, at now: Int64) -> Reply {
         let splice = command.splice
         let keyCount = unsafe command.key.bytes.count
         guard keyCount > 0, keyCount <= Key.bytesMax else { return unsafe Reply(.tooLarge) }
-        let before = unsafe get(command.key, at: now).map { unsafe ListForm($0.value) }
+        let before = unsafe get(command.key, at: now).map { unsafe ListEncoding($0.value) }
         let inserted = unsafe splice.inserted.count
         let used = (before?.used ?? 0) - splice.removed + inserted
         let count = (before?.count ?? 0) + splice.countChange
         if count == 0 { return unsafe delete(command, at: now) }
         guard used <= writtenBytesMax / 2 else { return unsafe Reply(.grownTooLarge) }
 
-        begin(expecting: Record.fixedBytes + 32 + keyCount + 2 * used)
-        let ref = unsafe liveOrTombstone(command.key, at: now)
+        beginWrite(expecting: Record.fixedBytes + 32 + keyCount + 2 * used)
+        let ref = unsafe findLiveOrTombstone(command.key, at: now)
         let live = unsafe ref == 0 || records[ref].isTombstone ? nil : records[ref]
-        if let refusal = unsafe refusal(command, live) { return refusal }
+        if let refusal = unsafe refusal(for: command, live: live) { return refusal }
         // The list may have been evicted since the caller measured it.
         let usedNow =
-            unsafe live.map { unsafe $0.kind == .list ? ListForm($0.value).used : -1 } ?? 0
-        guard splice.place + splice.removed <= usedNow else { return unsafe Reply(.outOfMemory) }
+            unsafe live.map { unsafe $0.kind == .list ? ListEncoding($0.value).used : -1 } ?? 0
+        guard splice.offset + splice.removed <= usedNow else { return unsafe Reply(.outOfMemory) }
         let old = unsafe ref == 0 ? nil : records[ref]
         var head = Record.Head()
         head.kind = .list
@@ -80,172 +80,180 @@ extension Keyspace {
         head.stamp = clock.next(at: now)
         head.created = unsafe live?.created ?? head.stamp
         let base = unsafe live?.stamp
-        guard let record = unsafe make(splice, head, command.key, over: ref, live)
+        guard
+            let record = unsafe writeSplicedList(
+                splice, head: head, key: command.key, over: ref, live: live)
         else { return unsafe Reply(.outOfMemory) }
-        let position = unsafe note(.updated, record, version: head.version, stamp: head.stamp)
+        let position = unsafe recordChange(
+            .updated, record, version: head.version, stamp: head.stamp)
         if let base {
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
         return unsafe Reply(base == nil ? .created : .updated, record, position: position)
     }
 
-    /// Updates a list or byte value by a splice, ignoring `incoming.value`. Returns `changed` if
-    /// the current value's stamp is not `base`.
+    /// Updates a list or byte value by a splice, ignoring `incoming.value`. Returns `baseMismatch`
+    /// if the current value's stamp is not `base`.
     public mutating func apply(
-        _ incoming: borrowing Incoming, splicing splice: ListSplice, on base: Stamp, at now: Int64,
+        _ incoming: borrowing IncomingRecord, splicing splice: ListSplice, on base: Stamp,
+        at now: Int64,
         isJournaled: Bool = false
-    ) -> Applied {
+    ) -> ApplyResult {
         let key = unsafe incoming.key
         let before = unsafe get(key, at: now)?.valueCount ?? 0
         let kind = unsafe incoming.value.kind
         let isOfBytes = kind.isString
         let inserted = unsafe splice.inserted.count
-        let room =
+        let bytesNeeded =
             switch kind {
-            case .bytes, .json: unsafe roomExpected(splice, before: before)
+            case .bytes, .json: unsafe expectedBytes(for: splice, oldValueBytes: before)
             case .list: unsafe Record.fixedBytes + 32 + key.bytes.count + 2 * (before + inserted)
-            case .log: unsafe roomForLogEdit(splice)
-            default: roomForEdits(inserted, before: before)
+            case .log: unsafe expectedBytes(forLogEdit: splice)
+            default: expectedBytes(forEdits: inserted, oldValueBytes: before)
             }
-        begin(expecting: room)
-        unsafe clock.restore(incoming.stamp)
-        var ref = unsafe index.find(key.hash, key.table, key.bytes)
+        beginWrite(expecting: bytesNeeded)
+        unsafe clock.advance(to: incoming.stamp)
+        var ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         if ref != 0, unsafe records[ref].stamp >= incoming.stamp { return .stale }
         guard ref != 0, unsafe !records[ref].isTombstone, unsafe records[ref].stamp == base,
             unsafe records[ref].kind == kind
-        else { return .changed }
+        else { return .baseMismatch }
         if unsafe records[ref].expiresAt != incoming.expiresAt {
-            ref = unsafe end(ref, of: key, at: incoming.expiresAt)
+            ref = unsafe setExpiry(ref, of: key, to: incoming.expiresAt)
             guard ref != 0 else { return .outOfMemory }
         }
         if kind == .log {
-            return unsafe applyLogEdit(incoming, splice, over: ref, isJournaled: isJournaled)
+            return unsafe applyLogEdit(
+                incoming, splice: splice, over: ref, isJournaled: isJournaled)
         }
         if kind.hasMembers {
             return unsafe applyEdits(
-                incoming, splice.inserted.bytes, over: ref, isJournaled: isJournaled)
+                incoming, edits: splice.inserted.bytes, over: ref, isJournaled: isJournaled)
         }
         let live = unsafe records[ref]
         let fits =
             unsafe isOfBytes
-            ? splice.place + splice.removed <= live.valueCount
-            : unsafe ListForm(live.value).fits(splice)
-        guard fits else { return .changed }
+            ? splice.offset + splice.removed <= live.valueCount
+            : unsafe ListEncoding(live.value).canApply(splice)
+        guard fits else { return .baseMismatch }
         var head = unsafe live.head
-        let wasRoomy = unsafe head.isRoomy(live.valueCount)
+        let hadFullHeader = unsafe head.hasFullHeader(valueBytes: live.valueCount)
         head.stamp = unsafe incoming.stamp
         head.version = unsafe min(incoming.version, Record.versionMax)
-        let made =
+        let written =
             unsafe isOfBytes
-            ? makeBytes(splice, head, key, over: ref, live)
-            : make(splice, head, key, over: ref, live)
-        guard let record = unsafe made else { return .outOfMemory }
-        if isOfBytes, !wasRoomy, unsafe head.isRoomy(record.valueCount) {
+            ? writeSplicedBytes(splice, head: head, key: key, over: ref, live: live)
+            : writeSplicedList(splice, head: head, key: key, over: ref, live: live)
+        guard let record = unsafe written else { return .outOfMemory }
+        if isOfBytes, !hadFullHeader, unsafe head.hasFullHeader(valueBytes: record.valueCount) {
             grownInOldJournal.insert(key.hash)
         }
-        unsafe note(
+        unsafe recordChange(
             .updated, record, version: head.version, stamp: head.stamp, journaled: isJournaled)
-        return .taken
+        return .applied
     }
 
     /// Applies the splice, in place or in a new block. Returns the list, or nil if memory is short.
-    private mutating func make(
-        _ splice: ListSplice, _ head: Record.Head, _ key: Key, over ref: Ref, _ live: Record?
+    private mutating func writeSplicedList(
+        _ splice: ListSplice, head: Record.Head, key: Key, over ref: Ref, live: Record?
     ) -> Record? {
         if let live = unsafe live {
             unsafe invariant(live.kind == .list, "a splice into something that is no list")
-            if unsafe live.has(Record.Flag.created), unsafe shift(live, splice) {
-                unsafe live.renew(head.stamp, head.version, recency)
-                age(unsafe splice.inserted.count + Record.fixedBytes)
+            if unsafe live.hasFlag(Record.Flag.created), unsafe spliceInPlace(live, with: splice) {
+                unsafe live.update(stamp: head.stamp, version: head.version, recency: recency)
+                advanceRecency(writtenBytes: unsafe splice.inserted.count + Record.fixedBytes)
                 return unsafe live
             }
         }
-        return unsafe rebuild(splice, head, key, over: ref, live)
+        return unsafe rebuildList(splice, head: head, key: key, over: ref, live: live)
     }
 
     /// Applies the splice in place by moving the shorter side. Returns false if the block is too
     /// small, or would be mostly empty.
-    private func shift(_ record: Record, _ splice: ListSplice) -> Bool {
-        let form = unsafe ListForm(record.value)
+    private func spliceInPlace(_ record: Record, with splice: ListSplice) -> Bool {
+        let list = unsafe ListEncoding(record.value)
         let inserted = unsafe splice.inserted.count
         let growth = inserted - splice.removed
-        let used = form.used + growth
+        let used = list.used + growth
         let capacity = unsafe record.valueCount
         let spareMax = 1024
         if capacity > spareMax, used < capacity / 4 { return false }
-        let head = splice.place
-        let tail = form.used - splice.place - splice.removed
-        let fitsFront = form.front - growth >= ListForm.headBytes
-        let fitsBack = form.front + used <= capacity
+        let head = splice.offset
+        let tail = list.used - splice.offset - splice.removed
+        let fitsFront = list.front - growth >= ListEncoding.headBytes
+        let fitsBack = list.front + used <= capacity
         let start = unsafe UnsafeMutableRawPointer(
             mutating: record.value.baseAddress.unsafelyUnwrapped)
-        var front = form.front
+        var front = list.front
         if fitsFront, head <= tail {
             front -= growth
-            unsafe memmove(start + front, start + form.front, head)
+            unsafe memmove(start + front, start + list.front, head)
         } else if fitsBack, tail <= head {
-            let from = form.front + head + splice.removed
+            let from = list.front + head + splice.removed
             unsafe memmove(start + from + growth, start + from, tail)
         } else {
-            // All elements must move. That pays off only if enough spare room remains afterwards.
-            let spare = capacity - ListForm.headBytes - used
+            // All elements must move. That pays off only if enough spare capacity remains
+            // afterwards.
+            let spare = capacity - ListEncoding.headBytes - used
             guard spare >= max(used / 4, 1) else { return false }
-            front = ListForm.headBytes + spare / 2
-            let from = form.front + head + splice.removed
+            front = ListEncoding.headBytes + spare / 2
+            let from = list.front + head + splice.removed
             let to = front + head + inserted
             // Order the two moves so that neither overwrites the other's source.
             if to > from {
                 unsafe memmove(start + to, start + from, tail)
-                unsafe memmove(start + front, start + form.front, head)
+                unsafe memmove(start + front, start + list.front, head)
             } else {
-                unsafe memmove(start + front, start + form.front, head)
+                unsafe memmove(start + front, start + list.front, head)
                 unsafe memmove(start + to, start + from, tail)
             }
         }
         if let bytes = unsafe splice.inserted.baseAddress {
             unsafe memcpy(start + front + head, bytes, inserted)
         }
-        unsafe ListForm.writeHead(
-            count: form.count + splice.countChange, front: front, used: used, to: start)
+        unsafe ListEncoding.writeHead(
+            count: list.count + splice.countChange, front: front, used: used, to: start)
         return true
     }
 
-    /// Rewrites the list, with spare room at the end that grows.
-    private mutating func rebuild(
-        _ splice: ListSplice, _ head: Record.Head, _ key: Key, over ref: Ref, _ live: Record?
+    /// Rewrites the list, with spare capacity at the end that grows.
+    private mutating func rebuildList(
+        _ splice: ListSplice, head: Record.Head, key: Key, over ref: Ref, live: Record?
     ) -> Record? {
         let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        let form = unsafe ListForm(live?.value ?? empty)
+        let list = unsafe ListEncoding(live?.value ?? empty)
         let inserted = unsafe splice.inserted.count
-        let used = form.used - splice.removed + inserted
-        let spare = ListForm.spare(used)
-        let capacity = ListForm.headBytes + used + spare
-        let growsAtFront = splice.place == 0 && form.used > splice.removed
-        let front = ListForm.headBytes + (growsAtFront ? spare : 0)
+        let used = list.used - splice.removed + inserted
+        let spare = ListEncoding.spareBytes(forUsed: used)
+        let capacity = ListEncoding.headBytes + used + spare
+        let growsAtFront = splice.offset == 0 && list.used > splice.removed
+        let front = ListEncoding.headBytes + (growsAtFront ? spare : 0)
         let new: Ref
         if isLarge(head, keyBytes: unsafe key.bytes.count, valueBytes: capacity) {
             new = unsafe storeLarge(
-                head, key.hash, key.bytes, valueBytes: capacity, over: ref
-            ) { unsafe form.lay(splice, front: front, to: $0) }
+                head, hash: key.hash, key: key.bytes, valueBytes: capacity, over: ref
+            ) { unsafe list.copySpliced(splice, front: front, to: $0) }
         } else {
-            let room = UnsafeMutableRawBufferPointer.allocate(byteCount: capacity, alignment: 8)
-            defer { unsafe room.deallocate() }
-            let start = unsafe room.baseAddress.unsafelyUnwrapped
+            let buffer = UnsafeMutableRawBufferPointer.allocate(byteCount: capacity, alignment: 8)
+            defer { unsafe buffer.deallocate() }
+            let start = unsafe buffer.baseAddress.unsafelyUnwrapped
             unsafe memset(start, 0, front)
             unsafe memset(start + front + used, 0, capacity - front - used)
-            unsafe form.lay(splice, front: front, to: start)
-            new = unsafe store(head, key.hash, key.bytes, UnsafeRawBufferPointer(room), over: ref)
+            unsafe list.copySpliced(splice, front: front, to: start)
+            new = unsafe store(
+                head, hash: key.hash, key: key.bytes, value: UnsafeRawBufferPointer(buffer),
+                over: ref)
         }
         return unsafe new == 0 ? nil : records[new]
     }
 }
 
-extension ListForm {
+extension ListEncoding {
     /// Copies the list to `start` with the splice applied. Its elements begin at offset `front`.
-    fileprivate func lay(
+    fileprivate func copySpliced(
         _ splice: ListSplice, front newFront: Int, to start: UnsafeMutableRawPointer
     ) {
-        let tail = used - splice.place - splice.removed
+        let tail = used - splice.offset - splice.removed
         var at = newFront
         func put(_ bytes: UnsafeRawPointer?, _ count: Int) {
             guard count > 0, let bytes = unsafe bytes else { return }
@@ -253,10 +261,10 @@ extension ListForm {
             at += count
         }
         let old = unsafe value.baseAddress.map { unsafe $0 + front }
-        unsafe put(old, splice.place)
+        unsafe put(old, splice.offset)
         unsafe put(splice.inserted.baseAddress, splice.inserted.count)
-        unsafe put(old.map { unsafe $0 + splice.place + splice.removed }, tail)
-        unsafe ListForm.writeHead(
+        unsafe put(old.map { unsafe $0 + splice.offset + splice.removed }, tail)
+        unsafe ListEncoding.writeHead(
             count: count + splice.countChange, front: newFront, used: at - newFront, to: start)
     }
 }

@@ -5,78 +5,78 @@ import Safety
 /// later, if the list has not changed.
 public struct ListCursor: BitwiseCopyable, Sendable {
     /// The byte offset from the first element.
-    public var place: Int
+    public var offset: Int
     /// The number of elements before this position.
     public var index: Int
 
-    public init(place: Int, index: Int) {
-        self.place = place
+    public init(offset: Int, index: Int) {
+        self.offset = offset
         self.index = index
     }
 }
 
 /// Iterates over a list, a limited number of elements at a time.
-extension ListForm {
-    public var start: ListCursor { ListCursor(place: 0, index: 0) }
-    public var end: ListCursor { ListCursor(place: used, index: count) }
+extension ListEncoding {
+    public var start: ListCursor { ListCursor(offset: 0, index: 0) }
+    public var end: ListCursor { ListCursor(offset: used, index: count) }
 
     /// A cursor at the end of the list that is nearer to `index`.
-    public func nearerEnd(to index: Int) -> ListCursor { index <= count / 2 ? start : end }
+    public func cursorAtNearerEnd(to index: Int) -> ListCursor { index <= count / 2 ? start : end }
 
     /// Moves a cursor at most `steps` elements towards an index. Returns true if it has arrived.
-    @unsafe public func move(_ cursor: inout ListCursor, to index: Int, steps: Int) -> Bool {
+    @unsafe public func moveCursor(_ cursor: inout ListCursor, to index: Int, steps: Int) -> Bool {
         invariant(index >= 0 && index <= count, "an index outside of its list")
-        var place = cursor.place
+        var offset = cursor.offset
         if cursor.index <= index {
             let moved = min(steps, index - cursor.index)
-            for _ in 0..<moved { place = unsafe element(at: place).next }
+            for _ in 0..<moved { offset = unsafe element(at: offset).next }
             cursor.index += moved
         } else {
             let moved = min(steps, cursor.index - index)
-            for _ in 0..<moved { place = unsafe self.place(before: place) }
+            for _ in 0..<moved { offset = unsafe self.offset(before: offset) }
             cursor.index -= moved
         }
-        cursor.place = place
+        cursor.offset = offset
         return cursor.index == index
     }
 
     /// Looks for an element that is equal to `wanted`, from the cursor on, and returns its byte
     /// range; the cursor is then past it. nil: there is none up to the end of the list, or `steps`
     /// is 0.
-    public func find(
-        _ wanted: UnsafeRawBufferPointer, _ cursor: inout ListCursor, isForward: Bool,
+    public func findElement(
+        _ wanted: UnsafeRawBufferPointer, from cursor: inout ListCursor, isForward: Bool,
         steps: inout Int
     ) -> Range<Int>? {
         guard let value = unsafe value.baseAddress else { return nil }
         let bytes = unsafe value + front
-        var place = cursor.place
+        var offset = cursor.offset
         var left = steps
         var match: Range<Int>? = nil
         if isForward {
-            while left > 0, place < used {
+            while left > 0, offset < used {
                 left -= 1
-                var length = Int(unsafe bytes.load(fromByteOffset: place, as: UInt8.self))
-                if length >= 128 { length = unsafe element(at: place).bytes.count }
+                var length = Int(unsafe bytes.load(fromByteOffset: offset, as: UInt8.self))
+                if length >= 128 { length = unsafe element(at: offset).bytes.count }
                 let head = Self.lengthBytes(length)
-                let next = place + length + 2 * head
+                let next = offset + length + 2 * head
                 let isSame =
                     unsafe length == wanted.count
-                    && isEqual(bytes + place + head, wanted)
+                    && isEqual(bytes + offset + head, wanted)
                 if isSame {
-                    match = place..<next
-                    place = next
+                    match = offset..<next
+                    offset = next
                     break
                 }
-                place = next
+                offset = next
             }
             cursor.index += steps - left
         } else {
-            while left > 0, place > 0 {
+            while left > 0, offset > 0 {
                 left -= 1
-                let start = unsafe self.place(before: place)
+                let start = unsafe self.offset(before: offset)
                 let isSame = unsafe isEqual(element(at: start).bytes, wanted)
-                let element = start..<place
-                place = start
+                let element = start..<offset
+                offset = start
                 if isSame {
                     match = element
                     break
@@ -84,7 +84,7 @@ extension ListForm {
             }
             cursor.index -= steps - left
         }
-        cursor.place = place
+        cursor.offset = offset
         steps = left
         return match
     }

@@ -18,12 +18,12 @@ public struct Names: ~Copyable {
     /// The maximum number of names. At this limit, `number(adding:)` returns nil for a new name.
     public let namesMax: Int
     public let firstNumber: UInt32
-    private let hashing: KeyHash
+    private let hasher: KeyHash
     @usableFromInline var entries: UnsafeMutablePointer<Entry>
     private var entriesCapacity = 16
     public private(set) var count = 0
     /// An open-addressing table of entry numbers plus one, with twice as many slots as entries.
-    private var places: UnsafeMutablePointer<UInt32>
+    private var slots: UnsafeMutablePointer<UInt32>
     @usableFromInline var bytes: UnsafeMutableRawPointer
     private var bytesCount = 0
     private var bytesCapacity = 256
@@ -31,44 +31,44 @@ public struct Names: ~Copyable {
     public init(namesMax: Int, firstNumber: UInt32 = 0, seed: UInt64) {
         self.namesMax = namesMax
         self.firstNumber = firstNumber
-        hashing = KeyHash(seed: seed)
+        hasher = KeyHash(seed: seed)
         unsafe entries = .allocate(capacity: entriesCapacity)
-        unsafe places = .allocate(capacity: entriesCapacity * 2)
-        unsafe places.initialize(repeating: 0, count: entriesCapacity * 2)
+        unsafe slots = .allocate(capacity: entriesCapacity * 2)
+        unsafe slots.initialize(repeating: 0, count: entriesCapacity * 2)
         unsafe bytes = .allocate(byteCount: bytesCapacity, alignment: 8)
     }
 
     deinit {
         unsafe entries.deallocate()
-        unsafe places.deallocate()
+        unsafe slots.deallocate()
         unsafe bytes.deallocate()
     }
 
     /// The number of a known name.
     public func number(of name: RawSpan) -> UInt32? {
-        let place = self.place(of: name)
-        let entry = unsafe places[place]
+        let slot = self.slot(of: name)
+        let entry = unsafe slots[slot]
         return entry == 0 ? nil : entry - 1 + firstNumber
     }
 
     /// Returns a name's number, and adds the name if it is new. Returns nil if the table is full.
-    /// `roomBytes` reserves room for a longer name that may replace this one.
-    public mutating func number(adding name: RawSpan, roomFor roomBytes: Int = 0) -> UInt32? {
+    /// `reservedBytes` reserves space for a longer name that may replace this one.
+    public mutating func intern(_ name: RawSpan, reserving reservedBytes: Int = 0) -> UInt32? {
         if let known = number(of: name) { return known }
-        guard count < namesMax, bytesCount + max(name.count, roomBytes) < Int(UInt32.max)
+        guard count < namesMax, bytesCount + max(name.count, reservedBytes) < Int(UInt32.max)
         else { return nil }
         if count == entriesCapacity { grow() }
-        keep(name, max(name.count, roomBytes))
+        appendName(name, reserving: max(name.count, reservedBytes))
         count += 1
-        unsafe places[place(of: name)] = UInt32(count)
+        unsafe slots[slot(of: name)] = UInt32(count)
         return UInt32(count - 1) + firstNumber
     }
 
     /// The name for a number. Valid until the next name is added.
     @inlinable @inline(__always)
-    public func name(_ number: UInt32) -> UnsafeRawBufferPointer? {
+    public func name(of number: UInt32) -> UnsafeRawBufferPointer? {
         guard number >= firstNumber, Int(number - firstNumber) < count else { return nil }
-        return unsafe entry(Int(number - firstNumber))
+        return unsafe nameBytes(at: Int(number - firstNumber))
     }
 
     /// Removes a number's name, so that `setName` can assign another.
@@ -76,11 +76,11 @@ public struct Names: ~Copyable {
         let index = Int(number - firstNumber)
         checkIndex(index, count: count)
         guard unsafe entries[index].count > 0 else { return }
-        removePlace(unsafe place(of: entry(index).bytes))
+        clearSlot(unsafe slot(of: nameBytes(at: index).bytes))
         unsafe entries[index].count = 0
     }
 
-    /// Gives a name to a number that has none. The name must be new and fit into the room reserved
+    /// Gives a name to a number that has none. The name must be new and fit into the space reserved
     /// for the number's first name.
     mutating func setName(_ number: UInt32, _ name: RawSpan) {
         let index = Int(number - firstNumber)
@@ -90,57 +90,57 @@ public struct Names: ~Copyable {
         unsafe invariant(Int(entries[index].offset) + name.count <= end, "a name outgrows its room")
         unsafe entries[index].count = UInt32(name.count)
         unsafe (bytes + Int(entries[index].offset)).copyMemory(from: start, byteCount: name.count)
-        unsafe places[place(of: name)] = UInt32(index + 1)
+        unsafe slots[slot(of: name)] = UInt32(index + 1)
     }
 
     /// Empties a slot and shifts back the entries that had probed past it.
-    private mutating func removePlace(_ place: Int) {
+    private mutating func clearSlot(_ slot: Int) {
         let mask = entriesCapacity * 2 - 1
-        var empty = place
-        var next = (place + 1) & mask
-        while unsafe places[next] != 0 {
-            let home = unsafe homePlace(of: entry(Int(places[next]) - 1).bytes)
+        var empty = slot
+        var next = (slot + 1) & mask
+        while unsafe slots[next] != 0 {
+            let home = unsafe homeSlot(of: nameBytes(at: Int(slots[next]) - 1).bytes)
             if (next - home) & mask >= (next - empty) & mask {
-                unsafe places[empty] = places[next]
+                unsafe slots[empty] = slots[next]
                 empty = next
             }
             next = (next + 1) & mask
         }
-        unsafe places[empty] = 0
+        unsafe slots[empty] = 0
     }
 
     @inline(__always)
-    private func homePlace(of name: RawSpan) -> Int {
-        Int(truncatingIfNeeded: hashing.hash(0, name) >> 20) & (entriesCapacity * 2 - 1)
+    private func homeSlot(of name: RawSpan) -> Int {
+        Int(truncatingIfNeeded: hasher.hash(0, name) >> 20) & (entriesCapacity * 2 - 1)
     }
 
     @inlinable @inline(__always)
-    func entry(_ number: Int) -> UnsafeRawBufferPointer {
+    func nameBytes(at number: Int) -> UnsafeRawBufferPointer {
         let entry = unsafe entries[number]
         return unsafe UnsafeRawBufferPointer(
             start: bytes + Int(entry.offset), count: Int(entry.count))
     }
 
-    private func place(of name: RawSpan) -> Int {
+    private func slot(of name: RawSpan) -> Int {
         let mask = entriesCapacity * 2 - 1
-        var place = homePlace(of: name)
+        var slot = homeSlot(of: name)
         while true {
-            let number = unsafe places[place]
-            if number == 0 { return place }
-            let known = unsafe entry(Int(number) - 1)
+            let number = unsafe slots[slot]
+            if number == 0 { return slot }
+            let known = unsafe nameBytes(at: Int(number) - 1)
             if known.count == name.count {
                 guard let one = known.baseAddress, let other = unsafe name.unsafeBuffer.baseAddress,
                     name.count > 0
-                else { return place }
-                if unsafe nt_same(one, other, name.count) { return place }
+                else { return slot }
+                if unsafe nt_same(one, other, name.count) { return slot }
             }
-            place = (place + 1) & mask
+            slot = (slot + 1) & mask
         }
     }
 
-    private mutating func keep(_ name: RawSpan, _ roomBytes: Int) {
-        if bytesCount + roomBytes > bytesCapacity {
-            let capacity = max(bytesCapacity * 2, bytesCount + roomBytes)
+    private mutating func appendName(_ name: RawSpan, reserving reservedBytes: Int) {
+        if bytesCount + reservedBytes > bytesCapacity {
+            let capacity = max(bytesCapacity * 2, bytesCount + reservedBytes)
             let larger = UnsafeMutableRawPointer.allocate(byteCount: capacity, alignment: 8)
             unsafe larger.copyMemory(from: bytes, byteCount: bytesCount)
             unsafe bytes.deallocate()
@@ -151,7 +151,7 @@ public struct Names: ~Copyable {
             unsafe (bytes + bytesCount).copyMemory(from: start, byteCount: name.count)
         }
         unsafe entries[count] = Entry(offset: UInt32(bytesCount), count: UInt32(name.count))
-        bytesCount += roomBytes
+        bytesCount += reservedBytes
     }
 
     private mutating func grow() {
@@ -160,11 +160,11 @@ public struct Names: ~Copyable {
         unsafe entries.deallocate()
         unsafe entries = larger
         entriesCapacity *= 2
-        unsafe places.deallocate()
-        unsafe places = .allocate(capacity: entriesCapacity * 2)
-        unsafe places.initialize(repeating: 0, count: entriesCapacity * 2)
+        unsafe slots.deallocate()
+        unsafe slots = .allocate(capacity: entriesCapacity * 2)
+        unsafe slots.initialize(repeating: 0, count: entriesCapacity * 2)
         for number in 0..<count {
-            unsafe places[place(of: entry(number).bytes)] = UInt32(number + 1)
+            unsafe slots[slot(of: nameBytes(at: number).bytes)] = UInt32(number + 1)
         }
     }
 }

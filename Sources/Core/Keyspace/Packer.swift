@@ -28,56 +28,56 @@ public struct Packer: Sendable {
     }
 }
 
-/// Reads what a `Packer` has built, and never past its end. Once something is missing, `isWhole` is
+/// Reads what a `Packer` has built, and never past its end. Once something is missing, `isValid` is
 /// false and everything reads as zero.
 public struct Unpacker: Sendable {
     private let bytes: ArraySlice<UInt8>
-    private var place: Int
-    public private(set) var isWhole = true
+    private var offset: Int
+    public private(set) var isValid = true
 
     public init(_ bytes: ArraySlice<UInt8>) {
         self.bytes = bytes
-        place = bytes.startIndex
+        offset = bytes.startIndex
     }
 
     public init(_ bytes: [UInt8]) { self.init(bytes[...]) }
 
-    public var left: Int { bytes.endIndex - place }
+    public var remainingBytes: Int { bytes.endIndex - offset }
 
-    public mutating func fail() { isWhole = false }
+    public mutating func fail() { isValid = false }
 
-    private mutating func slice(_ count: Int) -> ArraySlice<UInt8> {
-        guard isWhole, count >= 0, count <= left else {
-            isWhole = false
+    private mutating func readSlice(_ count: Int) -> ArraySlice<UInt8> {
+        guard isValid, count >= 0, count <= remainingBytes else {
+            isValid = false
             return []
         }
-        defer { place += count }
-        return bytes[place..<place + count]
+        defer { offset += count }
+        return bytes[offset..<offset + count]
     }
 
-    public mutating func take<T: FixedWidthInteger>(_ type: T.Type) -> T {
+    public mutating func read<T: FixedWidthInteger>(_ type: T.Type) -> T {
         var value: T = 0
-        for (index, byte) in slice(MemoryLayout<T>.size).enumerated() {
+        for (index, byte) in readSlice(MemoryLayout<T>.size).enumerated() {
             value |= T(truncatingIfNeeded: byte) << (8 * index)
         }
         return value
     }
 
-    public mutating func takeFlag() -> Bool { take(UInt8.self) != 0 }
-    public mutating func takeStamp() -> Stamp { Stamp(rawValue: take(UInt64.self)) }
-    public mutating func takeBytes(count: Int) -> [UInt8] { Array(slice(count)) }
-    public mutating func takeBytes() -> [UInt8] { takeBytes(count: Int(take(UInt32.self))) }
-    public mutating func takeText() -> String { String(decoding: takeBytes(), as: UTF8.self) }
+    public mutating func readFlag() -> Bool { read(UInt8.self) != 0 }
+    public mutating func readStamp() -> Stamp { Stamp(rawValue: read(UInt64.self)) }
+    public mutating func readBytes(count: Int) -> [UInt8] { Array(readSlice(count)) }
+    public mutating func readBytes() -> [UInt8] { readBytes(count: Int(read(UInt32.self))) }
+    public mutating func readText() -> String { String(decoding: readBytes(), as: UTF8.self) }
 
-    public mutating func takeTexts() -> [String] {
-        (0..<takeCount(bytesMin: 4)).map { _ in takeText() }
+    public mutating func readTexts() -> [String] {
+        (0..<readCount(bytesMin: 4)).map { _ in readText() }
     }
 
     /// Reads a count of items of at least `bytesMin` bytes each. Fails if the remaining bytes
     /// cannot hold that many.
-    public mutating func takeCount(bytesMin: Int) -> Int {
-        let count = Int(take(UInt32.self))
-        if count > left / bytesMin { isWhole = false }
-        return isWhole ? count : 0
+    public mutating func readCount(bytesMin: Int) -> Int {
+        let count = Int(read(UInt32.self))
+        if count > remainingBytes / bytesMin { isValid = false }
+        return isValid ? count : 0
     }
 }

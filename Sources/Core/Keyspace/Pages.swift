@@ -30,15 +30,15 @@ import Safety
     /// The head of the doubly linked list of free blocks.
     private var firstFreeBlock: UInt32 = 0
     private var freeBlockCount = 0
-    private var cutPages = 0
+    private var splitPages = 0
     /// The page at which the search for a sparsely used page resumes.
     private var sparseCursor = 1
 
-    /// `notes` must be writable, zeroed memory with one byte per page.
-    init(base: UnsafeMutableRawPointer, pagesMax: Int, notes: UnsafeMutableRawPointer) {
+    /// `metadata` must be writable, zeroed memory with one byte per page.
+    init(base: UnsafeMutableRawPointer, pagesMax: Int, metadata: UnsafeMutableRawPointer) {
         unsafe self.base = base
         self.pagesMax = pagesMax
-        unsafe freeBlocks = notes.bindMemory(to: UInt8.self, capacity: pagesMax)
+        unsafe freeBlocks = metadata.bindMemory(to: UInt8.self, capacity: pagesMax)
         unsafe free = .allocate(capacity: freeCapacity)
     }
 
@@ -50,12 +50,12 @@ import Safety
     }
 
     /// The numbers of allocated blocks and of allocated whole pages; for the audit.
-    var blocksInUse: Int { cutPages * Pages.blocksPerPage - freeBlockCount }
-    var wholePagesInUse: Int { inUse - cutPages }
+    var blocksInUse: Int { splitPages * Pages.blocksPerPage - freeBlockCount }
+    var wholePagesInUse: Int { inUse - splitPages }
 
     /// Whether this many pages can still be allocated. Checked before a change that must not fail
     /// halfway.
-    func canTake(_ pages: Int) -> Bool { pagesMax - used + freeCount >= pages }
+    func canAllocate(_ pages: Int) -> Bool { pagesMax - used + freeCount >= pages }
 
     @inline(__always)
     func page(_ number: UInt32) -> UnsafeMutableRawPointer {
@@ -68,7 +68,7 @@ import Safety
     }
 
     /// Allocates an uninitialized page.
-    mutating func takePage() -> UInt32 {
+    mutating func allocatePage() -> UInt32 {
         inUse += 1
         if freeCount > 0 {
             freeCount -= 1
@@ -78,7 +78,7 @@ import Safety
         if used >= opened {
             // Opening costs a system call but no memory, so open 4 MiB at a time.
             let count = min(1024, pagesMax - opened)
-            let done = unsafe Region.open(base + opened << 12, count << 12)
+            let done = unsafe Region.makeAccessible(base + opened << 12, bytes: count << 12)
             invariant(done, "the kernel refused to open reserved address space (overcommit?)")
             opened += count
         }
@@ -86,7 +86,7 @@ import Safety
         return UInt32(truncatingIfNeeded: used - 1)
     }
 
-    @unsafe mutating func givePage(_ number: UInt32) {
+    @unsafe mutating func freePage(_ number: UInt32) {
         inUse -= 1
         if freeCount == freeCapacity {
             let larger = UnsafeMutablePointer<UInt32>.allocate(capacity: freeCapacity * 2)
@@ -95,43 +95,48 @@ import Safety
             unsafe free = larger
             freeCapacity *= 2
         }
-        if freeCount >= Pages.warmMax { unsafe Region.giveBack(page(number), Pages.pageBytes) }
+        if freeCount >= Pages.warmMax {
+            unsafe Region.releaseMemory(page(number), bytes: Pages.pageBytes)
+        }
         unsafe free[freeCount] = number
         freeCount += 1
     }
 
     /// Allocates an uninitialized block.
-    mutating func takeBlock() -> UInt32 {
+    mutating func allocateBlock() -> UInt32 {
         if firstFreeBlock == 0 {
-            let page = takePage()
-            cutPages += 1
-            for place in (0..<UInt32(Pages.blocksPerPage)).reversed() {
-                unsafe putFree(page << 3 | place)
+            let page = allocatePage()
+            splitPages += 1
+            for index in (0..<UInt32(Pages.blocksPerPage)).reversed() {
+                unsafe addToFreeList(page << 3 | index)
             }
         }
-        let taken = firstFreeBlock
-        unsafe dropFree(taken)
-        return taken
+        let allocated = firstFreeBlock
+        unsafe removeFromFreeList(allocated)
+        return allocated
     }
 
-    @unsafe mutating func giveBlock(_ number: UInt32) {
-        unsafe putFree(number)
+    @unsafe mutating func freeBlock(_ number: UInt32) {
+        unsafe addToFreeList(number)
         let page = number >> 3
         guard unsafe freeBlocks[Int(page)] == 0xFF else { return }
-        for place in 0..<UInt32(Pages.blocksPerPage) { unsafe dropFree(page << 3 | place) }
-        cutPages -= 1
-        unsafe givePage(page)
+        for index in 0..<UInt32(Pages.blocksPerPage) {
+            unsafe removeFromFreeList(page << 3 | index)
+        }
+        splitPages -= 1
+        unsafe freePage(page)
     }
 
     /// Whether more than a fifth of all blocks are unused. Compacting the blocks then pays off,
     /// since only whole pages can be freed.
-    var wantsFewerPages: Bool {
-        freeBlockCount > cutPages * Pages.blocksPerPage / 5 + 2 * Pages.blocksPerPage
+    var needsCompaction: Bool {
+        freeBlockCount > splitPages * Pages.blocksPerPage / 5 + 2 * Pages.blocksPerPage
     }
 
     /// Searches some pages for one with at least two unused blocks, and takes those blocks off the
     /// free list. Such a page exists if a fifth of all blocks are unused. Returns the page (0 for
-    /// none) and a bit mask of its used blocks. The caller moves those, then calls `giveEmptied`.
+    /// none) and a bit mask of its used blocks. The caller moves those, then calls
+    /// `freeEmptiedPage`.
     mutating func isolateSparsePage() -> (page: UInt32, inUse: UInt8) {
         for _ in 0..<Pages.sparseSearchMax {
             sparseCursor += 1
@@ -142,8 +147,8 @@ import Safety
                 freeBlockCount - unused >= Pages.blocksPerPage - unused
             else { continue }
             let page = UInt32(truncatingIfNeeded: sparseCursor)
-            for place in 0..<UInt32(Pages.blocksPerPage) where free & (1 << UInt8(place)) != 0 {
-                unsafe dropFree(page << 3 | place)
+            for index in 0..<UInt32(Pages.blocksPerPage) where free & (1 << UInt8(index)) != 0 {
+                unsafe removeFromFreeList(page << 3 | index)
             }
             return (page, ~free)
         }
@@ -152,12 +157,12 @@ import Safety
 
     static let sparseSearchMax = 64
 
-    @unsafe mutating func giveEmptied(_ page: UInt32) {
-        cutPages -= 1
-        unsafe givePage(page)
+    @unsafe mutating func freeEmptiedPage(_ page: UInt32) {
+        splitPages -= 1
+        unsafe freePage(page)
     }
 
-    @unsafe private mutating func putFree(_ number: UInt32) {
+    @unsafe private mutating func addToFreeList(_ number: UInt32) {
         let links = unsafe block(number)
         unsafe links.storeBytes(of: firstFreeBlock, as: UInt32.self)
         unsafe links.storeBytes(of: 0, toByteOffset: 4, as: UInt32.self)
@@ -169,7 +174,7 @@ import Safety
         unsafe freeBlocks[Int(number >> 3)] |= 1 << UInt8(number & 7)
     }
 
-    @unsafe private mutating func dropFree(_ number: UInt32) {
+    @unsafe private mutating func removeFromFreeList(_ number: UInt32) {
         let links = unsafe block(number)
         let next = unsafe links.load(as: UInt32.self)
         let previous = unsafe links.load(fromByteOffset: 4, as: UInt32.self)

@@ -13,7 +13,7 @@ import Safety
     public struct Amount: Equatable, Sendable {
         public var keys: Int
         /// The size of keys and values, and `recordOverheadBytes` for each record. A collection
-        /// counts with the room that it keeps for growth.
+        /// counts with the capacity that it keeps for growth.
         public var bytes: Int
 
         public init(keys: Int, bytes: Int) {
@@ -34,7 +34,9 @@ import Safety
     /// `Int.max` means no limit. Each owner takes 16 bytes, which become resident on first use.
     public init(_ limit: Amount) {
         let memory = unsafe Region.reserve(Self.addressBytes)
-        let isOpen = unsafe memory.map { unsafe Region.open($0, Self.addressBytes) } ?? false
+        let isOpen =
+            unsafe memory.map { unsafe Region.makeAccessible($0, bytes: Self.addressBytes) }
+            ?? false
         invariant(isOpen, "no address space for the counters of quotas")
         unsafe counters = memory!.bindMemory(to: Int.self, capacity: Self.addressBytes / 8)
         unsafe counters[0] = limit.keys
@@ -49,17 +51,19 @@ import Safety
     public var limit: Amount { unsafe Amount(keys: counters[0], bytes: counters[1]) }
 
     /// Returns nil for the admin and for ownerless records, which have no quota.
-    public func used(by owner: Principal) -> Amount? {
-        guard let place = unsafe place(of: owner) else { return nil }
+    public func usage(of owner: Principal) -> Amount? {
+        guard let usage = unsafe usageCounters(of: owner) else { return nil }
         return unsafe Amount(
-            keys: keyspace_counter_load(place), bytes: keyspace_counter_load(place + 1))
+            keys: keyspace_counter_load(usage), bytes: keyspace_counter_load(usage + 1))
     }
 
     /// Whether an owner may grow by `more`. An owner who is over a limit may still shrink.
-    public func allows(_ more: Amount, for owner: Principal, by writer: Caller = .nobody) -> Bool {
+    public func allowsGrowth(_ more: Amount, for owner: Principal, by writer: Caller = .nobody)
+        -> Bool
+    {
         // An application's token can make an admin of a named user.
         if writer.isAdmin || writer.isBackend, writer.principal == owner { return true }
-        guard let used = used(by: owner) else { return true }
+        guard let used = usage(of: owner) else { return true }
         // Users may write to a backend's records. A user with the backend's name is still a user.
         if writer.principal != owner, isBackend(owner) { return true }
         return (more.keys <= 0 || used.keys + more.keys <= limit.keys)
@@ -67,54 +71,56 @@ import Safety
     }
 
     public func isBackend(_ owner: Principal) -> Bool {
-        unsafe mark(of: owner).map { unsafe keyspace_counter_load($0) != 0 } ?? false
+        unsafe backendFlag(of: owner).map { unsafe keyspace_counter_load($0) != 0 } ?? false
     }
 
     public func markBackend(_ owner: Principal) {
-        if let mark = unsafe mark(of: owner) { unsafe keyspace_counter_add(mark, 1) }
+        if let mark = unsafe backendFlag(of: owner) { unsafe keyspace_counter_add(mark, 1) }
     }
 
-    private func mark(of owner: Principal) -> UnsafeMutablePointer<Int>? {
-        guard unsafe place(of: owner) != nil else { return nil }
+    private func backendFlag(of owner: Principal) -> UnsafeMutablePointer<Int>? {
+        guard unsafe usageCounters(of: owner) != nil else { return nil }
         return unsafe counters + 2 * Self.ownersMax + Int(owner.rawValue)
     }
 
     @inline(never)
-    func add(_ record: Record) {
-        unsafe count(
-            Amount(keys: 1, bytes: record.keyCount + record.valueCount), for: record.owner, record)
+    func charge(for record: Record) {
+        unsafe addUsage(
+            Amount(keys: 1, bytes: record.keyCount + record.valueCount), for: record.owner,
+            record: record)
     }
 
     @inline(never)
-    func remove(_ record: Record) {
-        unsafe count(
-            Amount(keys: -1, bytes: -record.keyCount - record.valueCount), for: record.owner, record
+    func refund(for record: Record) {
+        unsafe addUsage(
+            Amount(keys: -1, bytes: -record.keyCount - record.valueCount), for: record.owner,
+            record: record
         )
     }
 
     /// Accounts for a new value over a record or a tombstone. This is one step, so that no other
     /// shard sees free quota in between.
     @inline(never)
-    func replace(_ old: Record, owner: Principal, valueBytes: Int) {
+    func chargeReplacement(of old: Record, owner: Principal, valueBytes: Int) {
         if unsafe !old.isTombstone, unsafe old.owner == owner {
-            return unsafe count(
-                Amount(keys: 0, bytes: valueBytes - old.valueCount), for: owner, old)
+            return unsafe addUsage(
+                Amount(keys: 0, bytes: valueBytes - old.valueCount), for: owner, record: old)
         }
-        if unsafe !old.isTombstone { unsafe remove(old) }
-        unsafe count(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner, old)
+        if unsafe !old.isTombstone { unsafe refund(for: old) }
+        unsafe addUsage(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner, record: old)
     }
 
     /// Adds the overhead of each record. The parts of a log count with their bytes, but not as keys.
-    private func count(_ more: Amount, for owner: Principal, _ record: Record) {
-        guard let place = unsafe place(of: owner) else { return }
+    private func addUsage(_ more: Amount, for owner: Principal, record: Record) {
+        guard let usage = unsafe usageCounters(of: owner) else { return }
         if more.keys != 0, unsafe record.table != LogParts.table {
-            unsafe keyspace_counter_add(place, more.keys)
+            unsafe keyspace_counter_add(usage, more.keys)
         }
         let bytes = more.bytes + more.keys * Self.recordOverheadBytes
-        if bytes != 0 { unsafe keyspace_counter_add(place + 1, bytes) }
+        if bytes != 0 { unsafe keyspace_counter_add(usage + 1, bytes) }
     }
 
-    private func place(of owner: Principal) -> UnsafeMutablePointer<Int>? {
+    private func usageCounters(of owner: Principal) -> UnsafeMutablePointer<Int>? {
         guard owner.rawValue >= Principal.firstNamed, !owner.isHidden else { return nil }
         return unsafe counters + 2 * Int(owner.rawValue)
     }
@@ -125,19 +131,19 @@ extension Keyspace {
 
     /// Whether a command would take the record's owner over the quota.
     @unsafe @inline(never)
-    mutating func exceeds(_ quota: Quota, _ command: borrowing Command, at now: Int64) -> Bool {
+    mutating func exceedsQuota(_ quota: Quota, command: borrowing Command, at now: Int64) -> Bool {
         let kind = command.kind
-        guard kind == .put || kind == .splice, !command.isSequel else {
+        guard kind == .put || kind == .splice, !command.isContinuation else {
             return false
         }
         let live = unsafe get(command.key, at: now)
         // Other refusals take priority, so that another user cannot learn the owner's usage.
-        guard unsafe refusal(command, live) == nil else { return false }
+        guard unsafe refusal(for: command, live: live) == nil else { return false }
         var more = Quota.Amount(keys: 0, bytes: 0)
         if kind == .put {
             more.bytes = unsafe command.value.bytes.count - (live?.valueCount ?? 0)
         } else {
-            more.bytes = unsafe Self.growth(command.splice, command.value.kind)
+            more.bytes = unsafe Self.growthBytes(of: command.splice, kind: command.value.kind)
             if more.bytes <= 0 { return false }
         }
         if unsafe live == nil {
@@ -146,15 +152,17 @@ extension Keyspace {
         }
         var owner = command.principal
         if let live = unsafe live, !owner.isPartOfNode { owner = unsafe live.owner }
-        return !quota.allows(more, for: owner, by: writer)
+        return !quota.allowsGrowth(more, for: owner, by: writer)
     }
 
     /// The bytes that a splice may add. Every written member counts as new.
-    @unsafe private static func growth(_ splice: ListSplice, _ kind: ValueKind) -> Int {
+    @unsafe private static func growthBytes(of splice: ListSplice, kind: ValueKind) -> Int {
         guard kind.hasMembers else { return unsafe splice.inserted.count - splice.removed }
-        var place = 0
+        var offset = 0
         var bytes = 0
-        while let edit = unsafe MemberEdits.edit(splice.inserted.bytes, kind, at: &place) {
+        while let edit = unsafe MemberEdits.decodeEdit(
+            splice.inserted.bytes, kind: kind, at: &offset)
+        {
             if !edit.isRemoval { bytes += edit.bytes.count }
         }
         return bytes
@@ -172,7 +180,7 @@ extension Keyspace {
             unsafe owned[record.owner] = amount
         }
         for (owner, amount) in owned {
-            invariant(quota.used(by: owner) ?? amount == amount, "an owner's quota is miscounted")
+            invariant(quota.usage(of: owner) ?? amount == amount, "an owner's quota is miscounted")
         }
     }
 }

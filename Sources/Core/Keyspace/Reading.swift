@@ -6,12 +6,12 @@ extension Keyspace {
     /// later turn, a reader must remember the last key instead.
     ///
     /// It is safe because each call that reads the keyspace through it needs an `unsafe` mark.
-    @safe public struct Page {
+    @safe public struct ListingCursor {
         public let table: TableNumber
         /// The prefix, within the key of the first record; nil if that key lacks it.
         var prefix: UnsafeRawBufferPointer?
         var block: UInt32
-        var place: Int
+        var index: Int
         /// How many more records this page may examine, visible or not. The limit keeps a table
         /// full of expired records from stalling the shard.
         public internal(set) var stepsLeft: Int
@@ -22,9 +22,11 @@ extension Keyspace {
     }
 
     /// Begins to list the keys with a prefix that come after a key (empty: from the first).
-    public func list(_ table: TableNumber, prefix: RawSpan, after: RawSpan, steps: Int) -> Page {
-        var page = unsafe Page(
-            table: table, prefix: nil, block: 0, place: 0, stepsLeft: steps, last: nil)
+    public func beginListing(_ table: TableNumber, prefix: RawSpan, after: RawSpan, steps: Int)
+        -> ListingCursor
+    {
+        var page = unsafe ListingCursor(
+            table: table, prefix: nil, block: 0, index: 0, stepsLeft: steps, last: nil)
         guard Int(table) < tablesCapacity else {
             page.isAtEnd = true
             return page
@@ -32,12 +34,13 @@ extension Keyspace {
         let listing = unsafe tables[Int(table)].listing
         let isPast = after.count > 0 && after.compare(prefix) >= 0
         let start = isPast ? after : prefix
-        let place = unsafe listing.seek(start.unsafeBuffer, past: isPast, records, pages)
-        page.block = place.block
-        page.place = place.place
-        page.isAtEnd = place.block == 0
+        let position = unsafe listing.seek(
+            start.unsafeBuffer, past: isPast, records: records, pages: pages)
+        page.block = position.block
+        page.index = position.index
+        page.isAtEnd = position.block == 0
         guard !page.isAtEnd else { return page }
-        let (first, _) = unsafe Listing.entry(page.block, page.place, pages)
+        let (first, _) = unsafe Listing.entry(in: page.block, at: page.index, pages: pages)
         let key = unsafe records[first].key
         if unsafe key.bytes.begins(with: prefix) {
             unsafe page.prefix = .init(rebasing: key[..<prefix.count])
@@ -46,9 +49,9 @@ extension Keyspace {
     }
 
     /// The next visible record of the page; nil when the page has no step left or is at its end.
-    public func next(_ page: inout Page, at now: Int64) -> Record? {
+    public func nextRecord(_ page: inout ListingCursor, at now: Int64) -> Record? {
         while !page.isAtEnd, page.stepsLeft > 0 {
-            let (ref, isLast) = unsafe Listing.entry(page.block, page.place, pages)
+            let (ref, isLast) = unsafe Listing.entry(in: page.block, at: page.index, pages: pages)
             let record = unsafe records[ref]
             guard let prefix = unsafe page.prefix, unsafe record.key.starts(with: prefix) else {
                 page.isAtEnd = true
@@ -56,12 +59,12 @@ extension Keyspace {
             }
             page.stepsLeft -= 1
             unsafe page.last = record
-            page.place += 1
+            page.index += 1
             if isLast {
                 let next = unsafe tables[Int(page.table)].listing.seek(
-                    record.key, past: true, records, pages)
+                    record.key, past: true, records: records, pages: pages)
                 page.block = next.block
-                page.place = next.place
+                page.index = next.index
                 page.isAtEnd = next.block == 0
             }
             if unsafe isVisible(record, at: now) { return unsafe record }
@@ -70,9 +73,9 @@ extension Keyspace {
     }
 
     /// A random record of a table, chosen about uniformly. It may have expired.
-    public mutating func pick(from table: TableNumber, _ random: UInt64) -> Record? {
+    public mutating func randomRecord(from table: TableNumber, random: UInt64) -> Record? {
         guard Int(table) < tablesCapacity else { return nil }
-        let ref = unsafe tables[Int(table)].listing.pick(random, pages)
+        let ref = unsafe tables[Int(table)].listing.randomRecord(random, pages: pages)
         return unsafe ref == 0 ? nil : records[ref]
     }
 
@@ -83,7 +86,7 @@ extension Keyspace {
     /// visited at least once; order and duplicates do not matter, because the highest stamp wins
     /// when the journal is replayed on top. `withCleared` includes the records that a clearing has
     /// still to remove. A step ends early once its values have `bytesMax`.
-    public func walk(
+    public func scanRecords(
         _ cursor: inout UInt64, withCleared: Bool = false, bytesMax: Int? = nil,
         _ visit: (Record) -> Void
     )
@@ -91,12 +94,12 @@ extension Keyspace {
     {
         let records = unsafe records
         guard isClearing, !withCleared else {
-            return unsafe index.walk(&cursor, bytesMax: bytesMax) { unsafe visit(records[$0]) }
+            return unsafe index.scanPage(&cursor, bytesMax: bytesMax) { unsafe visit(records[$0]) }
         }
         let clearings = clearings
-        return unsafe index.walk(&cursor, bytesMax: bytesMax) { ref in
+        return unsafe index.scanPage(&cursor, bytesMax: bytesMax) { ref in
             let record = unsafe records[ref]
-            if unsafe record.isTombstone || clearings.place(of: record) == nil {
+            if unsafe record.isTombstone || clearings.index(covering: record) == nil {
                 unsafe visit(record)
             }
         }
@@ -107,7 +110,7 @@ extension Keyspace {
 extension Keyspace {
     /// The version of a deleted key, as long as its tombstone is kept.
     public mutating func tombstoneVersion(of key: Key) -> UInt64? {
-        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         guard ref != 0, unsafe records[ref].isTombstone else { return nil }
         return unsafe records[ref].version
     }

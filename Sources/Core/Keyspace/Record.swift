@@ -8,7 +8,7 @@ public enum ValueKind: UInt8, Sendable {
     case json = 0
     /// Bytes with an interned content type.
     case bytes = 1
-    /// A list, encoded as `ListForm` describes.
+    /// A list, encoded as `ListEncoding` describes.
     case list = 2
     /// A hash, a set and a sorted set, which `Members` reads.
     case hash = 3
@@ -75,11 +75,11 @@ typealias Ref = UInt32
         }
     }
 
-    @inlinable public var valueCount: Int { unsafe Int(read(0, UInt32.self)) }
-    @inlinable public var keyCount: Int { unsafe Int(read(4, UInt16.self) & 0x7FF) }
+    @inlinable public var valueCount: Int { unsafe Int(read(at: 0, as: UInt32.self)) }
+    @inlinable public var keyCount: Int { unsafe Int(read(at: 4, as: UInt16.self) & 0x7FF) }
 
     /// The order of this write among all writes anywhere.
-    @inlinable public var stamp: Stamp { unsafe Stamp(rawValue: read(8, UInt64.self)) }
+    @inlinable public var stamp: Stamp { unsafe Stamp(rawValue: read(at: 8, as: UInt64.self)) }
 
     /// A number that differs after every change of the value. The stamp alone is not enough,
     /// because a field's expiry does not change it.
@@ -92,57 +92,59 @@ typealias Ref = UInt32
 
     /// 1, 2, 3… for each key. Stays at its maximum (2^38 - 1) should it ever get there.
     @inlinable public var version: UInt64 {
-        unsafe UInt64(read(16, UInt32.self)) | UInt64(read(6, UInt8.self) >> 2) << 32
+        unsafe UInt64(read(at: 16, as: UInt32.self)) | UInt64(read(at: 6, as: UInt8.self) >> 2)
+            << 32
     }
 
     /// The interned number of the owner's name.
     @inlinable public var owner: Principal {
-        unsafe Principal(rawValue: read(20, UInt32.self) & 0xFF_FFFF)
+        unsafe Principal(rawValue: read(at: 20, as: UInt32.self) & 0xFF_FFFF)
     }
 
-    @inlinable public var table: TableNumber { unsafe read(22, UInt32.self) >> 8 }
+    @inlinable public var table: TableNumber { unsafe read(at: 22, as: UInt32.self) >> 8 }
 
     @inlinable public var kind: ValueKind {
         @inline(__always) get {
-            let kind = unsafe read(6, UInt8.self) & 3
+            let kind = unsafe read(at: 6, as: UInt8.self) & 3
             return unsafe ValueKind(rawValue: kind < Record.membersKind ? kind : membersKind)
                 ?? .json
         }
     }
 
     /// The collection's kind: hash, set or sorted set.
-    @inlinable var membersKind: UInt8 { unsafe read(keyOffset + keyCount, UInt8.self) & 15 }
+    @inlinable var membersKind: UInt8 { unsafe read(at: keyOffset + keyCount, as: UInt8.self) & 15 }
 
     /// The interned content type of bytes; 0 for the other kinds.
     @inlinable public var contentType: UInt16 {
-        unsafe read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue
-            ? read(Record.fixedBytes, UInt16.self) : 0
+        unsafe read(at: 6, as: UInt8.self) & 3 == ValueKind.bytes.rawValue
+            ? read(at: Record.fixedBytes, as: UInt16.self) : 0
     }
 
     /// When the record stops being visible, in milliseconds since 1970; 0 is never. A long value
     /// may have the field even without an expiry.
     @inlinable public var expiresAt: Int64 {
-        unsafe has(Flag.expires) ? read(expiryOffset, Int64.self) : 0
+        unsafe hasFlag(Flag.expires) ? read(at: expiryOffset, as: Int64.self) : 0
     }
 
     /// The stamp of the write that created the key. Ownership dates from that write.
     @inlinable public var created: Stamp {
         @inline(__always) get {
-            guard unsafe has(Flag.created) else { return unsafe stamp }
+            guard unsafe hasFlag(Flag.created) else { return unsafe stamp }
             return unsafe Stamp(
-                rawValue: read(expiryOffset + (has(Flag.expires) ? 16 : 0), UInt64.self))
+                rawValue: read(at: expiryOffset + (hasFlag(Flag.expires) ? 16 : 0), as: UInt64.self)
+            )
         }
     }
 
     /// Whether the record marks a deleted key. It has no value, but keeps the key's version.
-    @inlinable public var isTombstone: Bool { unsafe has(Flag.tombstone) }
+    @inlinable public var isTombstone: Bool { unsafe hasFlag(Flag.tombstone) }
 
     /// For the tombstone of a record that has expired: when that was. The tombstone has the record's
     /// stamp, so this time is stored in place of the creation stamp.
     public var expiry: Stamp? { unsafe isTombstone && created > stamp ? created : nil }
 
-    /// The `expiry` of a record with this stamp and `expiresAt`.
-    public static func expiry(of stamp: Stamp, atMs expiresAt: Int64) -> Stamp {
+    /// The `expiryStamp` of a record with this stamp and `expiresAt`.
+    public static func expiryStamp(of stamp: Stamp, atMs expiresAt: Int64) -> Stamp {
         Stamp(milliseconds: max(expiresAt, stamp.milliseconds + 1), counter: 0, origin: 0)
     }
 
@@ -159,28 +161,29 @@ typealias Ref = UInt32
     /// The fourth kind: a collection of members. With the tombstone flag it marks a filler instead:
     /// the space left over where a record shrank.
     @usableFromInline static let membersKind: UInt8 = 3
-    /// From this size on, a record's header always has room for an expiry and a creation stamp. So
-    /// a new expiry neither rewrites the value nor journals it.
-    @safe public static let roomyFrom = 2048
+    /// From this size on, a record's header always has fields for an expiry and a creation stamp.
+    /// So a new expiry neither rewrites the value nor journals it.
+    @safe public static let fullHeaderThreshold = 2048
     /// 38 bits hold the version.
     @safe public static let versionMax: UInt64 = 1 << 38 - 1
 
     @inlinable @inline(__always)
-    func read<T: BitwiseCopyable>(_ offset: Int, _ type: T.Type) -> T {
+    func read<T: BitwiseCopyable>(at offset: Int, as type: T.Type) -> T {
         unsafe base.loadUnaligned(fromByteOffset: offset, as: type)
     }
 
     @inlinable @inline(__always)
-    func has(_ flag: UInt16) -> Bool { unsafe read(4, UInt16.self) & flag != 0 }
+    func hasFlag(_ flag: UInt16) -> Bool { unsafe read(at: 4, as: UInt16.self) & flag != 0 }
 
     @inlinable @inline(__always)
     var expiryOffset: Int {
-        unsafe Record.fixedBytes + (read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue ? 2 : 0)
+        unsafe Record.fixedBytes
+            + (read(at: 6, as: UInt8.self) & 3 == ValueKind.bytes.rawValue ? 2 : 0)
     }
 
     @inlinable @inline(__always)
     var keyOffset: Int {
-        let flags = unsafe read(4, UInt16.self)
+        let flags = unsafe read(at: 4, as: UInt16.self)
         let expiry = Int(flags >> 13 & 1) << 4
         let created = Int(flags >> 14 & 1) << 3
         return unsafe expiryOffset + expiry + created
@@ -207,19 +210,22 @@ extension Record {
 
         /// The block's size in the arena for a key and a value of these lengths.
         @inline(__always)
-        func blockBytes(_ keyCount: Int, _ valueCount: Int) -> Int {
-            let isRoomy = isRoomy(valueCount)
-            return unsafe Record.rounded(
-                Record.fixedBytes + (kind == .bytes ? 2 : 0) + (expiresAt != 0 || isRoomy ? 16 : 0)
-                    + (created != stamp || isRoomy ? 8 : 0) + keyCount + valueCount)
+        func blockBytes(keyBytes keyCount: Int, valueBytes valueCount: Int) -> Int {
+            let hasFullHeader = hasFullHeader(valueBytes: valueCount)
+            return unsafe Record.alignedSize(
+                Record.fixedBytes + (kind == .bytes ? 2 : 0)
+                    + (expiresAt != 0 || hasFullHeader ? 16 : 0)
+                    + (created != stamp || hasFullHeader ? 8 : 0) + keyCount + valueCount)
         }
 
         @inline(__always)
-        func isRoomy(_ valueCount: Int) -> Bool { valueCount >= Record.roomyFrom }
+        func hasFullHeader(valueBytes valueCount: Int) -> Bool {
+            valueCount >= Record.fullHeaderThreshold
+        }
     }
 
     @inline(__always)
-    static func rounded(_ bytes: Int) -> Int { (bytes + 7) & ~7 }
+    static func alignedSize(_ bytes: Int) -> Int { (bytes + 7) & ~7 }
 
     var head: Head {
         unsafe Head(
@@ -231,16 +237,16 @@ extension Record {
     /// The distance in bytes to the next block of the segment, for records and fillers alike.
     @inline(__always)
     public var blockBytes: Int {
-        if unsafe read(6, UInt8.self) & 3 == Record.membersKind, unsafe isTombstone {
+        if unsafe read(at: 6, as: UInt8.self) & 3 == Record.membersKind, unsafe isTombstone {
             return unsafe valueCount
         }
-        return unsafe Record.rounded(keyOffset + keyCount + valueCount)
+        return unsafe Record.alignedSize(keyOffset + keyCount + valueCount)
     }
 
-    @inline(__always) var isDead: Bool { unsafe has(Flag.dead) }
+    @inline(__always) var isDead: Bool { unsafe hasFlag(Flag.dead) }
 
     @inline(__always)
-    func write<T: BitwiseCopyable>(_ offset: Int, _ value: T) {
+    func write<T: BitwiseCopyable>(at offset: Int, _ value: T) {
         unsafe base.storeBytes(of: value, toByteOffset: offset, as: T.self)
     }
 
@@ -252,9 +258,9 @@ extension Record {
         _ head: Head, recency: UInt8, key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer,
         valueBytes: Int? = nil
     ) {
-        let isRoomy = head.isRoomy(valueBytes ?? value.count)
-        let hasExpiry = head.expiresAt != 0 || isRoomy
-        let hasCreated = head.created != head.stamp || isRoomy
+        let hasFullHeader = head.hasFullHeader(valueBytes: valueBytes ?? value.count)
+        let hasExpiry = head.expiresAt != 0 || hasFullHeader
+        let hasCreated = head.created != head.stamp || hasFullHeader
         var flags = UInt16(truncatingIfNeeded: key.count)
         if head.isTombstone { flags |= Flag.tombstone }
         if hasExpiry { flags |= Flag.expires }
@@ -276,51 +282,54 @@ extension Record {
         } else if let start = key.baseAddress {
             unsafe nt_move(base + keyAt, start, key.count)
         }
-        unsafe write(0, UInt32(truncatingIfNeeded: value.count))
-        unsafe write(4, flags)
+        unsafe write(at: 0, UInt32(truncatingIfNeeded: value.count))
+        unsafe write(at: 4, flags)
         let kind = unsafe min(head.kind.rawValue, Record.membersKind)
-        unsafe write(6, kind | UInt8(truncatingIfNeeded: head.version >> 32) << 2)
-        unsafe write(7, recency)
-        unsafe write(8, head.stamp.rawValue)
-        unsafe write(16, UInt32(truncatingIfNeeded: head.version))
-        unsafe write(20, head.owner.rawValue & 0xFF_FFFF | head.table << 24)
-        unsafe write(24, UInt16(truncatingIfNeeded: head.table >> 8))
-        if head.kind == .bytes { unsafe write(Record.fixedBytes, head.contentType) }
+        unsafe write(at: 6, kind | UInt8(truncatingIfNeeded: head.version >> 32) << 2)
+        unsafe write(at: 7, recency)
+        unsafe write(at: 8, head.stamp.rawValue)
+        unsafe write(at: 16, UInt32(truncatingIfNeeded: head.version))
+        unsafe write(at: 20, head.owner.rawValue & 0xFF_FFFF | head.table << 24)
+        unsafe write(at: 24, UInt16(truncatingIfNeeded: head.table >> 8))
+        if head.kind == .bytes { unsafe write(at: Record.fixedBytes, head.contentType) }
         if hasExpiry {
-            unsafe write(expiryAt, head.expiresAt)
-            unsafe write(expiryAt + 8, UInt64(0))
+            unsafe write(at: expiryAt, head.expiresAt)
+            unsafe write(at: expiryAt + 8, UInt64(0))
         }
-        if hasCreated { unsafe write(createdAt, head.created.rawValue) }
+        if hasCreated { unsafe write(at: createdAt, head.created.rawValue) }
     }
 
-    /// Makes room for a value in a record that was written without one.
-    func leaveRoom(_ valueBytes: Int) -> UnsafeMutableRawPointer {
-        unsafe write(0, UInt32(truncatingIfNeeded: valueBytes))
+    /// Reserves space for a value in a record that was written without one.
+    func reserveValue(bytes valueBytes: Int) -> UnsafeMutableRawPointer {
+        unsafe write(at: 0, UInt32(truncatingIfNeeded: valueBytes))
         return unsafe UnsafeMutableRawPointer(
             mutating: value.baseAddress.unsafelyUnwrapped)
     }
 
     /// Gives a record that was changed in place another stamp and version. The record must already
     /// store a creation stamp; otherwise the new stamp would count as its creation.
-    func renew(_ stamp: Stamp, _ version: UInt64, _ recency: UInt8) {
-        unsafe write(6, read(6, UInt8.self) & 3 | UInt8(truncatingIfNeeded: version >> 32) << 2)
-        unsafe write(7, recency)
-        unsafe write(8, stamp.rawValue)
-        unsafe write(16, UInt32(truncatingIfNeeded: version))
+    func update(stamp: Stamp, version: UInt64, recency: UInt8) {
+        unsafe write(
+            at: 6, read(at: 6, as: UInt8.self) & 3 | UInt8(truncatingIfNeeded: version >> 32) << 2)
+        unsafe write(at: 7, recency)
+        unsafe write(at: 8, stamp.rawValue)
+        unsafe write(at: 16, UInt32(truncatingIfNeeded: version))
     }
 
     /// Whether the header has fields for both an expiry and a creation stamp.
-    var hasRoomForExpiry: Bool { unsafe has(Flag.expires) && has(Flag.created) }
+    var hasExpiryFields: Bool { unsafe hasFlag(Flag.expires) && hasFlag(Flag.created) }
 
     /// Changes the expiry. The record must have an expiry field and must not be linked into the
     /// wheel.
-    func setExpiry(_ time: Int64) { unsafe write(expiryOffset, time) }
+    func setExpiry(_ time: Int64) { unsafe write(at: expiryOffset, time) }
 
-    /// The used part of the value. The rest is spare room that need not be persisted.
-    @inlinable public var written: UnsafeRawBufferPointer {
+    /// The used part of the value. The rest is spare capacity that need not be persisted.
+    @inlinable public var usedValue: UnsafeRawBufferPointer {
         @inline(__always) get {
             let value = unsafe value
-            guard unsafe read(6, UInt8.self) & 3 == Record.membersKind else { return unsafe value }
+            guard unsafe read(at: 6, as: UInt8.self) & 3 == Record.membersKind else {
+                return unsafe value
+            }
             return unsafe UnsafeRawBufferPointer(rebasing: value[..<membersBytes])
         }
     }
@@ -332,29 +341,29 @@ extension Record {
 
     /// Marks this block as unused space.
     func writeFiller(_ bytes: Int) {
-        unsafe write(0, UInt32(truncatingIfNeeded: bytes))
-        unsafe write(4, Flag.dead | Flag.tombstone)
-        unsafe write(6, Record.membersKind)
-        unsafe write(7, UInt8(0))
+        unsafe write(at: 0, UInt32(truncatingIfNeeded: bytes))
+        unsafe write(at: 4, Flag.dead | Flag.tombstone)
+        unsafe write(at: 6, Record.membersKind)
+        unsafe write(at: 7, UInt8(0))
     }
 
-    func markDead() { unsafe write(4, read(4, UInt16.self) | Flag.dead) }
+    func markDead() { unsafe write(at: 4, read(at: 4, as: UInt16.self) | Flag.dead) }
 
-    @inline(__always) var recency: UInt8 { unsafe read(7, UInt8.self) }
+    @inline(__always) var recency: UInt8 { unsafe read(at: 7, as: UInt8.self) }
 
     @inline(__always)
     func touch(_ recency: UInt8) {
-        if unsafe self.recency != recency { unsafe write(7, recency) }
+        if unsafe self.recency != recency { unsafe write(at: 7, recency) }
     }
 
     // The wheel's links are stored after the expiry.
     var wheelNext: Ref {
-        get { unsafe read(expiryOffset + 8, Ref.self) }
-        nonmutating set { unsafe write(expiryOffset + 8, newValue) }
+        get { unsafe read(at: expiryOffset + 8, as: Ref.self) }
+        nonmutating set { unsafe write(at: expiryOffset + 8, newValue) }
     }
     var wheelPrevious: Ref {
-        get { unsafe read(expiryOffset + 12, Ref.self) }
-        nonmutating set { unsafe write(expiryOffset + 12, newValue) }
+        get { unsafe read(at: expiryOffset + 12, as: Ref.self) }
+        nonmutating set { unsafe write(at: expiryOffset + 12, newValue) }
     }
 
     /// Orders keys by their bytes; negative when this record's key comes before `other`.
@@ -370,7 +379,7 @@ extension Record {
     }
 
     @inline(__always)
-    func isNamed(_ table: TableNumber, _ other: UnsafeRawBufferPointer) -> Bool {
+    func matches(table: TableNumber, key other: UnsafeRawBufferPointer) -> Bool {
         guard unsafe self.table == table, unsafe keyCount == other.count,
             let start = other.baseAddress
         else { return false }

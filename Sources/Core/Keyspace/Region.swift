@@ -38,27 +38,27 @@ struct Region: ~Copyable {
     }
 
     /// Makes bytes usable; false when the kernel refuses (strict overcommit).
-    static func open(_ start: UnsafeMutableRawPointer, _ bytes: Int) -> Bool {
+    static func makeAccessible(_ start: UnsafeMutableRawPointer, bytes: Int) -> Bool {
         unsafe mprotect(start, bytes, PROT_READ | PROT_WRITE) == 0
     }
 
     /// Prefaults these pages, which takes half as long as faulting them in one by one. On an older
     /// kernel this does nothing, and the pages fault when they are touched.
-    static func fill(_ start: UnsafeMutableRawPointer, _ bytes: Int) {
+    static func prefault(_ start: UnsafeMutableRawPointer, bytes: Int) {
         let populateWrite: Int32 = 23
         unsafe _ = madvise(start, bytes, populateWrite)
     }
 
     /// Remaps pages to an unpopulated range without copying them. The source then reads as zero.
     /// Returns false, with nothing changed, if the kernel refuses.
-    static func move(
-        _ start: UnsafeMutableRawPointer, to target: UnsafeMutableRawPointer, _ bytes: Int
+    static func remap(
+        _ start: UnsafeMutableRawPointer, to target: UnsafeMutableRawPointer, bytes: Int
     ) -> Bool {
         unsafe nt_move_pages(start, target, bytes)
     }
 
     /// Gives the memory of these pages back; they read as zero when next touched.
-    static func giveBack(_ start: UnsafeMutableRawPointer, _ bytes: Int) {
+    static func releaseMemory(_ start: UnsafeMutableRawPointer, bytes: Int) {
         unsafe _ = madvise(start, bytes, MADV_DONTNEED)
     }
 }

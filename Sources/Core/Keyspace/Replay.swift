@@ -1,6 +1,6 @@
 /// A record from the journal, a snapshot or another node. Its write was already accepted, earlier
 /// or elsewhere.
-@unsafe public struct Incoming {
+@unsafe public struct IncomingRecord {
     public var key: Key
     public var value: Value
     public var version: UInt64
@@ -29,37 +29,37 @@
 /// Applying replayed and replicated records. The highest stamp wins, so anything may be applied in
 /// any order and any number of times.
 extension Keyspace {
-    public enum Applied: Sendable {
-        case taken
+    public enum ApplyResult: Sendable {
+        case applied
         /// The existing record is as new or newer.
         case stale
         case outOfMemory
         /// For a splice: the current value is not the one that the splice was made on.
-        case changed
+        case baseMismatch
     }
 
     /// Advances the clock to a stamp from this node's past, so that no later stamp is smaller.
-    public mutating func restore(_ stamp: Stamp) { clock.restore(stamp) }
+    public mutating func advanceClock(to stamp: Stamp) { clock.advance(to: stamp) }
 
     /// Stores `incoming` if it is newer than the existing record. Owners and conditions were
     /// checked where the write was decided. Pass `isJournaled: false` during replay, because the
     /// journal already has the record.
     public mutating func apply(
-        _ incoming: borrowing Incoming, at now: Int64, isJournaled: Bool
-    ) -> Applied {
+        _ incoming: borrowing IncomingRecord, at now: Int64, isJournaled: Bool
+    ) -> ApplyResult {
         let bytes = unsafe incoming.key.bytes.count + incoming.value.bytes.count
-        begin(expecting: Record.fixedBytes + 32 + bytes)
-        unsafe clock.restore(incoming.stamp)
+        beginWrite(expecting: Record.fixedBytes + 32 + bytes)
+        unsafe clock.advance(to: incoming.stamp)
         let key = unsafe incoming.key
-        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         if ref != 0, unsafe records[ref].stamp >= incoming.stamp { return .stale }
         if unsafe incoming.isTombstone {
-            guard let tombstone = unsafe placeTombstone(incoming, over: ref, at: now)
+            guard let tombstone = unsafe storeTombstone(incoming, over: ref, at: now)
             else { return .outOfMemory }
-            unsafe note(
+            unsafe recordChange(
                 .deleted, tombstone, version: incoming.version, stamp: incoming.stamp,
                 journaled: isJournaled)
-            return .taken
+            return .applied
         }
         var head = Record.Head()
         head.kind = unsafe incoming.value.kind
@@ -73,51 +73,52 @@ extension Keyspace {
         if head.kind == .log {
             let isSame =
                 unsafe ref != 0 && records[ref].kind == .log && records[ref].created == head.created
-            unsafe remember(isSame ? Log(records[ref]) : nil)
+            unsafe saveLogState(beforeChangeOf: isSame ? Log(records[ref]) : nil)
         }
-        let new = unsafe store(head, key.hash, key.bytes, incoming.value.bytes, over: ref)
+        let new = unsafe store(
+            head, hash: key.hash, key: key.bytes, value: incoming.value.bytes, over: ref)
         guard new != 0 else { return .outOfMemory }
-        if head.kind == .hash { unsafe scheduleEarliestField(of: new, key.hash) }
-        unsafe note(
+        if head.kind == .hash { unsafe scheduleEarliestField(of: new, keyHash: key.hash) }
+        unsafe recordChange(
             .updated, records[new], version: head.version, stamp: head.stamp, journaled: isJournaled
         )
-        if head.kind == .log { unsafe logNotes.pointee.before.position = position }
-        return .taken
+        if head.kind == .log { unsafe logBookkeeping.pointee.before.position = position }
+        return .applied
     }
 
     /// Drops a record that was evicted, unless it was written since.
-    public mutating func forget(_ key: Key, upTo stamp: Stamp) {
-        begin(expecting: 0)
-        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+    public mutating func dropEvicted(_ key: Key, upTo stamp: Stamp) {
+        beginWrite(expecting: 0)
+        let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         guard ref != 0, unsafe records[ref].stamp <= stamp, unsafe !records[ref].isTombstone else {
             return
         }
-        unsafe letGo(ref, key.hash)
+        unsafe removeWithoutTombstone(ref, hash: key.hash)
     }
 
     /// Removes a live record and leaves no tombstone.
-    @unsafe mutating func letGo(_ ref: Ref, _ hash: UInt64) {
-        unsafe detach(ref)
-        unsafe index.remove(hash, ref, &pages)
+    @unsafe mutating func removeWithoutTombstone(_ ref: Ref, hash: UInt64) {
+        unsafe unlinkRecord(ref)
+        unsafe index.remove(hash, ref: ref, pages: &pages)
         unsafe cleaningDebt += records[ref].blockBytes * 2
         unsafe arena.markDead(ref, records[ref])
     }
 
-    private mutating func placeTombstone(
-        _ incoming: borrowing Incoming, over ref: Ref, at now: Int64
+    private mutating func storeTombstone(
+        _ incoming: borrowing IncomingRecord, over ref: Ref, at now: Int64
     ) -> Record? {
         let key = unsafe incoming.key
         var ref = ref
         if ref != 0, unsafe incoming.created > incoming.stamp || records[ref].expiry != nil {
             // A tombstone with an expiry has another size.
-            if unsafe !records[ref].isTombstone { unsafe detach(ref) }
-            unsafe index.remove(key.hash, ref, &pages)
+            if unsafe !records[ref].isTombstone { unsafe unlinkRecord(ref) }
+            unsafe index.remove(key.hash, ref: ref, pages: &pages)
             unsafe arena.markDead(ref, records[ref])
             ref = 0
         }
         if ref != 0, unsafe !records[ref].isTombstone {
-            return unsafe bury(
-                ref, key.hash, version: incoming.version, stamp: incoming.stamp, at: now)
+            return unsafe replaceWithTombstone(
+                ref, hash: key.hash, version: incoming.version, stamp: incoming.stamp, at: now)
         }
         var head = Record.Head()
         head.stamp = unsafe incoming.stamp
@@ -129,19 +130,21 @@ extension Keyspace {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         if ref != 0 {
             unsafe records[ref].write(head, recency: recency, key: records[ref].key, value: none)
-            unsafe remember(key.hash, incoming.stamp, keyBytes: records[ref].keyCount, at: now)
+            unsafe trackTombstone(
+                hash: key.hash, stamp: incoming.stamp, keyBytes: records[ref].keyCount, at: now)
             return unsafe records[ref]
         }
-        open(key.table)
-        let bytes = unsafe head.blockBytes(key.bytes.count, 0)
-        guard pages.canTake(Keyspace.pagesPerInsertion),
-            unsafe makeRoom(bytes, in: key.table, sparing: 0)
+        ensureTable(key.table)
+        let bytes = unsafe head.blockBytes(keyBytes: key.bytes.count, valueBytes: 0)
+        guard pages.canAllocate(Keyspace.pagesPerInsertion),
+            unsafe evictToFit(bytes, in: key.table, sparing: 0)
         else { return nil }
         let new = arena.allocate(bytes, limit: writeLimit)
         guard new != 0 else { return nil }
         unsafe records[new].write(head, recency: recency, key: key.bytes, value: none)
-        unsafe index.insert(key.hash, new, &pages)
-        unsafe remember(key.hash, incoming.stamp, keyBytes: records[new].keyCount, at: now)
+        unsafe index.insert(key.hash, ref: new, pages: &pages)
+        unsafe trackTombstone(
+            hash: key.hash, stamp: incoming.stamp, keyBytes: records[new].keyCount, at: now)
         return unsafe records[new]
     }
 }

@@ -4,8 +4,8 @@ import Safety
 /// Maps a key to one of 16,384 slots, one of 128 placement groups, and one shard of a node.
 ///
 /// The slot of a key in the shared table `default` is what every Redis Cluster client computes
-/// (CRC16-XMODEM of the key or of its `{hash tag}`). Other tables and tenants add an offset of
-/// their own, so that equal keys of many tables don't meet on one core.
+/// (CRC16-XMODEM of the key or of its `{hash tag}`). Other tables and users' spaces add an offset
+/// of their own, so that equal keys of many tables don't meet on one core.
 public enum Slot {
     public static let count = 16_384
     public static let groups = 128
@@ -13,12 +13,12 @@ public enum Slot {
     /// A group lives on one shard, so more shards than groups would idle.
     public static let shardsMax = groups
 
-    public static func of(_ key: RawSpan, offset: UInt16 = 0) -> UInt16 {
+    public static func forKey(_ key: RawSpan, offset: UInt16 = 0) -> UInt16 {
         (crc16(hashTag(key)) &+ offset) & 16_383
     }
 
     @inlinable @inline(__always)
-    public static func group(_ slot: UInt16) -> Int { Int(slot) / slotsPerGroup }
+    public static func group(of slot: UInt16) -> Int { Int(slot) / slotsPerGroup }
 
     @inlinable @inline(__always)
     public static func shard(ofGroup group: Int, shards: Int) -> Int { group % shards }
@@ -54,8 +54,8 @@ public enum Slot {
         for shift in stride(from: 0, to: 64, by: 8) {
             hash = (hash ^ space.rawValue >> UInt64(shift) & 0xFF) &* 0x100_0000_01B3
         }
-        for place in 0..<name.count {
-            hash = (hash ^ UInt64(name[place])) &* 0x100_0000_01B3
+        for index in 0..<name.count {
+            hash = (hash ^ UInt64(name[index])) &* 0x100_0000_01B3
         }
         hash ^= hash >> 32
         hash = hash &* 0xD6E8_FEB8_6659_FD93
@@ -63,9 +63,9 @@ public enum Slot {
     }
 }
 
-/// A namespace of tables: the shared one, or a tenant's own.
+/// A namespace of tables: the shared one, or a user's own.
 public struct Space: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
-    /// 0 is the shared space; a tenant's is the number of its user, which never changes.
+    /// 0 is the shared space; a user's space has the user's number, which never changes.
     public var rawValue: UInt64
 
     @inlinable public init(rawValue: UInt64) { self.rawValue = rawValue }

@@ -48,12 +48,12 @@ public struct HybridClock: Sendable {
     /// The stamp of a write made now; greater than every stamp given or restored before.
     @inline(__always)
     public mutating func next(at now: Int64) -> Stamp {
-        let told = Stamp(milliseconds: now, counter: 0, origin: origin)
+        let physical = Stamp(milliseconds: now, counter: 0, origin: origin)
         let after = (last.rawValue >> 8 &+ 1) << 8 | UInt64(origin)
-        last = Stamp(rawValue: max(told.rawValue, after))
+        last = Stamp(rawValue: max(physical.rawValue, after))
         return last
     }
 
     /// Advances the clock to a stamp, however far ahead it is.
-    public mutating func restore(_ stamp: Stamp) { last = max(last, stamp) }
+    public mutating func advance(to stamp: Stamp) { last = max(last, stamp) }
 }

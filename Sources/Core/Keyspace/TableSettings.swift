@@ -25,7 +25,7 @@ public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
         info.isConfigured = true
         if let read { info.own.read = read }
         if let write { info.own.write = write }
-        info.rules = info.own.over(inherited)
+        info.rules = info.own.resolved(inheriting: inherited)
         if let consistency { info.consistency = consistency }
         if let spread { info.spread = spread }
         if let logs { info.logs = logs }

@@ -10,7 +10,7 @@ public enum TableConsistency: UInt8, Sendable, BitwiseCopyable {
 
 /// The rules that an operator set for a table. A nil rule falls back to `--table-read` or
 /// `--table-write`.
-public struct OwnRules: Equatable, Sendable, BitwiseCopyable {
+public struct ExplicitRules: Equatable, Sendable, BitwiseCopyable {
     public var read: ReadRule?
     public var write: WriteRule?
     /// The table `files` inherits no rule.
@@ -23,7 +23,7 @@ public struct OwnRules: Equatable, Sendable, BitwiseCopyable {
         self.write = write
     }
 
-    public func over(_ inherited: TableRules) -> TableRules {
+    public func resolved(inheriting inherited: TableRules) -> TableRules {
         if hasChannels {
             var rules = TableRules(
                 read: .channels, write: write == .admin ? .admin : .channels, isReadSet: true)
@@ -46,7 +46,7 @@ public struct TableInfo: Sendable {
     public var slotOffset: UInt16
     /// The rules now in effect. `own` holds the rules that an operator set for this table.
     public var rules: TableRules
-    public var own = OwnRules()
+    public var own = ExplicitRules()
     public var consistency = TableConsistency.inherited
     /// The operator's rule `logs`.
     public var logs = TableConsistency.inherited
@@ -88,7 +88,7 @@ public struct Tables: ~Copyable {
     private static let databases = (["default"] + (1..<16).map { "db\($0)" }).map { Array($0.utf8) }
 
     /// Whether the name is that of one of Redis' databases.
-    public static func isDatabase(_ name: some Collection<UInt8>) -> Bool {
+    public static func isRedisDatabase(_ name: some Collection<UInt8>) -> Bool {
         name.first == UInt8(ascii: "d") && databases.contains { $0.elementsEqual(name) }
     }
 
@@ -113,19 +113,19 @@ public struct Tables: ~Copyable {
     public private(set) var ownSpaces = 0
 
     public func number(of name: RawSpan, in space: Space) -> TableNumber? {
-        Tables.spell(space, name) { names.number(of: $0) }
+        Tables.withStoredName(space: space, name: name) { names.number(of: $0) }
     }
 
     /// Returns the table's number, and creates its entry if needed. Returns nil at `tablesMax`, or
     /// if the name is empty or too long. Pass `isAwaited` for a table that only subscribers use.
-    public mutating func number(
-        adding name: RawSpan, in space: Space, isAwaited: Bool = false
+    public mutating func findOrCreate(
+        _ name: RawSpan, in space: Space, isAwaited: Bool = false
     ) -> TableNumber? {
         guard name.count > 0, name.count <= Tables.nameBytesMax else { return nil }
         let before = names.count
-        let room = isAwaited ? 8 + Tables.nameBytesMax : 0
-        let number = Tables.spell(space, name) {
-            names.number(adding: $0, roomFor: room)
+        let reservedBytes = isAwaited ? 8 + Tables.nameBytesMax : 0
+        let number = Tables.withStoredName(space: space, name: name) {
+            names.intern($0, reserving: reservedBytes)
         }
         guard let number, names.count > before else { return number }
         if before == capacity {
@@ -141,8 +141,8 @@ public struct Tables: ~Copyable {
                 space: space, slotOffset: offset, rules: space == .shared ? inherited : .ofOwnSpace)
         )
         unsafe infos[before].isAwaited = isAwaited
-        self[number].isDatabase = unsafe Self.isDatabase(name.unsafeBuffer)
-        if space != .shared { ownSpaces += 1 } else { markIfFiles(number, name) }
+        self[number].isDatabase = unsafe Self.isRedisDatabase(name.unsafeBuffer)
+        if space != .shared { ownSpaces += 1 } else { markIfFilesTable(number, name) }
         return number
     }
 
@@ -156,28 +156,28 @@ public struct Tables: ~Copyable {
     public mutating func rename(_ number: TableNumber, to name: RawSpan) {
         invariant(self[number].isAwaited, "a table that may have records is renamed")
         names.removeName(number)
-        _ = Tables.spell(.shared, name) { spelled -> TableNumber? in
-            names.setName(number, spelled)
+        _ = Tables.withStoredName(space: .shared, name: name) { stored -> TableNumber? in
+            names.setName(number, stored)
             return number
         }
         let offset = Slot.offset(.shared, table: name)
         self[number] = TableInfo(space: .shared, slotOffset: offset, rules: inherited)
         self[number].isAwaited = true
-        self[number].isDatabase = unsafe Self.isDatabase(name.unsafeBuffer)
-        markIfFiles(number, name)
+        self[number].isDatabase = unsafe Self.isRedisDatabase(name.unsafeBuffer)
+        markIfFilesTable(number, name)
     }
 
-    private mutating func markIfFiles(_ number: TableNumber, _ name: RawSpan) {
+    private mutating func markIfFilesTable(_ number: TableNumber, _ name: RawSpan) {
         guard name.equals(Self.filesName) else { return }
         self[number].own.isFiles = true
-        self[number].rules = self[number].own.over(inherited)
+        self[number].rules = self[number].own.resolved(inheriting: inherited)
     }
 
     /// A table's name; valid until the next table is added.
     @inlinable @inline(__always)
-    public func name(_ number: TableNumber) -> UnsafeRawBufferPointer? {
-        guard let spelled = unsafe names.name(number), spelled.count > 8 else { return nil }
-        return unsafe UnsafeRawBufferPointer(rebasing: spelled[8...])
+    public func name(of number: TableNumber) -> UnsafeRawBufferPointer? {
+        guard let stored = unsafe names.name(of: number), stored.count > 8 else { return nil }
+        return unsafe UnsafeRawBufferPointer(rebasing: stored[8...])
     }
 
     public subscript(_ number: TableNumber) -> TableInfo {
@@ -192,17 +192,17 @@ public struct Tables: ~Copyable {
     }
 
     /// Builds the stored form of a name: eight bytes for the space, then the table's name.
-    private static func spell<Result>(
-        _ space: Space, _ name: RawSpan, _ body: (RawSpan) -> Result?
+    private static func withStoredName<Result>(
+        space: Space, name: RawSpan, _ body: (RawSpan) -> Result?
     ) -> Result? {
         guard name.count <= nameBytesMax else { return nil }
         return unsafe withUnsafeTemporaryAllocation(
             byteCount: 8 + nameBytesMax, alignment: 8
-        ) { spelled in
-            unsafe spelled.storeBytes(of: space.rawValue, as: UInt64.self)
-            unsafe UnsafeMutableRawBufferPointer(rebasing: spelled[8...]).copyMemory(
+        ) { stored in
+            unsafe stored.storeBytes(of: space.rawValue, as: UInt64.self)
+            unsafe UnsafeMutableRawBufferPointer(rebasing: stored[8...]).copyMemory(
                 from: name.unsafeBuffer)
-            return unsafe body(UnsafeRawBufferPointer(rebasing: spelled[..<(8 + name.count)]).bytes)
+            return unsafe body(UnsafeRawBufferPointer(rebasing: stored[..<(8 + name.count)]).bytes)
         }
     }
 }

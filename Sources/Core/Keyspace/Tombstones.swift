@@ -72,8 +72,8 @@ struct Tombstones: ~Copyable {
 
     private mutating func grow() {
         let larger = UnsafeMutablePointer<Entry>.allocate(capacity: capacity * 2)
-        for place in 0..<count {
-            unsafe larger[place] = entries[(first + place) & (capacity - 1)]
+        for index in 0..<count {
+            unsafe larger[index] = entries[(first + index) & (capacity - 1)]
         }
         unsafe entries.deallocate()
         unsafe entries = larger
@@ -84,8 +84,8 @@ struct Tombstones: ~Copyable {
 
 extension Keyspace {
     /// From now on, mostly their memory limits the tombstones.
-    public mutating func keepManyTombstones() {
-        tombstones.entriesMax = max(tombstones.entriesMax, Keyspace.sharedTombstonesMax)
+    public mutating func raiseTombstoneLimit() {
+        tombstones.entriesMax = max(tombstones.entriesMax, Keyspace.clusterTombstonesMax)
     }
 
     public mutating func hasAllTombstones(sinceMs: Int64) -> Bool { tombstones.droppedMs < sinceMs }

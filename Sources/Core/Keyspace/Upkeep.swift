@@ -7,21 +7,21 @@ extension Keyspace {
     public mutating func runUpkeep(at now: Int64, budget: Int) -> Bool {
         arena.isQuiet = cleaningDebt == 0
         cleaningDebt += budget * 1024
-        begin(expecting: 0)
-        arena.giveBackLarge(Keyspace.givenBackPerCallMax)
+        beginWrite(expecting: 0)
+        arena.releaseDeadLargeRecords(budget: Keyspace.releasedBytesPerCallMax)
         var left = min(budget, Keyspace.removalsPerCallMax)
         // Rescheduling a record in the wheel is cheaper than removing one, so allow more steps.
         var steps = left * 4
         while left > 0 {
-            let ref = unsafe wheel.due(at: now, records, budget: &steps)
+            let ref = unsafe wheel.nextExpired(at: now, in: records, budget: &steps)
             guard ref != 0 else { break }
-            unsafe takeOutExpired(ref, index.hash(records[ref]), at: now)
+            unsafe removeExpired(ref, hash: index.hash(of: records[ref]), at: now)
             left -= 1
         }
         while left > 0, let oldest = tombstones.oldest,
             oldest.sinceMs + tombstoneLifeMs <= now
         {
-            forgetOldestTombstone()
+            dropOldestTombstone()
             left -= 1
         }
         if settings.eviction == .lru, settings.memoryBytesMax > 0 {
@@ -30,31 +30,32 @@ extension Keyspace {
             let target = liveBytesMax - settings.memoryBytesMax / 32
             while left > 0, arena.live > target, unsafe evictOne(sparing: 0) { left -= 1 }
         }
-        gatherBlocks(left)
+        compactListingBlocks(budget: left)
         let isCleaning = arena.wantsCleaning && !isCleanerStuck
-        return left <= 0 || steps <= 0 || isCleaning || pages.wantsFewerPages
+        return left <= 0 || steps <= 0 || isCleaning || pages.needsCompaction
             || arena.holdsDeadLarge
     }
 
     /// Moves the listings' blocks out of sparsely used pages, so that those pages can be freed.
-    private mutating func gatherBlocks(_ budget: Int) {
+    private mutating func compactListingBlocks(budget: Int) {
         var left = budget
-        while left > 0, pages.wantsFewerPages {
+        while left > 0, pages.needsCompaction {
             left -= Pages.blocksPerPage
             let (page, inUse) = pages.isolateSparsePage()
             guard page != 0 else { continue }
-            for place in 0..<UInt32(Pages.blocksPerPage) where inUse & (1 << UInt8(place)) != 0 {
-                let block = page << 3 | place
-                let first = unsafe records[Listing.firstRecord(block, pages)]
-                let target = pages.takeBlock()
-                if isClearing, let place = unsafe clearings.place(of: first) {
-                    unsafe clearings[place].listing.relocate(block, to: target, records, pages)
+            for index in 0..<UInt32(Pages.blocksPerPage) where inUse & (1 << UInt8(index)) != 0 {
+                let block = page << 3 | index
+                let first = unsafe records[Listing.firstRecord(in: block, pages: pages)]
+                let target = pages.allocateBlock()
+                if isClearing, let clearing = unsafe clearings.index(covering: first) {
+                    unsafe clearings[clearing].listing.relocateBlock(
+                        block, to: target, records: records, pages: pages)
                 } else {
-                    unsafe tables[Int(first.table)].listing.relocate(
-                        block, to: target, records, pages)
+                    unsafe tables[Int(first.table)].listing.relocateBlock(
+                        block, to: target, records: records, pages: pages)
                 }
             }
-            unsafe pages.giveEmptied(page)
+            unsafe pages.freeEmptiedPage(page)
         }
     }
 
@@ -88,7 +89,7 @@ extension Keyspace {
 
     var writeLimit: Int {
         mutating get {
-            // See `makeRoom`.
+            // See `evictToFit`.
             let limit = isRestoring ? Int.max : arenaLimit
             return limit == Int.max ? Int.max : limit - settings.segmentBytes
         }
@@ -106,17 +107,19 @@ extension Keyspace {
     /// The bytes that the node's own records may use beyond `liveBytesMax`, so that a full node can
     /// still close a table and add a user. This is less than the allowance for garbage.
     /// Users can fill only half of it, so the admin can always ban them.
-    private var ownBytesMax: Int { settings.memoryBytesMax / (sparesReserve ? 64 : 32) }
+    private var internalReserveBytes: Int { settings.memoryBytesMax / (sparesReserve ? 64 : 32) }
 
     /// The bytes loaded at startup beyond the limit. Until they are freed, writes are refused or
     /// cause evictions.
-    public var excessBytes: Int { mutating get { max(0, arena.live - liveBytesMax - ownBytesMax) } }
+    public var excessBytes: Int {
+        mutating get { max(0, arena.live - liveBytesMax - internalReserveBytes) }
+    }
 
     /// How many more live bytes fit without evicting anything.
     public var freeBytes: Int { mutating get { max(0, liveBytesMax - arena.live) } }
 
     /// The part of `freeBytes` that a user must leave to backends and the admin.
-    public mutating func bytesKept(from caller: Caller) -> Int {
+    public mutating func bytesWithheld(from caller: Caller) -> Int {
         let isUser = caller.isSignedIn && !caller.isPrivileged
         return isUser && settings.eviction == .none ? settings.memoryBytesMax / 32 : 0
     }
@@ -127,20 +130,21 @@ extension Keyspace {
     /// At startup everything fits, because acknowledged writes must be restored. They may exceed
     /// the limit: records are distributed and packed differently than before, and the limit may
     /// have been lowered.
-    @unsafe mutating func makeRoom(_ bytes: Int, in table: TableNumber, sparing ref: Ref) -> Bool {
+    @unsafe mutating func evictToFit(_ bytes: Int, in table: TableNumber, sparing ref: Ref) -> Bool
+    {
         guard settings.memoryBytesMax > 0, !isRestoring || evicts else { return true }
-        let beyond = isOwn(table) ? ownBytesMax : -bytesKept(from: writer)
+        let beyond = isInternal(table) ? internalReserveBytes : -bytesWithheld(from: writer)
         var left = Keyspace.removalsPerCallMax - changeCount
         while bytes > 0, arena.live + bytes > liveBytesMax + beyond {
             if isLoading {
-                // Building the listings frees room: they take less than was reserved for them.
-                listArrivals()
+                // Building the listings frees memory: they take less than was reserved for them.
+                buildListings()
                 continue
             }
             // Remove records of cleared tables before evicting live ones.
             let isFreed =
                 unsafe left > 0
-                && (takeOutNextCleared(at: clock.last.milliseconds)
+                && (removeNextClearedRecord(at: clock.last.milliseconds)
                     || (settings.eviction == .lru && evictOne(sparing: ref)))
             guard isFreed else { return isRestoring }
             left -= 1
@@ -151,54 +155,54 @@ extension Keyspace {
     /// Cleans until a block of `bytes` fits within the limit, or until cleaning frees nothing more.
     /// Regular cleaning bounds the garbage, so mostly values of many segments need this.
     @inline(never)
-    mutating func cleanForRoom(_ bytes: Int) {
+    mutating func compactArena(toFit bytes: Int) {
         var left = Keyspace.forcedCleaningMax
-        while left > 0, !arena.hasRoom(bytes, limit: writeLimit),
+        while left > 0, !arena.hasCapacity(for: bytes, limit: writeLimit),
             arena.garbage > settings.segmentBytes
         {
             let before = arena.residentBytes
-            clean(settings.segmentBytes, isForced: true)
+            compactArena(budget: settings.segmentBytes, isForced: true)
             left -= settings.segmentBytes
             if arena.residentBytes >= before, arena.victim < 0 { return }
         }
     }
 
     /// Empties sparse segments, moving about `budget` bytes at most.
-    mutating func clean(_ budget: Int, isForced: Bool = false) {
+    mutating func compactArena(budget: Int, isForced: Bool = false) {
         var left = budget
         while left > 0 {
             if arena.victim < 0 {
                 guard isForced || arena.wantsCleaning else { return }
-                isCleanerStuck = !arena.chooseVictim()
+                isCleanerStuck = !arena.chooseSegmentToClean()
                 if isCleanerStuck { return }
             }
-            let (ref, passed) = unsafe arena.nextSurvivor(budget: left)
-            left -= passed
+            let (ref, skipped) = unsafe arena.nextLiveBlock(budget: left)
+            left -= skipped
             if ref != 0 {
-                isCleanerStuck = unsafe !move(ref)
+                isCleanerStuck = unsafe !relocateRecord(ref)
                 if isCleanerStuck {
                     unsafe arena.stepBack(over: records[ref].blockBytes)
                     return
                 }
             } else if arena.isVictimEmpty {
-                unsafe arena.releaseVictim()
+                unsafe arena.releaseCleanedSegment()
                 left -= Pages.pageBytes
             }
         }
     }
 
     /// Copies a live record out of the segment being emptied and updates all references to it.
-    @unsafe private mutating func move(_ ref: Ref) -> Bool {
+    @unsafe private mutating func relocateRecord(_ ref: Ref) -> Bool {
         let record = unsafe records[ref]
         let bytes = unsafe record.blockBytes
         let new = arena.allocate(bytes, surviving: true, limit: cleaningLimit)
         guard new != 0 else { return false }
         let moved = unsafe records[new]
         unsafe moved.base.copyMemory(from: record.base, byteCount: bytes)
-        unsafe index.replace(index.hash(moved), ref, with: new)
+        unsafe index.replace(index.hash(of: moved), ref: ref, with: new)
         if unsafe !moved.isTombstone {
-            unsafe relist(ref, as: new, in: Int(moved.table))
-            if unsafe moved.expiresAt != 0 { unsafe wheel.moved(new, records) }
+            unsafe replaceInListing(ref, with: new, in: Int(moved.table))
+            if unsafe moved.expiresAt != 0 { unsafe wheel.relinkMovedRecord(to: new, in: records) }
         }
         unsafe arena.markDead(ref, record)
         return true
@@ -207,20 +211,20 @@ extension Keyspace {
     // MARK: Eviction
 
     /// Changes what happens at the memory limit. Uses of records count only while it is `lru`.
-    public mutating func use(_ eviction: Eviction) {
+    public mutating func setEviction(_ eviction: Eviction) {
         settings.eviction = eviction
         tracksRecency = eviction == .lru
     }
 
     /// Turns a table's protection from eviction on or off.
-    public mutating func keep(_ table: TableNumber, _ isKept: Bool) {
-        if isKept { open(table) }
-        if Int(table) < tablesCapacity { unsafe tables[Int(table)].isKept = isKept }
+    public mutating func setEvictionExempt(_ table: TableNumber, to isKept: Bool) {
+        if isKept { ensureTable(table) }
+        if Int(table) < tablesCapacity { unsafe tables[Int(table)].isEvictionExempt = isKept }
     }
 
     /// The same for a table's logs.
-    public mutating func keepLogs(of table: TableNumber, _ areKept: Bool) {
-        if areKept { open(table) }
+    public mutating func setLogsEvictionExempt(in table: TableNumber, to areKept: Bool) {
+        if areKept { ensureTable(table) }
         if Int(table) < tablesCapacity { unsafe tables[Int(table)].keepsLogs = areKept }
     }
 
@@ -228,7 +232,7 @@ extension Keyspace {
     /// stores the counter at its last use in eight bits. So the counter wraps after four times the
     /// limit has been written, and by then unused records are long evicted. Without writes, nothing
     /// ages.
-    mutating func age(_ bytes: Int) {
+    mutating func advanceRecency(writtenBytes bytes: Int) {
         guard tracksRecency else { return }
         bytesSinceRecency += bytes
         guard bytesSinceRecency >= settings.memoryBytesMax / 64 else { return }
@@ -241,26 +245,26 @@ extension Keyspace {
     @unsafe mutating func evictOne(sparing ref: Ref) -> Bool {
         var victim: Ref = 0
         var victimAge = -1
-        var looked = 0
+        var sampled = 0
         let space = unsafe records
         let recency = recency
-        let ownTables = settings.ownTables
+        let internalTables = settings.internalTables
         let keepsAllLogs = keepsAllLogs
         let tables = unsafe tables
-        @unsafe func mayGo(_ candidate: Ref) -> Bool {
+        @unsafe func isEvictable(_ candidate: Ref) -> Bool {
             let record = unsafe space[candidate]
-            return unsafe candidate != ref && !record.isTombstone && record.table >= ownTables
-                && !tables[Int(record.table)].isKept
+            return unsafe candidate != ref && !record.isTombstone && record.table >= internalTables
+                && !tables[Int(record.table)].isEvictionExempt
                 && !(record.kind == .log && (keepsAllLogs || tables[Int(record.table)].keepsLogs))
         }
-        for _ in 0..<32 where looked < 24 {
+        for _ in 0..<32 where sampled < 24 {
             random ^= random << 13
             random ^= random >> 7
             random ^= random << 17
             let start = random &* 0x9E37_79B9_7F4A_7C15
-            index.sample(start) { candidate in
-                guard unsafe mayGo(candidate) else { return }
-                looked += 1
+            index.forEachSampledRef(start) { candidate in
+                guard unsafe isEvictable(candidate) else { return }
+                sampled += 1
                 let age = unsafe Int(recency &- space[candidate].recency)
                 if age > victimAge {
                     victim = candidate
@@ -273,8 +277,8 @@ extension Keyspace {
             var cursor = random
             var steps = 0
             while victim == 0, steps < 64 {
-                let isMore = unsafe index.walk(&cursor) { candidate in
-                    if unsafe mayGo(candidate) { victim = candidate }
+                let isMore = unsafe index.scanPage(&cursor) { candidate in
+                    if unsafe isEvictable(candidate) { victim = candidate }
                 }
                 if !isMore { cursor = 0 }
                 steps += 1
@@ -282,12 +286,12 @@ extension Keyspace {
         }
         guard victim != 0 else { return false }
         let record = unsafe records[victim]
-        let hash = unsafe index.hash(record)
-        unsafe detach(victim)
-        unsafe index.remove(hash, victim, &pages)
+        let hash = unsafe index.hash(of: record)
+        unsafe unlinkRecord(victim)
+        unsafe index.remove(hash, ref: victim, pages: &pages)
         unsafe cleaningDebt += record.blockBytes * 2
         unsafe arena.markDead(victim, record)
-        unsafe note(
+        unsafe recordChange(
             .evicted, record, version: min(record.version + 1, Record.versionMax),
             stamp: record.stamp)
         return true

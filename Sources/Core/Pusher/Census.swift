@@ -80,12 +80,12 @@ extension Census.Query {
     }
 
     public init(from read: inout Unpacker) {
-        let prefix = read.takeBytes()
-        let names = (0..<read.takeCount(bytesMin: 4)).compactMap { _ in
-            ChannelName(read.takeBytes())
+        let prefix = read.readBytes()
+        let names = (0..<read.readCount(bytesMin: 4)).compactMap { _ in
+            ChannelName(read.readBytes())
         }
         self.init(
-            prefix: prefix, names: names, users: read.takeFlag(), subscriptions: read.takeFlag())
+            prefix: prefix, names: names, users: read.readFlag(), subscriptions: read.readFlag())
     }
 }
 
@@ -107,12 +107,12 @@ extension Census {
 
     public init?(packed: [UInt8]) {
         var read = Unpacker(packed)
-        isCut = read.takeFlag()
-        for _ in 0..<read.takeCount(bytesMin: 8) {
-            guard let channel = ChannelName(read.takeBytes()) else { return nil }
-            add(Int(read.take(UInt32.self)), to: channel)
+        isCut = read.readFlag()
+        for _ in 0..<read.readCount(bytesMin: 8) {
+            guard let channel = ChannelName(read.readBytes()) else { return nil }
+            add(Int(read.read(UInt32.self)), to: channel)
         }
-        for _ in 0..<read.takeCount(bytesMin: 4) { add(ChannelKey(read.takeBytes())) }
-        guard read.isWhole else { return nil }
+        for _ in 0..<read.readCount(bytesMin: 4) { add(ChannelKey(read.readBytes())) }
+        guard read.isValid else { return nil }
     }
 }

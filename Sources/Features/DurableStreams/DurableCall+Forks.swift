@@ -59,10 +59,10 @@ extension DurableCall {
         switch kind {
         case .read:
             guard let point = request.fork else { throw .noLog }
-            let before = from.left > 0 ? Copy(from: &from) : nil
+            let before = from.remainingBytes > 0 ? Copy(from: &from) : nil
             try unsafe readSlice(point, before, work, key, on: &shard).pack(into: &packer)
         case .list:
-            guard let log = unsafe log, unsafe log.created == from.takeStamp() else { break }
+            guard let log = unsafe log, unsafe log.created == from.readStamp() else { break }
             var forks = unsafe Self.forks(of: log, on: &shard)
             forks.add(name)
             try unsafe shard.setSide(Self.forksSide, of: key, to: forks.stored)
@@ -70,7 +70,7 @@ extension DurableCall {
             guard let log = unsafe log else { throw .noLog }
             unsafe Self.kin(of: log, on: &shard).pack(into: &packer)
         case .remove:
-            try unsafe Self.remove(key, created: from.takeStamp(), if: .deleted, on: &shard)
+            try unsafe Self.remove(key, created: from.readStamp(), if: .deleted, on: &shard)
         }
         return packer.bytes
     }
@@ -138,7 +138,7 @@ extension DurableCall {
 
     private func storeSlice(_ point: ForkPoint, _ copy: Copy, on shard: inout Shard) {
         let held = SharedBytes.make(
-            copy.slice.count, countedIn: shard.clientMemory, for: shard.replyMemory.payer
+            copy.slice.count, countedIn: shard.clientMemory, for: shard.replyMemory.tenant
         ) {
             $0.write(copy.slice.bytes)
         }
@@ -172,14 +172,14 @@ extension DurableCall {
             throw .error(.conflict, "The source of the fork is deleted")
         }
         var copy = if let before { before } else { try unsafe plan(point, record, on: &shard) }
-        var cursor = unsafe shard.store.seek(log, .after(copy.reached))
+        var cursor = unsafe shard.store.seek(log, to: .after(copy.reached))
         let slice = unsafe shard.store.copyLog(
             &cursor, through: copy.through, bytesMax: Self.sliceBytesMax)
         try LogAccess.check(cursor)
         copy.reached = cursor.offset
         copy.slice = slice
         guard copy.reached == copy.through, copy.partCount > 0 else { return copy }
-        guard let entry = unsafe shard.store.next(&cursor) else {
+        guard let entry = unsafe shard.store.nextEntry(&cursor) else {
             throw .later("The source has changed")
         }
         copy.part = unsafe Array(entry.bytes.prefix(copy.partCount))
@@ -191,7 +191,7 @@ extension DurableCall {
     {
         let log = unsafe Log(source)
         guard unsafe request.contentType ?? log.type == log.type else { throw .otherType }
-        var cursor = unsafe shard.store.seek(log, .after(point.offset ?? log.end))
+        var cursor = unsafe shard.store.seek(log, to: .after(point.offset ?? log.end))
         guard cursor.state != .ahead else {
             throw .bad("The source ends before Stream-Fork-Offset")
         }
@@ -206,7 +206,7 @@ extension DurableCall {
         var append = Stamp?.none
         while left > 0 {
             // The entries of one append share their stamp.
-            guard let entry = unsafe shard.store.next(&cursor),
+            guard let entry = unsafe shard.store.nextEntry(&cursor),
                 append ?? entry.offset.stamp == entry.offset.stamp
             else {
                 try LogAccess.check(cursor)
@@ -358,7 +358,8 @@ extension DurableCall {
             unsafe record.kind == .log,
             unsafe record.created == created, unsafe Log(record).durableStatus == status
         else { return }
-        let outcome = unsafe shard.outcome(of: Command(.delete, key, by: record.owner, reach: .all))
+        let outcome = unsafe shard.outcome(
+            of: Command(.delete, key, by: record.owner, writableOwners: .all))
         guard outcome.status == .ok else { throw unsafe DurableReply(outcome) }
     }
 
@@ -424,33 +425,33 @@ extension DurableCall {
 
 extension DurableCall.Copy {
     fileprivate init(from: inout Unpacker) {
-        sourceCreated = from.takeStamp()
-        isOwnersFork = from.takeFlag()
-        type = MediaType(from.takeBytes())
-        let ms = from.take(Int64.self)
+        sourceCreated = from.readStamp()
+        isOwnersFork = from.readFlag()
+        type = MediaType(from.readBytes())
+        let ms = from.read(Int64.self)
         lifetime = ms == 0 ? nil : ms < 0 ? .sliding(ms: -1 - ms) : .until(ms: ms)
         let offsets = (0..<4).map { _ in
-            LogOffset(stamp: from.takeStamp(), ordinal: from.take(UInt32.self))
+            LogOffset(stamp: from.readStamp(), ordinal: from.read(UInt32.self))
         }
         start = offsets[0]
         through = offsets[1]
         reached = offsets[2]
         end = offsets[3]
-        partCount = Int(from.take(Int64.self))
+        partCount = Int(from.read(Int64.self))
         forkCreated = from.takeStamps().first
-        slice = from.takeBytes()
-        part = from.takeBytes()
+        slice = from.readBytes()
+        part = from.readBytes()
     }
 }
 
 extension DurableCall.Kin {
     fileprivate init(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        created = from.takeStamp()
-        isDeleted = from.takeFlag()
-        source = LogName(stored: from.takeBytes()[...])
-        forks = (0..<from.takeCount(bytesMin: 4)).compactMap { _ in
-            LogName(stored: from.takeBytes()[...])
+        created = from.readStamp()
+        isDeleted = from.readFlag()
+        source = LogName(stored: from.readBytes()[...])
+        forks = (0..<from.readCount(bytesMin: 4)).compactMap { _ in
+            LogName(stored: from.readBytes()[...])
         }
     }
 }

@@ -72,7 +72,7 @@ extension DurableCall {
             return unsafe Found(reply: reply.at(log.end, isClosed: log.isClosed))
         }
         var batch = try unsafe EntryReader.batch(of: log, from: request.place, on: &shard)
-        let isPublic = unsafe shard.store.shows(record, to: .nobody)
+        let isPublic = unsafe shard.store.isVisible(record, to: .nobody)
         let isEvents = request.live == .events
         let reply =
             unsafe isEvents
@@ -95,7 +95,7 @@ extension DurableCall {
         {
             let total = count + (isChunked ? String(count, radix: 16).utf8.count + 4 : 0)
             body = SharedBytes.make(
-                total, countedIn: shard.clientMemory, for: shard.replyMemory.payer
+                total, countedIn: shard.clientMemory, for: shard.replyMemory.tenant
             ) {
                 [batch] in
                 guard isEvents else { return $0.write(batch.bytes.bytes) }
@@ -103,7 +103,7 @@ extension DurableCall {
                 batch.writeEvents(cursor: cursor, into: &$0)
                 if isChunked { HTTPChunkWriter.writeChunkEnd(into: &$0) }
             }
-            if body == nil { shard.replyMemory.callForRoom() }
+            if body == nil { shard.replyMemory.signalMemoryPressure() }
             if let body, batch.isLong {
                 shard.replyMemory.texts.add(name, body, nowMs: shard.turn.nowMs)
             }
@@ -116,7 +116,8 @@ extension DurableCall {
         return unsafe Found(
             reply: reply, body: body, end: batch.end,
             follows: !batch.isFinal && (isEvents || isPollIdle), isPublic: isPublic,
-            needsRenewal: log.needsRenewal(record.expiresAt, at: shard.turn.wallMs), cursor: cursor)
+            needsRenewal: log.needsExpiryRenewal(record.expiresAt, at: shard.turn.wallMs),
+            cursor: cursor)
     }
 
     /// Begins a sliding lifetime anew. If that fails, the read is answered all the same.
@@ -124,9 +125,9 @@ extension DurableCall {
         unsafe step(at: name, writes: true, on: &shard) { (shard, _, key) throws(DurableReply) in
             guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs),
                 unsafe record.kind == .log,
-                unsafe Log(record).needsRenewal(record.expiresAt, at: shard.turn.wallMs)
+                unsafe Log(record).needsExpiryRenewal(record.expiresAt, at: shard.turn.wallMs)
             else { return }
-            try unsafe shard.change(LogWrite(key, by: record.owner, reach: .all))
+            try unsafe shard.change(LogWrite(key, by: record.owner, writableOwners: .all))
         } then: { (shard, _: Result<Void, DurableReply>) in
             then(&shard)
         }

@@ -22,14 +22,14 @@ struct EntryReader: EntryRenderer {
     ) throws(DurableReply) -> DurableBatch {
         var cursor =
             switch place {
-            case .start: unsafe shard.store.seek(log, .start)
-            case .now: unsafe shard.store.seek(log, .end)
-            case .after(let offset): unsafe shard.store.seek(log, .after(offset))
+            case .start: unsafe shard.store.seek(log, to: .start)
+            case .now: unsafe shard.store.seek(log, to: .end)
+            case .after(let offset): unsafe shard.store.seek(log, to: .after(offset))
             }
         cursor.holesLeft = LogCursor.holesPerStep
         var batch = unsafe DurableBatch(log.type, from: cursor.offset)
         while batch.storedBytes < bytesMax, batch.count < batchEntriesMax {
-            let entry = unsafe shard.store.next(&cursor)
+            let entry = unsafe shard.store.nextEntry(&cursor)
             let count = unsafe entry?.bytes.count ?? 0
             if count > aloneFromBytes, batch.count > 0 { break }
             batch.end = cursor.offset
@@ -52,10 +52,10 @@ struct EntryReader: EntryRenderer {
         let most = shard.store.textBytesMax(isCopied: false)
         var count = batch.isLong ? shard.replyMemory.texts.length(of: name) ?? 0 : 0
         if batch.isLong, count <= most {
-            guard shard.store.hasRoom(forText: count),
-                !mayWait || !shard.replyMemory.hasMadeEnoughText()
+            guard shard.store.hasMemory(forText: count),
+                !mayWait || !shard.replyMemory.isRenderBudgetSpent()
             else { return nil }
-            shard.replyMemory.countRendering(batch.storedBytes)
+            shard.replyMemory.chargeRenderBudget(batch.storedBytes)
         }
         for entry in batch.entries where count <= most {
             guard entry.kind == .fields else {
@@ -71,7 +71,7 @@ struct EntryReader: EntryRenderer {
             }
         }
         if count <= most { count = cursor.map(batch.eventsCount) ?? batch.bytes.count }
-        if batch.isLong { shard.replyMemory.texts.note(length: count, of: name) }
+        if batch.isLong { shard.replyMemory.texts.record(length: count, of: name) }
         if count <= most { return count }
         let why: ErrorText = "The next entry is too large for this format: skip it, or use XRANGE"
         throw DurableReply.error(.contentTooLarge, why).at(batch.end, isClosed: false)

@@ -20,7 +20,7 @@ enum LogAccess {
             unsafe work.kind == .get
             ? shard.readRefusal(work, record) : shard.accessRefusal(work, record)
         if let refusal { throw unsafe DurableReply(shard.namingKey(of: work, refusal)) }
-        if work.grows, !work.isDraft, shard.store.isHeldBack(work.caller) {
+        if work.grows, !work.isDraft, shard.store.isThrottled(work.caller) {
             throw .later("Writes arrive faster than snapshots can compact the journal: try again")
         }
         return unsafe record
@@ -52,7 +52,8 @@ enum LogAccess {
     static func logWrite(by work: TableWork, _ key: Key, on shard: inout Shard) -> LogWrite {
         unsafe LogWrite(
             key, by: work.caller.principal,
-            reach: shard.store.writing(work.table, work.caller).reach(at: work.key.bytes))
+            writableOwners: shard.store.writeAccess(to: work.table, for: work.caller)
+                .writableOwners(at: work.key.bytes))
     }
 
     static func lifetime(of record: Record) -> DurableRequest.Lifetime? {

@@ -67,7 +67,7 @@ enum LogRoute {
         if makesTable, request.method == .put || (writes && shard.store.isInCluster) {
             let caller = credential.caller(atMs: shard.turn.wallMs)
             let refusal =
-                unsafe shard.store.table(name.table.bytes, for: caller, writes: true) == nil
+                unsafe shard.store.resolveTable(name.table.bytes, for: caller, writes: true) == nil
                 ? DurableReply(shard.store.tableRefusal(name.table.bytes, caller)) : nil
             if let refusal { throw refusal }
         }
@@ -75,7 +75,7 @@ enum LogRoute {
         if request.method == .put {
             call.location = request.url(isSecure: shard.transport.isSecure(connection))
             call.body = SharedBytes.make(
-                request.bodySpan.count, countedIn: shard.clientMemory, for: shard.replyMemory.payer
+                request.bodySpan.count, countedIn: shard.clientMemory, for: shard.replyMemory.tenant
             ) {
                 $0.write(request.bodySpan)
             }
@@ -140,19 +140,19 @@ enum LogRoute {
         var outer = Unpacker(first)
         let target = outer.takeKeyName()
         let writes = outer.takeStamps()
-        var from = Unpacker(outer.takeBytes())
-        guard shard.serves(target), let name = LogName(stored: from.takeBytes()[...]),
+        var from = Unpacker(outer.readBytes())
+        guard shard.serves(target), let name = LogName(stored: from.readBytes()[...]),
             let caller = shard.takeCaller(&from, for: flow),
             let connection = shard.admitHTTPGuest(on: flow)
         else { return shard.refuse(flow) }
         let credential = Credential(
-            caller: caller, endsAtMs: from.take(Int64.self), login: from.take(UInt64.self))
-        let network = from.take(UInt64.self)
+            caller: caller, endsAtMs: from.read(Int64.self), login: from.read(UInt64.self))
+        let network = from.read(UInt64.self)
         let location = from.takeOptional()
         let token = from.takeStamps().first
-        let head = from.takeBytes()
-        let step = ForkStep(rawValue: from.take(UInt8.self))
-        let bytes = from.takeBytes()
+        let head = from.readBytes()
+        let step = ForkStep(rawValue: from.read(UInt8.self))
+        let bytes = from.readBytes()
         let begin = { (shard: inout Shard, hasWrites: Bool) in
             guard flow.isOpen else { return }
             // The reservation is dropped at once. It shows that the first step will find a slot.

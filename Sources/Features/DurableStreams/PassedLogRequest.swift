@@ -94,8 +94,8 @@ final class PassedLogRequest: LiveResponse {
             case .bytes(let bytes): result = Unpacker(bytes)
             case .end(let failure?): then(&shard, .failure(failure))
             case .end(nil):
-                let status = HTTPStatus(rawValue: result.take(UInt16.self)) ?? .serviceUnavailable
-                let bytes = result.takeBytes()
+                let status = HTTPStatus(rawValue: result.read(UInt16.self)) ?? .serviceUnavailable
+                let bytes = result.readBytes()
                 if status == .ok { return then(&shard, .success(bytes)) }
                 then(&shard, .failure(DurableReply(status, error: ErrorText(foreignBody: bytes))))
             }
@@ -119,7 +119,7 @@ final class PassedLogRequest: LiveResponse {
         packer.put(step?.rawValue ?? 0)
         packer.put(bytes)
         let memory = HeldBytes(countedIn: shard.clientMemory, for: call.payer)
-        guard memory.grow(by: packer.bytes.count) else { return nil }
+        guard memory.tryGrow(by: packer.bytes.count) else { return nil }
         let isWrite = step.map { $0 != .read && $0 != .look } ?? call.shape.contains(.withToken)
         let passed = PassedLogRequest(
             KeyName(name), packer.bytes, memory, isWrite: isWrite,
@@ -141,7 +141,7 @@ final class PassedLogRequest: LiveResponse {
             switch event {
             case .message(let bytes, tag: Shard.endOfReplyTag):
                 var from = Unpacker(bytes)
-                shard.noteWrite(from.takeStamp(), in: group)
+                shard.noteWrite(from.readStamp(), in: group)
                 self.end(nil, on: &shard)
             case .message(let bytes, _):
                 self.hasBytes = true

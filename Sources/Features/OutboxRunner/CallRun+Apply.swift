@@ -55,7 +55,7 @@ extension CallRun {
         _ call: CallRun.Call, _ work: TableWork, _ key: Key, on shard: inout Shard
     ) -> Outcome {
         var command = unsafe Command(
-            call.place.isEmpty ? .delete : .put, key, by: .postgres, reach: .all,
+            call.place.isEmpty ? .delete : .put, key, by: .postgres, writableOwners: .all,
             value: Value(.json, UnsafeRawBufferPointer(rebasing: work.value[call.place])))
         if call.ttlMs > 0 { command.expiry = .at(shard.turn.wallMs + call.ttlMs) }
         return unsafe shard.outcome(of: command)
@@ -89,7 +89,7 @@ extension CallRun {
         guard unsafe log.holdsJSON else { throw .error(.conflict, "This is not a JSON log") }
         var options = AppendOptions()
         options.count = keep
-        var write = unsafe LogWrite(key, by: .postgres, reach: .all)
+        var write = unsafe LogWrite(key, by: .postgres, writableOwners: .all)
         write.retention = unsafe options.retention(replacing: log.retention)
         var next = unsafe LastAppend(end: log.end, closes: false, nil)
         next.epoch = applied
@@ -110,7 +110,7 @@ extension CallRun {
             return unsafe record
         }
         let type: StaticString = "application/json"
-        var write = unsafe LogWrite(key, by: .postgres, reach: .all)
+        var write = unsafe LogWrite(key, by: .postgres, writableOwners: .all)
         unsafe write.contentType = UnsafeRawBufferPointer(
             start: type.utf8Start, count: type.utf8CodeUnitCount)
         try unsafe shard.change(write)

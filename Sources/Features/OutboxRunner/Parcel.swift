@@ -104,7 +104,8 @@ final class Parcel {
             self.answered(place, result, on: &shard)
         }
         unsafe shard.withWork(
-            .logStep, form: run.kind == .entries ? .log : .record, as: .node(.postgres), in: table,
+            .logStep, form: run.kind == .entries ? .log : .record, as: .nodeComponent(.postgres),
+            in: table,
             key: run.key, value: run.values.bytes
         ) { shard, work in
             unsafe work.with(step) { work in
@@ -132,8 +133,9 @@ final class Parcel {
             return answered(place, results[place], on: &shard)
         }
         let value = run.values.bytes.extracting(run.calls[sentCount].place)
-        unsafe shard.withWork(.publish, as: .node(.postgres), in: table, key: run.key, value: value)
-        { shard, work in
+        unsafe shard.withWork(
+            .publish, as: .nodeComponent(.postgres), in: table, key: run.key, value: value
+        ) { shard, work in
             _ = unsafe shard.submit(work) { (shard: inout Shard, answer: WorkAnswer?) in
                 let why = unsafe answer?.error?.string ?? "The node is too busy"
                 guard let status = answer?.status, status == .accepted || status.isFinal else {

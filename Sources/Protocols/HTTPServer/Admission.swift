@@ -39,8 +39,8 @@ public enum Admission {
         let sender = Authorization.caller(of: request, on: &shard)
         // Another shard keeps the order of a connection's requests only if they have one tenant.
         guard connection.pendingCount == 0 else {
-            if sender.isSignedIn { shard.replyMemory.payer = Tenant(sender) }
-            return shard.replyMemory.payer
+            if sender.isSignedIn { shard.replyMemory.tenant = Tenant(sender) }
+            return shard.replyMemory.tenant
         }
         if sender.isSignedIn || Router.isFromBackend(request, on: &shard) {
             shard.setPayer(sender.isSignedIn ? Tenant(sender) : .backend, of: connection)
@@ -50,8 +50,8 @@ public enum Admission {
                 .address(shard.client(of: request, on: connection).network), of: connection)
             connection.flags.insert(.needsPayer)
         }
-        shard.replyMemory.payer = shard.payer(of: connection)
-        return shard.replyMemory.payer
+        shard.replyMemory.tenant = shard.payer(of: connection)
+        return shard.replyMemory.tenant
     }
 
     /// The error for work that `refusesForMemory`.

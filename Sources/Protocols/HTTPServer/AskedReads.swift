@@ -16,7 +16,7 @@ import Wire
     var table: TableNumber = 0
     var hash: UInt64 = 0
     var ticket: UInt64 = 0
-    var record = FetchedRecord.none
+    var record = PrefetchedRecord.none
 }
 
 /// Plain reads on a node with several shards. A pipeline's reads for one shard travel in one message.
@@ -45,7 +45,7 @@ enum AskedReads {
                 let key = unsafe Key(table, reads[served].name(in: bytes), hash: reads[served].hash)
                 guard
                     let record = unsafe shard.store.keyspace.get(
-                        key, near: reads[served].record, at: shard.turn.wallMs),
+                        key, prefetched: reads[served].record, at: shard.turn.wallMs),
                     let size = unsafe PlainReads.plainSize(record, on: &shard),
                     let place = unsafe reservePlainReply(
                         connection, size, isFirst: served == 0, on: &shard)
@@ -84,20 +84,20 @@ enum AskedReads {
         var local: UInt32 = 0
         for place in 0..<count {
             let name = unsafe reads[place].name(in: bytes)
-            let slot = unsafe Slot.of(name.bytes, offset: offset)
-            let target = Slot.shard(ofGroup: Slot.group(slot), shards: shards)
+            let slot = unsafe Slot.forKey(name.bytes, offset: offset)
+            let target = Slot.shard(ofGroup: Slot.group(of: slot), shards: shards)
             reads[place].shard = target
             guard target == shard.number else { continue }
             local |= 1 &<< UInt32(truncatingIfNeeded: place)
-            let hash = unsafe shard.store.keyspace.hashing.hash(table, name.bytes)
+            let hash = unsafe shard.store.keyspace.hasher.hash(table, name.bytes)
             reads[place].hash = hash
-            shard.store.keyspace.prepare(hash)
+            shard.store.keyspace.prefetchBucket(hash)
         }
         var rest = local
         while rest != 0 {
             let place = rest.trailingZeroBitCount
             rest &= rest &- 1
-            reads[place].record = shard.store.keyspace.fetch(reads[place].hash)
+            reads[place].record = shard.store.keyspace.prefetchRecord(reads[place].hash)
         }
         return ~local & firstBits(count)
     }
@@ -207,7 +207,7 @@ enum AskedReads {
     static func answerAskedReads(_ count: Int, from sender: Int, on shard: inout Shard) {
         let asked = unsafe shard[.http].askedReads
         for place in 0..<count {
-            unsafe asked[place].record = shard.store.keyspace.fetch(asked[place].hash)
+            unsafe asked[place].record = shard.store.keyspace.prefetchRecord(asked[place].hash)
         }
         // Prefetched records are valid until the keyspace changes, as it may on the general path.
         var isNear = true
@@ -233,7 +233,7 @@ enum AskedReads {
         let table = unsafe asked[next].table
         // The table may have stopped being public since the read was forwarded.
         guard shard.store.rules(of: table).read == .open,
-            !(shard.store.agreesOnLogs && shard.hasDivertedWrites),
+            !(shard.store.usesConsensusForLogs && shard.hasDivertedWrites),
             shard.mail.backlogs[target].isEmpty
         else { return next }
         let mayWait = shard.hasLocks
@@ -242,11 +242,11 @@ enum AskedReads {
         while next < places.upperBound, unsafe asked[next].table == table {
             let hash = unsafe asked[next].hash
             if mayWait, shard.mustWait(hash) { break }
-            if !isNear { unsafe asked[next].record = shard.store.keyspace.fetch(hash) }
+            if !isNear { unsafe asked[next].record = shard.store.keyspace.prefetchRecord(hash) }
             let key = unsafe Key(table, asked[next].name, hash: hash)
             guard
                 let record = unsafe shard.store.keyspace.get(
-                    key, near: asked[next].record, at: shard.turn.wallMs),
+                    key, prefetched: asked[next].record, at: shard.turn.wallMs),
                 let size = unsafe PlainReads.plainSize(record, on: &shard)
             else { break }
             if !message.hasCapacity(MessageParts.headBytes &+ size.total) {
@@ -274,7 +274,7 @@ enum AskedReads {
         }
         var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
         work.caller = head.caller
-        shard.replyMemory.payer = head.payer
+        shard.replyMemory.tenant = head.payer
         if shard.hasLocks, unsafe shard.mustWait(read.hash) {
             return unsafe shard.waitForLock(work, ticket: read.ticket, from: target)
         }
@@ -300,11 +300,11 @@ enum AskedReads {
         var keys = MessageParts(of: message, after: MemoryLayout<Message.Reads>.size)
         var count = earlier
         while let key = keys.next() {
-            let hash = unsafe shard.store.keyspace.hashing.hash(head.pointee.table, key.bytes)
+            let hash = unsafe shard.store.keyspace.hasher.hash(head.pointee.table, key.bytes)
             unsafe shard[.http].askedReads[count] = AskedRead(
                 head: head, name: key.bytes.unsafeBuffer, table: head.pointee.table, hash: hash,
                 ticket: key.ticket)
-            shard.store.keyspace.prepare(hash)
+            shard.store.keyspace.prefetchBucket(hash)
             count &+= 1
         }
         shard.metrics.counters.messages &+= UInt64(truncatingIfNeeded: count &- earlier)

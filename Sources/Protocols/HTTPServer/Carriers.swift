@@ -43,7 +43,7 @@ enum Carriers {
             known ?? HeldBytes(countedIn: shard.clientMemory, keptBy: shard.payer(of: connection))
         shard.transport.carrierMemory[connection.number] = held
         // An ordinary head that arrives in two pieces ends no connection.
-        return held.grow(by: more, isNeeded: true, isIndivisible: true)
+        return held.tryGrow(by: more, isNeeded: true, isIndivisible: true)
             || bytes <= shard.settings.http2.headBytesMax + 4096
     }
 

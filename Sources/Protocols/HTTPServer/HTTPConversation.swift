@@ -123,7 +123,7 @@ enum HTTPConversation: RequestServer {
         let most = min(bytes.count &- start, prefetchedKeyBytesMax)
         guard let end = unsafe memchr(key, 0x20, most) else { return nil }
         let name = unsafe UnsafeRawBufferPointer(start: key, count: UnsafeRawPointer(end) - key)
-        return unsafe shard.store.keyspace.hashing.hash(shard[.http].plainTable.number, name.bytes)
+        return unsafe shard.store.keyspace.hasher.hash(shard[.http].plainTable.number, name.bytes)
     }
 
     static func credential(of connection: Connection, on shard: inout Shard) -> Credential? {

@@ -44,7 +44,7 @@ enum PlainOwnReads {
         else { return 0 }
         let user = shard.store.owners.identifier(of: caller.principal.rawValue)
         guard let table = shard.ownTable(of: user) else { return 0 }
-        let access = shard.store.reading(table, caller)
+        let access = shard.store.readAccess(to: table, for: caller)
 
         var allowed = asked
         var served = 0
@@ -53,13 +53,13 @@ enum PlainOwnReads {
             let name = unsafe UnsafeRawBufferPointer(
                 start: bytes + reads[served].key, count: reads[served].keyCount)
             let key = unsafe Key(
-                table, name, hash: shard.store.keyspace.hashing.hash(table, name.bytes))
+                table, name, hash: shard.store.keyspace.hasher.hash(table, name.bytes))
             // A key of another shard is not found here, so it takes the general path.
             guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs),
                 unsafe record.kind == .bytes,
                 unsafe record.valueCount <= plainValueBytesMax,
-                unsafe access.covers(name.bytes, of: record.owner),
-                unsafe !shard.store.commitPoint.mustDelay(record)
+                unsafe access.permits(name.bytes, ownedBy: record.owner),
+                unsafe !shard.store.commitPoint.mustDelayReply(revealing: record)
             else { break }
             if served == 0, !caller.hasNoUserLimits {
                 allowed = shard.accounts.rates.buckets.take(

@@ -80,14 +80,14 @@ enum PlainReads {
                 table: table, served: served, requestsMax: requestsMax, isAlone: true, on: &shard)
             guard asked > 0 else { break }
             for place in 0..<asked {
-                reads[place].record = shard.store.keyspace.fetch(reads[place].hash)
+                reads[place].record = shard.store.keyspace.prefetchRecord(reads[place].hash)
             }
             for place in 0..<asked {
                 let name = unsafe reads[place].name(in: bytes)
                 let key = unsafe Key(table, name, hash: reads[place].hash)
                 guard
                     let record = unsafe shard.store.keyspace.get(
-                        key, near: reads[place].record, at: shard.turn.wallMs),
+                        key, prefetched: reads[place].record, at: shard.turn.wallMs),
                     unsafe isPublic
                         || (shown.section == reads[place].section
                             && shown.owner == record.owner.rawValue)
@@ -174,10 +174,10 @@ enum PlainReads {
             reads[place].section = section
             asked &+= 1
             if isAlone {
-                let hash = unsafe shard.store.keyspace.hashing.hash(table, name.bytes)
+                let hash = unsafe shard.store.keyspace.hasher.hash(table, name.bytes)
                 reads[place].hash = hash
                 // `fetchAhead` has already prefetched the first request of the turn.
-                if asked > 1 { shard.store.keyspace.prepare(hash) }
+                if asked > 1 { shard.store.keyspace.prefetchBucket(hash) }
             }
             at &+= headEnd
             keyAt = unsafe shard[.http].plainTable.keyPlace(in: bytes + at, count: count &- at)
@@ -198,8 +198,8 @@ enum PlainReads {
             let caller = shard[.http].callers.caller(
                 section, nowMs: shard.turn.wallMs, ends: shard.accounts.authenticator.ends)
         else { return false }
-        let access = shard.store.reading(shard[.http].plainTable.number, caller)
-        guard unsafe access.covers(key.bytes, of: owner) else { return false }
+        let access = shard.store.readAccess(to: shard[.http].plainTable.number, for: caller)
+        guard unsafe access.permits(key.bytes, ownedBy: owner) else { return false }
         if !access.reach.contains(.onlyNamed) {
             shown = ShownOwner(section: section, owner: owner.rawValue)
         }
@@ -220,7 +220,7 @@ enum PlainReads {
     /// prepares the head that `writePlainReply` writes next.
     @inline(__always)
     static func plainSize(_ record: Record, on shard: inout Shard) -> PlainSize? {
-        guard unsafe !shard.store.commitPoint.mustDelay(record) else { return nil }
+        guard unsafe !shard.store.commitPoint.mustDelayReply(revealing: record) else { return nil }
         if unsafe shard[.http].plainOwner.number != record.owner.rawValue {
             guard unsafe shard[.http].plainOwner.remember(record.owner.rawValue, shard.store.owners)
             else {
@@ -285,7 +285,7 @@ struct PlainRead: BitwiseCopyable {
     var hash: UInt64 = 0
     /// The part of the request's head from the HTTP version on.
     var section = HTTPHeadCache.Section.none
-    var record = FetchedRecord.none
+    var record = PrefetchedRecord.none
     /// The shard that owns the key. Set only on a node with several shards.
     var shard = 0
     /// Set only for a key of another shard, which has no `hash` and no `record` here.

@@ -12,7 +12,7 @@ public enum QuotaFields {
     ) {
         guard let quota = shard.store.limits.quota,
             let used = shard.peers.passing.replyUsage
-                ?? quota.used(by: RecordOwner(rawValue: owner))
+                ?? quota.usage(of: RecordOwner(rawValue: owner))
         else { return }
         let limit = quota.limit
         if limit.keys != .max {

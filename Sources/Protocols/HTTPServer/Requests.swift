@@ -246,7 +246,7 @@ public enum Requests {
 
     /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
     static func produce(_ connection: Connection, on shard: inout Shard) {
-        shard.replyMemory.payer = shard.payer(of: connection)
+        shard.replyMemory.tenant = shard.payer(of: connection)
         if let listing = Listings.listing(of: connection, on: shard) {
             return Listings.continueListing(connection, listing, on: &shard)
         }

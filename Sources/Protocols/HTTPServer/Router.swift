@@ -214,12 +214,12 @@ enum Router {
     }
 
     /// The worst disk problem of all shards.
-    private static func diskTrouble(on shard: borrowing Shard) -> DiskTrouble? {
+    private static func diskTrouble(on shard: borrowing Shard) -> DiskProblem? {
         var worst: UInt64 = 0
         for index in 0..<shard.shardCount {
             worst = max(worst, shard.nodeState.metrics[index].counters.diskTrouble)
         }
-        return DiskTrouble(rawValue: worst)
+        return DiskProblem(rawValue: worst)
     }
 
     /// Handles a path that leads to no table. It may contain percent-encoding that it does not need.

@@ -93,11 +93,12 @@ enum SubscribeRoutes {
                     topic.table.bytes, for: shard.payer(of: connection), on: &shard)
             guard let table = number else { return (nil, listener) }
             if shard.store.rules(of: table).read != .open {
-                let access = shard.store.reading(
-                    table, listener.credential.caller(atMs: shard.turn.wallMs))
+                let access = shard.store.readAccess(
+                    to: table, for: listener.credential.caller(atMs: shard.turn.wallMs))
                 let isAdmitted =
                     unsafe topic.isKey
-                    ? access.admits(topic.bytes.bytes) : access.admits(prefix: topic.bytes.bytes)
+                    ? access.mayDiscover(topic.bytes.bytes)
+                    : access.mayList(prefix: topic.bytes.bytes)
                 guard isAdmitted else {
                     if isOwn {
                         shard.countUse(
@@ -263,7 +264,7 @@ enum SubscribeRoutes {
         work.caller = KeyRoute.identify(request, on: &shard) ?? .nobody
         guard
             let table = shard.store.registry.number(
-                listenedTo: path.table, updating: &shard.store.tables)
+                includingAwaited: path.table, updating: &shard.store.tables)
         else {
             if shard.store.isInCluster {
                 return countInCluster(connection, shape, path, work.caller, on: &shard)
@@ -309,7 +310,7 @@ enum SubscribeRoutes {
         on shard: inout Shard
     ) -> Submitted {
         let table = shard.store.registry.number(
-            listenedTo: name.bytes, updating: &shard.store.tables)
+            includingAwaited: name.bytes, updating: &shard.store.tables)
         if shard.isForeign(KeyName(table: name, key: key)) {
             passCount(
                 KeyName(table: name, key: key), table, caller, adding: others, ticket: ticket,
@@ -333,8 +334,9 @@ enum SubscribeRoutes {
         let first = shard.number
         shard.run(on: Slot.shard(ofGroup: name.group, shards: shard.shardCount)) { shard in
             let own = table.map { table in
-                let hash = shard.store.keyspace.hashing.hash(table, name.key.bytes)
-                return shard.store.events.interest.listeners(of: table, hash, name.key.bytes)
+                let hash = shard.store.keyspace.hasher.hash(table, name.key.bytes)
+                return shard.store.events.interest.subscriberCount(
+                    in: table, hash: hash, key: name.key.bytes)
             }
             shard.run(on: first) { shard in
                 unsafe name.key.withUnsafeBytes { key in

@@ -48,7 +48,7 @@ enum TestRoutes {
             return replyFiller(connection, shape, count: 0, on: &shard)
         }
         if request.path.equals("/_test/unbalance") {
-            shard.clientMemory.hold(max(1, Int(number(request, "n"))), for: .backend)
+            shard.clientMemory.forceAcquire(max(1, Int(number(request, "n"))), for: .backend)
             return replyFiller(connection, shape, count: 0, on: &shard)
         }
         if request.path.equals("/_test/clock") {

@@ -40,7 +40,7 @@ public enum CatchUps {
             // Nothing can be sent before the reply's head, so request only the access checks that
             // the head waits for.
             if shard[.subscribers][stream].flags.contains(.headWaits),
-                !shard[.subscribers].topics.isOfKey(subscription)
+                !shard[.subscribers].topics.isSingleKey(subscription)
             {
                 return
             }
@@ -96,7 +96,7 @@ public enum CatchUps {
             guard let key = catchUp.stale.first(where: { $0.value == 0 })?.key else { return false }
             let serial = shard[.subscribers].nextAskSerial()
             catchUp.stale[key] = serial
-            let staleKey = Topic(topic.table, isKey: true, key, shard.store.keyspace.hashing)
+            let staleKey = Topic(topic.table, isKey: true, key, hasher: shard.store.keyspace.hasher)
             let other = shard.store.shard(of: key.bytes, in: topic.table)
             ask(
                 stream, subscription, serial, .stale, staleKey, after: [], seq: 0, of: other,

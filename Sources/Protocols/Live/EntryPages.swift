@@ -20,8 +20,8 @@ public enum EntryPages {
     ) -> EntriesAdded {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         var record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
-        let access = shard.store.reading(topic.table, ask.caller)
-        let isHidden = unsafe record.map { unsafe !access.covers($0) } ?? false
+        let access = shard.store.readAccess(to: topic.table, for: ask.caller)
+        let isHidden = unsafe record.map { unsafe !access.permits($0) } ?? false
         // To a client that may see other users' records, a hidden one looks absent.
         if isHidden, access.reach.contains(.others) { unsafe record = nil }
         let isLog = unsafe record?.kind == .log && !isHidden
@@ -63,7 +63,7 @@ public enum EntryPages {
                 return lacksWrites(logRequest, &page)
             }
             floor = unsafe shard.store.offset(afterLosing: cursor.offset, in: log)
-            cursor = unsafe shard.store.seek(log, .beyond(floor))
+            cursor = unsafe shard.store.seek(log, to: .beyond(floor))
             guard cursor.state == .ready else { return lacksWrites(logRequest, &page) }
             if !logRequest.isAfterReset || floor != logRequest.from.offset {
                 add(.reset, at: floor, topic, &page, on: &shard)
@@ -81,7 +81,7 @@ public enum EntryPages {
         while cursor.state == .ready {
             page.head.logEnd = max(floor, cursor.offset)
             guard page.hasRoom(besides: idBytes) else { break }
-            guard let entry = unsafe shard.store.next(&cursor) else {
+            guard let entry = unsafe shard.store.nextEntry(&cursor) else {
                 guard cursor.state == .ready else { break }
                 let end = unsafe max(floor, log.end)
                 page.head.logEnd = end
@@ -177,7 +177,7 @@ public enum EntryPages {
         let isLong = unsafe entry.bytes.count > ReplyMemory.inlineBytesMax
         var event = isLong ? shard.replyMemory.texts.find(name) : nil
         if event == nil {
-            if isLong, shard.replyMemory.hasMadeEnoughText() { return false }
+            if isLong, shard.replyMemory.isRenderBudgetSpent() { return false }
             var count = unsafe text.byteCount
             if unsafe count
                 > shard.store.textBytesMax(isCopied: log.holdsJSON && entry.kind == .data)
@@ -189,8 +189,9 @@ public enum EntryPages {
                 unsafe page.add(topic.key, text, count: count)
                 return true
             }
-            event = shard.replyMemory.sharedText(name, count: LongEvent.count(count), mayWait: true)
-            {
+            event = shard.replyMemory.sharedText(
+                name, count: LongEvent.byteCount(textBytes: count), mayWait: true
+            ) {
                 writer in
                 LongEvent.write(into: &writer) { unsafe text.write(into: &$0) }
             }

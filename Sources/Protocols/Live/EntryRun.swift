@@ -72,7 +72,7 @@ final class EntryRun {
 
     /// nil: there is no memory for the marks.
     init?(_ marks: [Mark], heldBy held: HeldBytes) {
-        guard held.grow(by: marks.capacity * MemoryLayout<Mark>.stride) else { return nil }
+        guard held.tryGrow(by: marks.capacity * MemoryLayout<Mark>.stride) else { return nil }
         self.marks = marks
         self.held = held
     }

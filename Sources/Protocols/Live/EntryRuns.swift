@@ -50,7 +50,7 @@ enum EntryRuns {
     private static func nextInRun(
         _ cursor: inout LogCursor, of log: Log, _ framing: EntryRun.Framing, on shard: inout Shard
     ) -> LogEntry? {
-        guard let entry = unsafe shard.store.next(&cursor) else { return nil }
+        guard let entry = unsafe shard.store.nextEntry(&cursor) else { return nil }
         return unsafe framing.logName == nil && entry.offset == log.end ? nil : entry
     }
 
@@ -65,7 +65,7 @@ enum EntryRuns {
         else { return nil }
         var ahead = cursor
         for mark in run.marks[first...] {
-            guard let entry = unsafe shard.store.next(&ahead), entry.offset == mark.offset,
+            guard let entry = unsafe shard.store.nextEntry(&ahead), entry.offset == mark.offset,
                 unsafe entry.bytes.count == mark.entryBytes
             else { return nil }
         }
@@ -99,7 +99,7 @@ enum EntryRuns {
                 end = ahead
             }
             guard !marks.isEmpty else { return nil }
-            let held = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.payer)
+            let held = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
             guard let run = EntryRun(marks, heldBy: held),
                 let bytes = sharedCopy(writer.bytes(), on: &shard)
             else { return nil }
@@ -110,7 +110,8 @@ enum EntryRuns {
     }
 
     private static func sharedCopy(_ bytes: RawSpan, on shard: inout Shard) -> SharedBytes? {
-        SharedBytes.make(bytes.count, countedIn: shard.clientMemory, for: shard.replyMemory.payer) {
+        SharedBytes.make(bytes.count, countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
+        {
             $0.write(bytes)
         }
     }

@@ -160,8 +160,8 @@ enum FanOut {
 
     private static func sort(_ frame: EventFrame, on shard: inout Shard) {
         let key = frame.topic.key
-        let topics = shard[.subscribers].topics.matches(
-            frame.change.table, frame.change.hash, key.bytes)
+        let topics = shard[.subscribers].topics.matchingTopics(
+            in: frame.change.table, hash: frame.change.hash, key: key.bytes)
         guard !topics.isEmpty else { return }
         for topic in topics {
             let queue = shard[.subscribers].topicQueue(of: topic)
@@ -317,7 +317,9 @@ enum FanOut {
         if queue.nextSubscription == subscription {
             queue.nextSubscription = shard[.subscribers].topics[subscription].next
         }
-        if shard[.subscribers].topics.isLast(subscription) { shard[.subscribers].abandon(queue) }
+        if shard[.subscribers].topics.isOnlySubscription(subscription) {
+            shard[.subscribers].abandon(queue)
+        }
     }
 
     // MARK: Visits
@@ -575,7 +577,8 @@ enum FanOut {
             guard LogFollowing.leaveLog(frame, to: subscription, stream, on: &shard) else { return }
         }
         // Of the records under a prefix, a translator needs only the newest state.
-        if event.skipped > 0, !isTranslated || shard[.subscribers].topics.isOfKey(subscription) {
+        if event.skipped > 0, !isTranslated || shard[.subscribers].topics.isSingleKey(subscription)
+        {
             StreamOutput.sendLagged(stream, UInt64(event.skipped), on: &shard)
         }
         StreamOutput.push(frame, to: stream, on: &shard)
@@ -590,13 +593,13 @@ enum FanOut {
             shard.transport.connection(shard[.subscribers][stream].connection).state == .open
         else { return false }
         let key = frame.topic.key
-        let everybody = shard.store.reading(frame.change.table, .nobody)
-        if unsafe everybody.covers(key.bytes, of: frame.change.owner) { return true }
+        let everybody = shard.store.readAccess(to: frame.change.table, for: .nobody)
+        if unsafe everybody.permits(key.bytes, ownedBy: frame.change.owner) { return true }
         if shard[.subscribers][stream].isTranslated { return true }
-        let access = shard.store.reading(
-            frame.change.table,
-            shard[.subscribers][stream].credential.caller(atMs: shard.turn.wallMs))
-        return unsafe access.covers(key.bytes, of: frame.change.owner)
+        let access = shard.store.readAccess(
+            to: frame.change.table,
+            for: shard[.subscribers][stream].credential.caller(atMs: shard.turn.wallMs))
+        return unsafe access.permits(key.bytes, ownedBy: frame.change.owner)
     }
 
     /// False if the stream has already received the event through another topic. Otherwise marks
@@ -690,7 +693,7 @@ enum FanOut {
     @inline(never)
     private static func shorten(_ queue: TopicQueue, on shard: inout Shard) {
         queue.conflate()
-        let hasMemory = shard.clientMemory.hasRoom(0)
+        let hasMemory = shard.clientMemory.hasCapacity(for: 0)
         var most = min(shard.settings.capacities.topicEvents, hasMemory ? .max : queuedWhenShortMax)
         if !hasMemory || queue.messageBytes == 0, isCrowded(on: &shard) {
             let share = shard.settings.capacities.topicEvents / shard[.subscribers].queues.count

@@ -42,20 +42,20 @@ extension Packer {
 
 extension Unpacker {
     mutating func takeOffset() -> LogOffset {
-        LogOffset(stamp: takeStamp(), ordinal: take(UInt32.self))
+        LogOffset(stamp: readStamp(), ordinal: read(UInt32.self))
     }
 
     mutating func takeListPlace() -> ListPlace? {
-        guard takeFlag() else { return nil }
+        guard readFlag() else { return nil }
         return ListPlace(
-            left: GroupSet(rawValue: take(UInt128.self)),
-            current: GroupSet(rawValue: take(UInt128.self)))
+            left: GroupSet(rawValue: read(UInt128.self)),
+            current: GroupSet(rawValue: read(UInt128.self)))
     }
 
     mutating func takeLogRequest() -> Message.Ask.OfLog? {
-        guard takeFlag() else { return nil }
-        let kind = take(UInt8.self)
-        let count = take(UInt16.self)
+        guard readFlag() else { return nil }
+        let kind = read(UInt8.self)
+        let count = read(UInt16.self)
         let offset = takeOffset()
         let from: LogFrom =
             switch kind {
@@ -65,8 +65,8 @@ extension Unpacker {
             default: .after(offset)
             }
         return Message.Ask.OfLog(
-            from: from, dialect: LogDialect(rawValue: take(UInt8.self)) ?? .events,
-            isExpected: takeFlag(), announces: takeFlag(), idBytes: Int(take(UInt16.self)),
-            cursor: take(UInt64.self))
+            from: from, dialect: LogDialect(rawValue: read(UInt8.self)) ?? .events,
+            isExpected: readFlag(), announces: readFlag(), idBytes: Int(read(UInt16.self)),
+            cursor: read(UInt64.self))
     }
 }

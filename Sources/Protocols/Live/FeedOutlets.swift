@@ -32,11 +32,11 @@ enum FeedOutlets {
                 switch Feeds.Tag(rawValue: tag) {
                 case .want:
                     dropUnserved(
-                        GroupSet(rawValue: from.take(UInt128.self)), of: outlet, feeds, on: &shard)
+                        GroupSet(rawValue: from.read(UInt128.self)), of: outlet, feeds, on: &shard)
                 case .listen: addTopic(&from, to: outlet, target, feeds, on: &shard)
                 case .forget:
                     let subscription = outlet.subscriptions.removeValue(
-                        forKey: from.take(UInt64.self))
+                        forKey: from.read(UInt64.self))
                     if let subscription { removeTopic(subscription, feeds, on: &shard) }
                 case .ask: answer(&from, of: outlet, target, on: &shard)
                 default: closeOutlet(target, feeds, on: &shard)
@@ -72,9 +72,11 @@ enum FeedOutlets {
     private static func takeAwaitedTable(
         _ from: inout Unpacker, of peer: Origin, on shard: inout Shard
     ) -> TableNumber? {
-        let space = Space(rawValue: from.take(UInt64.self))
-        let name = from.takeBytes()
-        guard space == .shared else { return shard.store.table(space, name.bytes) }
+        let space = Space(rawValue: from.read(UInt64.self))
+        let name = from.readBytes()
+        guard space == .shared else {
+            return shard.store.findOrAddTable(in: space, named: name.bytes)
+        }
         return Streams.awaitedTable(name.bytes, for: .address(UInt64(peer)), on: &shard)
     }
 
@@ -82,24 +84,25 @@ enum FeedOutlets {
         _ from: inout Unpacker, to outlet: Feeds.Outlet, _ target: Int, _ feeds: Feeds,
         on shard: inout Shard
     ) {
-        let id = from.take(UInt64.self)
+        let id = from.read(UInt64.self)
         let table = takeAwaitedTable(&from, of: outlet.flow.peer, on: &shard)
-        let isKey = from.takeFlag()
-        let bytes = from.takeBytes()
+        let isKey = from.readFlag()
+        let bytes = from.readBytes()
         if let old = outlet.subscriptions.removeValue(forKey: id) {
             removeTopic(old, feeds, on: &shard)
         }
-        guard let table, from.isWhole, bytes.count <= Key.bytesMax else { return }
-        let topic = Topic(table, isKey: isKey, bytes, shard.store.keyspace.hashing)
-        guard let subscription = feeds.topics.subscribe(topic, UInt32(target)) else { return }
+        guard let table, from.isValid, bytes.count <= Key.bytesMax else { return }
+        let topic = Topic(table, isKey: isKey, bytes, hasher: shard.store.keyspace.hasher)
+        guard let subscription = feeds.topics.subscribe(to: topic, streamNumber: UInt32(target))
+        else { return }
         outlet.subscriptions[id] = subscription
         if shard.store.tables[table].isAwaited {
-            shard.store.registry.listen(to: table, begins: true)
+            shard.store.registry.countSubscriber(of: table, begins: true)
         }
         shard.store.events.hasSubscribers = true
-        shard.store.events.interest.add(
+        shard.store.events.interest.addSubscription(
             topic, of: Feeds.interestBit, after: shard.store.events.recent.lastSeq)
-        shard.store.events.interest.countFeed(of: topic, begins: true)
+        shard.store.events.interest.adjustFeedCount(of: topic, isAdded: true)
     }
 
     private static func removeTopic(
@@ -107,10 +110,10 @@ enum FeedOutlets {
     ) {
         let topic = feeds.topics.topic(of: subscription)
         if shard.store.tables[topic.table].isAwaited {
-            shard.store.registry.listen(to: topic.table, begins: false)
+            shard.store.registry.countSubscriber(of: topic.table, begins: false)
         }
-        shard.store.events.interest.countFeed(of: topic, begins: false)
-        shard.store.events.interest.remove(
+        shard.store.events.interest.adjustFeedCount(of: topic, isAdded: false)
+        shard.store.events.interest.removeSubscription(
             topic, of: Feeds.interestBit, isLast: false, at: shard.turn.nowMs)
         feeds.topics.unsubscribe(subscription)
     }
@@ -125,12 +128,14 @@ enum FeedOutlets {
 
     /// Messages that are not stored reach every node by themselves.
     @unsafe @inline(never)
-    static func sendToOutlets(_ change: RecentChanges.Look, on shard: inout Shard) {
+    static func sendToOutlets(_ change: RecentChanges.EntryView, on shard: inout Shard) {
         guard let feeds = shard[.live].feeds, !change.entry.isMessage else { return }
         let entry = change.entry
         let group = unsafe shard.store.group(of: change.key.bytes, in: entry.table)
         var whole: Packer?
-        for topic in unsafe feeds.topics.matches(entry.table, entry.hash, change.key.bytes) {
+        for topic in unsafe feeds.topics.matchingTopics(
+            in: entry.table, hash: entry.hash, key: change.key.bytes)
+        {
             var next = feeds.topics.firstSubscription(ofTopic: topic)
             while next != .null {
                 let target = Int(feeds.topics[next].streamNumber)
@@ -155,7 +160,7 @@ enum FeedOutlets {
     }
 
     @unsafe private static func packed(
-        _ change: RecentChanges.Look, withText: Bool, on shard: inout Shard
+        _ change: RecentChanges.EntryView, withText: Bool, on shard: inout Shard
     ) -> Packer {
         var packer = Packer()
         shard.pack(table: change.entry.table, into: &packer)
@@ -173,24 +178,24 @@ enum FeedOutlets {
     private static func answer(
         _ from: inout Unpacker, of outlet: Feeds.Outlet, _ target: Int, on shard: inout Shard
     ) {
-        let ticket = from.take(UInt32.self)
-        let id = from.take(UInt64.self)
+        let ticket = from.read(UInt32.self)
+        let id = from.read(UInt64.self)
         let table = takeAwaitedTable(&from, of: outlet.flow.peer, on: &shard)
-        let isKey = from.takeFlag()
-        let bytes = from.takeBytes()
-        let after = from.takeBytes()
-        let isKeyUnderPrefix = from.takeFlag()
-        let missing = SubscriptionState.Missing(rawValue: from.take(UInt8.self))
-        let reach = OwnerSet(rawValue: from.take(UInt8.self))
+        let isKey = from.readFlag()
+        let bytes = from.readBytes()
+        let after = from.readBytes()
+        let isKeyUnderPrefix = from.readFlag()
+        let missing = SubscriptionState.Missing(rawValue: from.read(UInt8.self))
+        let reach = OwnerSet(rawValue: from.read(UInt8.self))
         let place = from.takeListPlace()
         let logRequest = from.takeLogRequest()
         guard let table, let missing, let caller = shard.takeCaller(&from, for: outlet.flow),
-            from.isWhole,
+            from.isValid,
             max(bytes.count, after.count) <= Key.bytesMax,
             isKeyUnderPrefix || outlet.subscriptions[id] != nil
         else { return postpone(ticket, of: outlet, on: &shard) }
         shard.releaseGrants(of: outlet.flow)
-        let topic = Topic(table, isKey: isKey, bytes, shard.store.keyspace.hashing)
+        let topic = Topic(table, isKey: isKey, bytes, hasher: shard.store.keyspace.hasher)
         let ask = Message.Ask(
             connection: 0, stream: 0, subscription: .null, serial: ticket, missing: missing,
             caller: caller, isKey: isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: table,
@@ -207,7 +212,9 @@ enum FeedOutlets {
     ) -> Bool {
         guard let outlet = feeds.outlets[target] else { return false }
         let isInTime = shard.turn.nowMs < ask.routedMs + askMsMax
-        if isInTime, shard.store.reading(ask.table, ask.caller).reach == ask.reach { return true }
+        if isInTime, shard.store.readAccess(to: ask.table, for: ask.caller).reach == ask.reach {
+            return true
+        }
         postpone(ask.serial, of: outlet, on: &shard)
         return false
     }

@@ -21,7 +21,7 @@ enum FeedSources {
     static func makeFeeds(on shard: inout Shard) -> Feeds {
         if let feeds = shard[.live].feeds { return feeds }
         let feeds = Feeds(
-            shard: shard.number, of: shard.shardCount, hashing: shard.store.keyspace.hashing)
+            shard: shard.number, of: shard.shardCount, hashing: shard.store.keyspace.hasher)
         shard[.live].feeds = feeds
         return feeds
     }
@@ -34,13 +34,13 @@ enum FeedSources {
         for outlet in feeds.outlets.values {
             FeedOutlets.dropUnserved(outlet.groups, of: outlet, feeds, on: &shard)
         }
-        feeds.router.adopt(mapView, seq: shard.store.events.recent.passOver())
+        feeds.router.adopt(mapView, seq: shard.store.events.recent.countUnrecordedChange())
         carryOut(feeds, under: former?.map ?? mapView?.map, on: &shard)
         if mapView?.served != former?.served { KeyPresence.reviewPresences(on: &shard) }
         guard let old = former?.map, let new = mapView?.map else { return }
         for name in old.exceptions.symmetricDifference(new.exceptions) {
             let table = shard.store.registry.number(
-                listenedTo: name.bytes, updating: &shard.store.tables)
+                includingAwaited: name.bytes, updating: &shard.store.tables)
             guard let table else { continue }
             announce(
                 SourceChange(feeds.router.groups.subtracting(feeds.router.local), table: table),
@@ -53,7 +53,7 @@ enum FeedSources {
         guard let feeds = shard[.live].feeds else { return }
         FeedOutlets.removeEndedTopics(feeds, on: &shard)
         feeds.router.tick(at: shard.turn.nowMs) { topic in
-            shard.store.events.interest.knows(
+            shard.store.events.interest.contains(
                 Topic(topic.table, isKey: topic.isKey, hash: topic.id, topic.bytes))
         }
         carryOut(feeds, on: &shard)
@@ -162,7 +162,7 @@ enum FeedSources {
         }
         let request = Feeds.Request(
             ask: ask, bytes: topic.key, after: after, shard: sender,
-            reach: shard.store.reading(ask.table, ask.caller).reach)
+            reach: shard.store.readAccess(to: ask.table, for: ask.caller).reach)
         let wanted = unsafe FeedTopic(
             id: ask.hash, table: ask.table, space: shard.store.space(of: ask.table),
             tableName: Array(shard.store.tableName(ask.table)), isKey: ask.isKey,
@@ -217,10 +217,10 @@ enum FeedSources {
         case .event: return receiveEvent(&from, of: source, feeds, on: &shard)
         case .page: return receivePage(&from, of: source, feeds, on: &shard)
         case .postponed:
-            feeds.router.postpone(from.take(UInt32.self), from: source, at: shard.turn.nowMs)
+            feeds.router.postpone(from.read(UInt32.self), from: source, at: shard.turn.nowMs)
         case .dropped:
-            let groups = from.take(UInt128.self)
-            let shards = from.take(UInt16.self)
+            let groups = from.read(UInt128.self)
+            let shards = from.read(UInt16.self)
             guard shards > 0 else { return false }
             feeds.router.drop(
                 GroupSet(rawValue: groups), of: source, shards: Int(shards), at: shard.turn.nowMs)
@@ -233,19 +233,19 @@ enum FeedSources {
         _ from: inout Unpacker, of source: FeedSource, _ feeds: Feeds, on shard: inout Shard
     ) -> Bool {
         guard let table = shard.takeTable(&from, adding: true), let owner = shard.takeOwner(&from),
-            let kind = Change.Kind(rawValue: from.take(UInt8.self))
+            let kind = Change.Kind(rawValue: from.read(UInt8.self))
         else { return false }
-        let stamp = from.takeStamp()
-        let skipped = from.take(UInt32.self)
-        let key = from.takeBytes()
-        let text = from.takeBytes()
-        guard from.isWhole, key.count <= Key.bytesMax else { return false }
+        let stamp = from.readStamp()
+        let skipped = from.read(UInt32.self)
+        let key = from.readBytes()
+        let text = from.readBytes()
+        guard from.isValid, key.count <= Key.bytesMax else { return false }
         let group = shard.store.group(of: key.bytes, in: table)
         guard shard.store.isSpread(table),
             feeds.router.takeEvent(
                 in: group, from: source, seq: shard.store.events.recent.lastSeq + 1)
         else { return true }
-        shard.store.recordForeign(
+        shard.store.recordRemoteEvent(
             kind, of: key.bytes, in: table, owner: owner, stamp: stamp, skipped: skipped, text: text
         )
         return true
@@ -254,41 +254,41 @@ enum FeedSources {
     private static func receivePage(
         _ from: inout Unpacker, of source: FeedSource, _ feeds: Feeds, on shard: inout Shard
     ) -> Bool {
-        let ticket = from.take(UInt32.self)
-        let seq = shard.store.events.recent.passOver()
+        let ticket = from.read(UInt32.self)
+        let seq = shard.store.events.recent.countUnrecordedChange()
         guard var request = feeds.router.takePage(ticket, from: source, seq: seq) else {
             return true
         }
         // The replica has filtered the page by rules that may have changed here meanwhile.
         let caller = request.ask.caller
         request.ask.checkExpiry(atMs: shard.turn.wallMs)
-        let reach = shard.store.reading(request.ask.table, caller).reach
+        let reach = shard.store.readAccess(to: request.ask.table, for: caller).reach
         let hasSameRights = reach == request.reach && caller == request.ask.caller
-        guard hasSameRights, shard.clientMemory.hasRoom(from.left) else {
-            if hasSameRights { shard.replyMemory.callForRoom() }
+        guard hasSameRights, shard.clientMemory.hasCapacity(for: from.remainingBytes) else {
+            if hasSameRights { shard.replyMemory.signalMemoryPressure() }
             request.ask.routedMs = 0
             feeds.router.park(request, at: shard.turn.nowMs)
             return true
         }
         var page = EventPage(Publishing.head(answering: request.ask, on: shard))
         page.head.wantsEntries = request.ask.log != nil
-        page.head.isLast = from.takeFlag()
-        page.head.isRefused = from.takeFlag()
-        page.head.endsStream = from.takeFlag()
-        if from.takeFlag() { page.head.logEnd = from.takeOffset() }
+        page.head.isLast = from.readFlag()
+        page.head.isRefused = from.readFlag()
+        page.head.endsStream = from.readFlag()
+        if from.readFlag() { page.head.logEnd = from.takeOffset() }
         page.head.place = from.takeListPlace()
-        for _ in 0..<from.takeCount(bytesMin: 12) {
-            let key = from.takeBytes()
-            let text = from.takeBytes()
-            let long = from.takeBytes()
+        for _ in 0..<from.readCount(bytesMin: 12) {
+            let key = from.readBytes()
+            let text = from.readBytes()
+            let long = from.readBytes()
             let event = long.isEmpty ? nil : shared(long, on: shard)
             page.add(EventPage.Entry(seq: page.head.seq, key: key, text: text, long: event))
         }
-        let last = from.takeBytes()
+        let last = from.readBytes()
         // The subscriber waits for an answer, even if the page is damaged.
-        page.head.isUnavailable = !from.isWhole
+        page.head.isUnavailable = !from.isValid
         queue(&page, after: last, for: request.shard, on: &shard)
-        return from.isWhole
+        return from.isValid
     }
 
     private static func shared(_ bytes: [UInt8], on shard: borrowing Shard) -> SharedBytes {

@@ -55,7 +55,7 @@ final class Feeds {
 
     init(shard: Int, of shards: Int, hashing: KeyHash) {
         router = FeedRouter(shard: shard, of: shards)
-        topics = TopicIndex(hashing: hashing, subscriptionsMax: Self.topicsMax)
+        topics = TopicIndex(hasher: hashing, subscriptionsMax: Self.topicsMax)
     }
 
 }

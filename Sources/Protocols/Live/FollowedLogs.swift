@@ -55,7 +55,7 @@ final class FollowedLogs {
     /// the subscription has paid in advance.
     private func countPlaces() {
         let bytes = places.reduce(Self.ownBytes) { $0 + Self.placeBytes + $1.key.count }
-        if bytes > held.count { _ = held.grow(by: bytes - held.count, isNeeded: true) }
+        if bytes > held.count { _ = held.tryGrow(by: bytes - held.count, isNeeded: true) }
         if bytes < held.count { held.shrink(by: held.count - bytes) }
         countedPlaces = places.count
         namedCount = places.count { $0.isNamed }
@@ -70,7 +70,8 @@ final class FollowedLogs {
     /// Forgets the places of a subscription that ends.
     func remove(_ topic: Topic) {
         places.removeAll { place in
-            place.isNamed == topic.isKey && topic.covers(place.table, place.hash, place.key.bytes)
+            place.isNamed == topic.isKey
+                && topic.matches(table: place.table, hash: place.hash, key: place.key.bytes)
         }
     }
 

@@ -17,7 +17,7 @@ package enum ForeignPresence {
     }
 
     package static func place(of name: RecordName, on shard: inout Shard) -> Place {
-        shard.store.place(of: name.key.bytes, in: name.table)
+        shard.store.location(of: name.key.bytes, in: name.table)
     }
 
     /// The living nodes that have a present record, in the order in which they act; nil: all nodes.
@@ -68,15 +68,15 @@ package enum ForeignPresence {
 
     static func acceptPresenceCall(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
         var from = Unpacker(first)
-        guard let kind = PresenceCall(rawValue: from.take(UInt8.self)),
-            let table = shard.takeTable(&from, adding: true), case let key = from.takeBytes(),
+        guard let kind = PresenceCall(rawValue: from.read(UInt8.self)),
+            let table = shard.takeTable(&from, adding: true), case let key = from.readBytes(),
             let caller = shard.takeCaller(&from, for: flow)
         else { return shard.refuse(flow) }
         let name = RecordName(table: table, key: key)
         let terms = PresenceMarker.Terms(
-            principal: caller.principal, reach: OwnerSet(rawValue: from.take(UInt8.self)),
-            lingerMs: from.take(Int64.self), value: from.left > 0 ? from.takeBytes() : [])
-        guard from.isWhole, key.count <= Key.bytesMax, place(of: name, on: &shard) == .here,
+            principal: caller.principal, reach: OwnerSet(rawValue: from.read(UInt8.self)),
+            lingerMs: from.read(Int64.self), value: from.remainingBytes > 0 ? from.readBytes() : [])
+        guard from.isValid, key.count <= Key.bytesMax, place(of: name, on: &shard) == .here,
             !(shard.hasLocks && shard.mustWait(shard.store.hash(of: name))),
             shard.writeRefusal == nil
         else { return shard.refuse(flow) }
@@ -97,11 +97,12 @@ package enum ForeignPresence {
         let marker = PresenceMarker(origin: flow.peer, terms: terms)
         shard.store.events.hasSubscribers = true
         if shard.store.events.presences[shard.store.hash(of: name)]?.has(marker) != true,
-            case let status = shard.store.write(marker, of: marker.origin, for: name),
+            case let status = shard.store.writePresenceMarker(marker, of: marker.origin, for: name),
             !status.isDone
         {
             return reply(&shard, status)
         }
-        KeyPresence.writePresent(name, on: &shard, { $0.keep(name, terms) }, then: reply)
+        KeyPresence.writePresent(
+            name, on: &shard, { $0.createOrPersistPresentRecord(name, terms: terms) }, then: reply)
     }
 }

@@ -66,22 +66,22 @@ enum KeyPresence {
             return then(&shard, refusal)
         }
         guard
-            shard.store.reservePresence(
-                name, terms, isTrusted: caller.hasNoUserLimits, isNeeded: false)
+            shard.store.reservePresenceMemory(
+                for: name, terms: terms, isTrusted: caller.hasNoUserLimits, isNeeded: false)
         else {
             return then(&shard, tooManyPresences)
         }
         shard.store.events.hasSubscribers = true
-        shard.store.events.presences.join(name, hash, terms)
+        shard.store.events.presences.addClient(to: name, hash: hash, terms: terms)
         renewOutlook(on: &shard)
         let finish = { (shard: inout Shard, status: Reply.Status) in
             if status.isDone { return then(&shard, nil) }
-            shard.store.events.presences.leave(hash)
+            shard.store.events.presences.removeClient(from: hash)
             then(&shard, Self.refusal(ofPresence: status, on: &shard))
         }
         // The marker comes first. A record without one would stay for ever after a crash.
         if let marker = shard.store.events.presences.missingMarker(hash),
-            case let status = shard.store.write(marker, of: marker.origin, for: name),
+            case let status = shard.store.writePresenceMarker(marker, of: marker.origin, for: name),
             !status.isDone
         {
             return finish(&shard, status)
@@ -95,7 +95,9 @@ enum KeyPresence {
         then: @escaping (inout Shard, Reply.Status) -> Void
     ) {
         if ForeignPresence.place(of: name, on: &shard) == .here {
-            return writePresent(name, on: &shard, { $0.keep(name, terms) }, then: then)
+            return writePresent(
+                name, on: &shard, { $0.createOrPersistPresentRecord(name, terms: terms) },
+                then: then)
         }
         ForeignPresence.callReplica(
             .keep, name, Caller(terms.principal), terms, on: &shard,
@@ -114,7 +116,7 @@ enum KeyPresence {
 
     static func removePresentClient(of name: RecordName, on shard: inout Shard) {
         let hash = shard.store.hash(of: name)
-        shard.store.events.presences.leave(hash)
+        shard.store.events.presences.removeClient(from: hash)
     }
 
     /// Takes the steps that are due.
@@ -126,7 +128,7 @@ enum KeyPresence {
         renewOutlook(on: &shard)
         let endNs = Clock.monotonicNs() + presenceNsMax
         while Clock.monotonicNs() < endNs,
-            let hash = shard.store.events.presences.nextDue(at: shard.turn.wallMs)
+            let hash = shard.store.events.presences.nextDuePresenceHash(at: shard.turn.wallMs)
         {
             if let presence = shard.store.events.presences[hash] {
                 advancePresence(presence, hash, on: &shard)
@@ -146,17 +148,18 @@ enum KeyPresence {
         var outlook = presenceOutlook(on: &shard)
         if Shedding.takesNoStreams(on: &shard) || shard.isLoading { outlook.mayEnd = false }
         let isLate =
-            shard.store.events.presences.lookDueMs.map { shard.turn.wallMs > $0 + pauseMsMax }
+            shard.store.events.presences.viewDueMs.map { shard.turn.wallMs > $0 + pauseMsMax }
             ?? false
-        shard.store.events.presences.look(outlook, isAnew: isAnew || isLate, at: shard.turn.wallMs)
-        shard.store.events.presences.lookDueMs =
+        shard.store.events.presences.updateView(
+            outlook, restartingLingers: isAnew || isLate, at: shard.turn.wallMs)
+        shard.store.events.presences.viewDueMs =
             shard.store.isInCluster ? shard.turn.wallMs + outlookEveryMs : nil
     }
 
     private static func advancePresence(_ presence: Presence, _ hash: UInt64, on shard: inout Shard)
     {
         let name = presence.name
-        let step = unsafe shard.store.events.presences.step(
+        let step = unsafe shard.store.events.presences.nextStep(
             of: presence, hasRecord: shard.store.record(named: name) != nil,
             replicas: ForeignPresence.replicas(of: name, on: &shard),
             at: shard.turn.wallMs)
@@ -169,25 +172,27 @@ enum KeyPresence {
         if shard.store.isInCluster, shard.writeRefusal != nil { return }
         switch step {
         case .wait: break
-        case .write(let marker): _ = shard.store.write(marker, of: marker.origin, for: name)
+        case .write(let marker):
+            _ = shard.store.writePresenceMarker(marker, of: marker.origin, for: name)
         case .deleteMarker:
-            _ = shard.store.write(nil, of: shard.store.pendingChanges.origin, for: name)
+            _ = shard.store.writePresenceMarker(
+                nil, of: shard.store.pendingChanges.origin, for: name)
         case .keep(let terms):
             keep(name, terms, on: &shard) { shard, status in
                 guard status.isDone || status == .notOwner else { return }
-                shard.store.events.presences.change(hash) {
+                shard.store.events.presences.updatePresence(hash) {
                     $0.needsRecord = false
                     $0.riskMs = nil
                 }
             }
         case .end:
             writePresent(name, on: &shard) { store in
-                store.end(name, presence.markers)
+                store.expirePresentRecord(name, markers: presence.markers)
             } then: { shard, status in
                 guard status.isDone else { return }
                 for marker in presence.markers
                 where shard.store.events.presences[hash]?.has(marker) == true {
-                    _ = shard.store.write(nil, of: marker.origin, for: name)
+                    _ = shard.store.writePresenceMarker(nil, of: marker.origin, for: name)
                 }
             }
         }
@@ -219,9 +224,9 @@ enum KeyPresence {
         _ then: @escaping (inout Shard, Reply.Status) -> Void
     ) -> (inout Shard, Reply.Status) -> Void {
         let hash = shard.store.hash(of: name)
-        shard.store.events.presences.change(hash) { $0.pendingWrites += 1 }
+        shard.store.events.presences.updatePresence(hash) { $0.pendingWrites += 1 }
         return { shard, status in
-            shard.store.events.presences.change(hash) { $0.pendingWrites -= 1 }
+            shard.store.events.presences.updatePresence(hash) { $0.pendingWrites -= 1 }
             if !status.isDone {
                 shard.store.events.presences.schedule(
                     hash, atMs: shard.turn.wallMs + presenceRetryMs)
@@ -232,17 +237,17 @@ enum KeyPresence {
 
     /// A node without a majority ends no presence: the clients may well be on the other side. Of
     /// two nodes, each decides by itself.
-    static func presenceOutlook(on shard: inout Shard) -> PresenceOutlook {
+    static func presenceOutlook(on shard: inout Shard) -> PresenceClusterView {
         let origin = shard.store.pendingChanges.origin
         guard shard.store.isInCluster else {
-            return PresenceOutlook(origin: origin, living: [origin], mayEnd: true)
+            return PresenceClusterView(origin: origin, living: [origin], mayEnd: true)
         }
         guard let view = shard.peers.exchange.view.withLock({ $0 }) else {
-            return PresenceOutlook(origin: origin, living: [origin], mayEnd: false)
+            return PresenceClusterView(origin: origin, living: [origin], mayEnd: false)
         }
         let living = Set(view.nodes.filter(\.isAlive).map(\.origin) + [origin])
         let hasMajority = 2 * living.count > view.nodes.count || view.nodes.count == 2
-        return PresenceOutlook(
+        return PresenceClusterView(
             origin: origin, living: living.union(view.heardByOthers),
             mayEnd: hasMajority && view.isCaughtUp)
     }

@@ -131,7 +131,7 @@ public enum LogFollowing {
             guard connection.state == .open, case .endedPoll = connection.stream else { continue }
             connection.stream = .none
             connection.phase = .head
-            shard.replyMemory.payer = shard.payer(of: connection)
+            shard.replyMemory.tenant = shard.payer(of: connection)
             poll.reply(&shard, connection, poll.credential)
             if connection.state == .open, connection.input.count > 0 {
                 shard.makeRunnable(connection)
@@ -151,7 +151,7 @@ public enum LogFollowing {
         guard let logHead = frame.logHead else { return }
         let stream = shard[.subscribers].topics[subscription].stream
         let state = shard[.subscribers].topics[subscription].state
-        let isNamed = shard[.subscribers].topics.isOfKey(subscription)
+        let isNamed = shard[.subscribers].topics.isSingleKey(subscription)
         // A translator takes no entries, so it would ask for the same page for ever.
         if shard[.subscribers][stream].isTranslated { return }
         // The answer that the subscription waits for will have the entry.
@@ -258,7 +258,8 @@ public enum LogFollowing {
         let head = page.head
         var topic = shard[.subscribers].topics.topic(of: head.subscription)
         if head.isKeyUnderPrefix {
-            topic = Topic(topic.table, isKey: true, page.lastKey, shard.store.keyspace.hashing)
+            topic = Topic(
+                topic.table, isKey: true, page.lastKey, hasher: shard.store.keyspace.hasher)
         }
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         if let logs = shard[.subscribers][stream].logs, logs.dialect != .events {
@@ -324,7 +325,8 @@ public enum LogFollowing {
         if topic.isKey {
             follow(topic, from: .after(logHead.after), stream, on: &shard)
         } else {
-            let log = Topic(topic.table, isKey: true, entry.key, shard.store.keyspace.hashing)
+            let log = Topic(
+                topic.table, isKey: true, entry.key, hasher: shard.store.keyspace.hasher)
             guard shard[.subscribers][stream].logs?.index(of: log) == nil else { return }
         }
         send(logHead, entry.text.bytes, nil, to: stream, withID: withID, isNamed: false, on: &shard)
@@ -351,7 +353,7 @@ public enum LogFollowing {
             stream, capacity: json.count + StreamOutput.idRoom(stream, on: &shard) + 32, on: &shard
         ) { shard, writer in
             writer.write("event: ")
-            writer.write(LogEventText.word(logHead.kind))
+            writer.write(LogEventText.name(of: logHead.kind))
             writer.write(byte: 0x0A)
             if withID { StreamOutput.writeIDLine(stream, into: &writer, on: &shard) }
             EventStream.writeData(json, into: &writer)

@@ -27,11 +27,11 @@ enum Messages {
         let payer = WaitingMessages.payer(work.caller)
         // Each listener that has stopped reading can keep a long message, until it has to give way.
         guard shard.clientMemory.admits(valueBytes, for: payer) else {
-            shard.replyMemory.callForRoom()
+            shard.replyMemory.signalMemoryPressure()
             return .busyNode
         }
         if payer != .backend, unsafe fullTopics.cover(work, of: nil) { return .fullTopic }
-        return shard.store.hasRoomForMessage && maySpread(on: shard) ? nil : .busyNode
+        return shard.store.hasCapacityForMessage && maySpread(on: shard) ? nil : .busyNode
     }
 
     static func countRefusedMessage(
@@ -48,11 +48,11 @@ enum Messages {
     ) -> Outcome {
         if let refusal = shard.publishRefusal { return refusal }
         // Pusher's HTTP API has applied its own limit.
-        let isChecked = work.caller == .node(.pusher)
+        let isChecked = work.caller == .nodeComponent(.pusher)
         guard unsafe work.value.count <= TopicMessage.valueBytesMax || isChecked else {
             return .error(.contentTooLarge, "A published message must be at most 64 KiB")
         }
-        guard shard.store.hasRoomForMessage else { return .later }
+        guard shard.store.hasCapacityForMessage else { return .later }
         let owner = isJSON ? work.caller.principal : work.caller.author
         if !hasWaited, !shard[.live].resumesMessage {
             let name = WaitingMessages.Name(
@@ -77,7 +77,7 @@ enum Messages {
             shard.shardCount > 1 || shard.store.isInCluster
                 || shard.commandServer?.hasSubscribers(on: &shard) == true
         else {
-            let message = unsafe LentMessage(
+            let message = unsafe BorrowedMessage(
                 table: shard.store.tableName(work.table).bytes, key: work.key.bytes,
                 value: work.value.bytes,
                 ownerName: shard.store.owners.name(of: owner.rawValue), isJSON: isJSON,
@@ -104,7 +104,7 @@ enum Messages {
         guard shard[.live].waitingMessages.take(heldBytes(of: work), for: name.payer) else {
             return refuseMessage(work, from: sender, on: &shard)
         }
-        shard.clientMemory.hold(work.count, for: name.payer)
+        shard.clientMemory.forceAcquire(work.count, for: name.payer)
         let copy = KeptMessage(copying: work)
         scheduleWaitingMessages(on: &shard)
         if shard[.live].waitingMessages.queues[name] == nil {
@@ -223,7 +223,7 @@ enum Messages {
             }
             queue.waiters.removeFirst()
             shard[.live].waitingMessages.give(heldBytes(of: work), from: queue.name.payer)
-            shard.clientMemory.give(work.count, from: queue.name.payer)
+            shard.clientMemory.release(work.count, from: queue.name.payer)
         }
         return bytes
     }
@@ -241,7 +241,7 @@ enum Messages {
         let id = Identifier(high: message.ownerHigh, low: message.ownerLow)
         let owners = shard.store.owners
         guard !shard.isLoading,
-            let table = shard.store.table(.shared, message.table.bytes),
+            let table = shard.store.findOrAddTable(in: .shared, named: message.table.bytes),
             let owner = owners.number(adding: id, name: message.ownerName.bytes)
         else { return }
         if !message.isLost {
@@ -253,7 +253,7 @@ enum Messages {
             to: shard.number)
         // The other node has accepted the message, so it can't wait.
         shard.store.publish(
-            shard.store.hasRoomForMessage ? message : message.lost, in: table,
+            shard.store.hasCapacityForMessage ? message : message.lost, in: table,
             by: Principal(rawValue: owner), alsoTo: subscribing)
     }
 

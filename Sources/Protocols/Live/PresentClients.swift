@@ -34,13 +34,14 @@ public enum PresentClients {
     public static func admitPresence(
         table: RawSpan, key: RawSpan, _ caller: Caller, lingerMs: Int64, on shard: inout Shard
     ) throws(RequestRefusal) -> StreamPresence {
-        guard let number = shard.store.table(table, for: caller, writes: true) else {
+        guard let number = shard.store.resolveTable(table, for: caller, writes: true) else {
             let work = unsafe TableWork(kind: .put, caller: caller, key: key.unsafeBuffer)
             throw unsafe RequestRefusal(shard.tableRefusal(Array(table), work))
         }
-        let reach = unsafe shard.store.writing(number, caller).reach(at: key)
+        let reach = unsafe shard.store.writeAccess(to: number, for: caller).writableOwners(at: key)
         guard reach != .nothing else {
-            let reason = ErrorText(Store.mayNotWrite(shard.store.rules(of: number), caller))
+            let reason = ErrorText(
+                Store.writeRefusalReason(under: shard.store.rules(of: number), for: caller))
             let topic = shard.store.text(in: number, key: Array(key), isKey: true)
             throw RequestRefusal(status: .forbidden, message: reason.naming(topic))
         }
@@ -93,7 +94,7 @@ public enum PresentClients {
         let held = StreamMemory.memory(for: stream, on: &shard)
         let bytes = StreamPresence.ownBytes + name.key.count + terms.value.count
         shard.replyMemory.dropUnusedTexts(for: bytes)
-        let hasMemory = held.grow(by: bytes)
+        let hasMemory = held.tryGrow(by: bytes)
         shard[.live].presences[stream] =
             presences(of: stream, on: &shard) + [
                 StreamPresence(name: name, terms: terms, request: request, held: held)
@@ -176,8 +177,8 @@ public enum PresentClients {
     ) -> Bool {
         let caller = shard[.subscribers][stream].credential.caller(atMs: shard.turn.wallMs)
         for presence in presences(of: stream, on: &shard) {
-            let access = shard.store.writing(presence.name.table, caller)
-            let reach = unsafe access.reach(at: presence.name.key.bytes)
+            let access = shard.store.writeAccess(to: presence.name.table, for: caller)
+            let reach = unsafe access.writableOwners(at: presence.name.key.bytes)
             let needed = presence.terms.reach.subtracting(.onlyNamed)
             if caller.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue

@@ -58,13 +58,14 @@ struct Publisher: ~Copyable {
     /// other state too.
     mutating func forget(at nowMs: UInt64, in events: inout ChangeEvents) {
         guard nowMs > Self.keptMs else { return }
-        events.interest.forget(leftBefore: nowMs - Self.keptMs, most: Self.forgottenPerTurn)
+        events.interest.dropAbandonedTopics(
+            before: nowMs - Self.keptMs, limit: Self.forgottenPerTurn)
         guard events.interest.isEmpty, answers.isEmpty, behindCount == 0, events.presences.isEmpty,
             events.feedsDueMs == nil
         else { return }
         events.hasSubscribers = false
-        events.late.clear()
-        events.recent.forgetAll()
+        events.deferred.clear()
+        events.recent.removeAll()
         deliveredSeq = events.recent.lastSeq
         deliveredCursor = events.recent.end
     }

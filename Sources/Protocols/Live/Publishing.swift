@@ -22,13 +22,13 @@ enum Publishing {
         if let dueMs = shard.store.events.feedsDueMs, dueMs <= shard.turn.nowMs {
             FeedSources.pollFeeds(on: &shard)
         }
-        shard.store.writeLateEvents()
+        shard.store.writeDeferredEvents()
         if shard[.live].publisher.behindCount > 0 { catchUpOutlets(on: &shard) }
         let limit = shard.store.deliverable
         var cursor = shard[.live].publisher.deliveredCursor
         var answered = 0
         while true {
-            let change = shard.store.events.recent.look(&cursor)
+            let change = shard.store.events.recent.peek(at: &cursor)
             // Changes that were numbered but not recorded count as delivered with the change before
             // them.
             shard[.live].publisher.deliveredSeq =
@@ -52,10 +52,11 @@ enum Publishing {
         shard[.live].publisher.deliveredCursor = cursor
         if answered > 0 { shard[.live].publisher.answers.removeFirst(answered) }
         shard.store.events.recent.trim(
-            told: shard[.live].publisher.toldSeq(recentBytes: shard.store.events.recent.bytes))
+            publishedThrough: shard[.live].publisher.toldSeq(
+                recentBytes: shard.store.events.recent.bytes))
         // Dropping a large change drops everything before it as well, which may include the change
         // at this cursor.
-        if !shard.store.events.recent.holds(shard[.live].publisher.deliveredCursor) {
+        if !shard.store.events.recent.contains(shard[.live].publisher.deliveredCursor) {
             shard[.live].publisher.deliveredCursor = shard.store.events.recent.start
         }
         if !shard.store.events.presences.isEmpty { KeyPresence.advancePresences(on: &shard) }
@@ -70,7 +71,7 @@ enum Publishing {
     }
 
     @unsafe private static func deliverChange(
-        _ change: RecentChanges.Look, at cursor: RecentChanges.Cursor, on shard: inout Shard
+        _ change: RecentChanges.EntryView, at cursor: RecentChanges.Cursor, on shard: inout Shard
     ) {
         var shards = change.entry.interest
         while let bit = shards.popFirst() {
@@ -112,7 +113,7 @@ enum Publishing {
 
     /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
     @unsafe private static func post(
-        _ change: RecentChanges.Look, to target: Int, on shard: inout Shard
+        _ change: RecentChanges.EntryView, to target: Int, on shard: inout Shard
     ) -> Bool {
         let entry = change.entry
         let isInline = entry.textCount <= ReplyMemory.inlineBytesMax
@@ -149,13 +150,13 @@ enum Publishing {
 
     private static func catchUp(_ target: Int, on shard: inout Shard) {
         var cursor = shard[.live].publisher.outlets[target].cursor
-        guard shard.store.events.recent.holds(cursor) else {
+        guard shard.store.events.recent.contains(cursor) else {
             // The subscribers on that shard restart from the current state.
             let message = Message.Lost()
             shard.postMessage(message, to: target)
             return isCaughtUp(target, on: &shard)
         }
-        while let change = shard.store.events.recent.look(&cursor),
+        while let change = shard.store.events.recent.peek(at: &cursor),
             change.entry.seq <= shard[.live].publisher.deliveredSeq
         {
             answerWaiting(target, before: change.entry.seq, on: &shard)
@@ -204,13 +205,13 @@ enum Publishing {
         let bit = sender % ShardSet.shardsMax
         if begins {
             shard.store.events.hasSubscribers = true
-            shard.store.events.interest.add(
+            shard.store.events.interest.addSubscription(
                 topic, of: bit, after: shard.store.events.recent.lastSeq)
         } else {
             shard.endWaiting(of: subscription, from: sender)
             // If a shard shares its bit with another or with feeds, it stays set for them.
             let mayClear = isLast && shard.shardCount < ShardSet.shardsMax
-            shard.store.events.interest.remove(
+            shard.store.events.interest.removeSubscription(
                 topic, of: bit, isLast: mayClear, at: shard.turn.nowMs)
         }
     }
@@ -230,9 +231,9 @@ enum Publishing {
         on shard: inout Shard
     ) {
         let topic = Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
-        shard.store.learn(ask.table)
-        let earlierPayer = Swift.exchange(&shard.replyMemory.payer, with: ask.payer)
-        defer { shard.replyMemory.payer = earlierPayer }
+        shard.store.ensureTableIsKnown(ask.table)
+        let earlierPayer = Swift.exchange(&shard.replyMemory.tenant, with: ask.payer)
+        defer { shard.replyMemory.tenant = earlierPayer }
         var ask = ask
         ask.checkExpiry(atMs: shard.turn.wallMs)
         if let feeds = shard[.live].feeds,
@@ -240,7 +241,7 @@ enum Publishing {
         {
             return
         }
-        shard.store.writeLateEvents(of: topic)
+        shard.store.writeDeferredEvents(of: topic)
         var page = EventPage(head(answering: ask, on: shard))
         var last: [UInt8] = []
         let hasRoom: Bool
@@ -310,8 +311,8 @@ enum Publishing {
             if ask.missing == .stale { addAbsence(of: topic, &page, on: &shard) }
             return true
         }
-        let access = shard.store.reading(topic.table, ask.caller)
-        guard unsafe access.covers(record) else {
+        let access = shard.store.readAccess(to: topic.table, for: ask.caller)
+        guard unsafe access.permits(record) else {
             // If the client may see other users' records, a hidden record without an owner looks
             // absent.
             page.head.isRefused = !access.reach.contains(.others)
@@ -342,12 +343,14 @@ enum Publishing {
             owner: shard.store.owners.name(of: record.owner.rawValue).unsafeBuffer,
             version: record.version, isInitial: isInitial)
         let count: Int
-        switch unsafe shard.store.render(text, record, of: table, .text, mayWait: true) {
+        switch unsafe shard.store.renderEvent(
+            text, for: record, of: table, as: .text, mayWait: true)
+        {
         case .later: return false
         case .text(let event):
             unsafe page.add(Array(record.key), seq: page.head.seq, event)
             return true
-        case .length(let length): count = length - LongEvent.count(0)
+        case .length(let length): count = length - LongEvent.byteCount(textBytes: 0)
         case .tooLong:
             text.isTooLong = true
             count = unsafe text.byteCount
@@ -364,15 +367,15 @@ enum Publishing {
         _ topic: Topic, _ ask: Message.Ask, after: [UInt8], _ page: inout EventPage,
         on shard: inout Shard
     ) -> [UInt8]? {
-        let access = shard.store.reading(topic.table, ask.caller)
-        var scan = shard.store.keyspace.list(
+        let access = shard.store.readAccess(to: topic.table, for: ask.caller)
+        var scan = shard.store.keyspace.beginListing(
             topic.table, prefix: topic.key.bytes, after: after.bytes,
             steps: ShardSettings.walkStepsMax)
         var last = after
         while !page.isFull,
-            let record = unsafe shard.store.keyspace.next(&scan, at: shard.turn.wallMs)
+            let record = unsafe shard.store.keyspace.nextRecord(&scan, at: shard.turn.wallMs)
         {
-            if unsafe access.covers(record),
+            if unsafe access.permits(record),
                 unsafe ask.place?.current.has(
                     shard.store.group(of: record.key.bytes, in: topic.table))
                     ?? true,
@@ -395,20 +398,22 @@ enum Publishing {
     private static func addMissed(
         _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage, on shard: inout Shard
     ) -> Bool {
-        guard let since = shard.store.events.interest.since(topic), since <= ask.seq,
+        guard let since = shard.store.events.interest.recordedAfterSeq(for: topic),
+            since <= ask.seq,
             var cursor = shard.store.events.recent.cursor(after: ask.seq)
         else {
             page.head.isForgotten = true
             return true
         }
-        let access = shard.store.reading(topic.table, ask.caller)
-        while let change = shard.store.events.recent.look(&cursor) {
+        let access = shard.store.readAccess(to: topic.table, for: ask.caller)
+        while let change = shard.store.events.recent.peek(at: &cursor) {
             if page.isFull {
                 page.head.isLast = false
                 return true
             }
-            if unsafe topic.covers(change.entry.table, change.entry.hash, change.key.bytes),
-                unsafe access.covers(change.key.bytes, of: change.entry.owner),
+            if unsafe topic.matches(
+                table: change.entry.table, hash: change.entry.hash, key: change.key.bytes),
+                unsafe access.permits(change.key.bytes, ownedBy: change.entry.owner),
                 !change.entry.isMessage, unsafe !add(change, &page, on: &shard)
             {
                 guard !page.entries.isEmpty else { return false }
@@ -423,7 +428,7 @@ enum Publishing {
     }
 
     @unsafe private static func add(
-        _ change: RecentChanges.Look, _ page: inout EventPage, on shard: inout Shard
+        _ change: RecentChanges.EntryView, _ page: inout EventPage, on shard: inout Shard
     ) -> Bool {
         let text = unsafe change.text
         guard text.count > ReplyMemory.inlineBytesMax else {
@@ -436,7 +441,7 @@ enum Publishing {
             form: .change, table: change.entry.table, hash: change.entry.hash,
             stamp: change.entry.seq)
         let event = shard.replyMemory.sharedText(
-            name, count: LongEvent.count(text.count), mayWait: true
+            name, count: LongEvent.byteCount(textBytes: text.count), mayWait: true
         ) { writer in
             LongEvent.write(into: &writer) { unsafe $0.write(text) }
         }

@@ -67,7 +67,7 @@ enum SlowSubscribers {
         // A message that is not stored is lost, and leaves the record as the client knows it.
         if frame.change.isMessage { return }
         shard[.subscribers][stream].flags.remove(.isCurrent)
-        if shard[.subscribers].topics.isOfKey(subscription) {
+        if shard[.subscribers].topics.isSingleKey(subscription) {
             let state = shard[.subscribers].topics[subscription].state
             if state.isAsked { shard[.subscribers][stream].asked -= 1 }
             if state.isLive { shard[.subscribers][stream].pending += 1 }
@@ -89,7 +89,7 @@ enum SlowSubscribers {
         guard catchUp.stale.updateValue(0, forKey: key) == nil else { return }
         let held = catchUp.held ?? StreamMemory.memory(for: stream, on: &shard)
         catchUp.held = held
-        guard held.grow(by: CatchUp.staleKeyBytes + key.count, isNeeded: true),
+        guard held.tryGrow(by: CatchUp.staleKeyBytes + key.count, isNeeded: true),
             catchUp.stale.count <= CatchUp.staleKeysMax, held.count <= CatchUp.staleBytesMax
         else { return restart(stream, on: &shard) }
     }
@@ -106,7 +106,7 @@ enum SlowSubscribers {
         for subscription in shard[.subscribers].subscriptions(of: stream) {
             shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: .records)
             shard[.subscribers].catchUps[subscription] = nil
-            if !shard[.subscribers].topics.isOfKey(subscription) {
+            if !shard[.subscribers].topics.isSingleKey(subscription) {
                 let shards = shard.shardCount
                 shard[.subscribers].catchUps[subscription] = CatchUp(.records, shards: shards)
             } else if translator != nil {
@@ -206,7 +206,9 @@ enum SlowSubscribers {
         var topics = Set<TopicID>()
         for key in keys {
             let bytes = key.key
-            topics.formUnion(shard[.subscribers].topics.matches(key.table, key.hash, bytes.bytes))
+            topics.formUnion(
+                shard[.subscribers].topics.matchingTopics(
+                    in: key.table, hash: key.hash, key: bytes.bytes))
         }
         for topic in topics {
             var subscription = shard[.subscribers].topics.firstSubscription(ofTopic: topic)

@@ -82,7 +82,9 @@ extension StreamForms {
         if isRaw, let raw = rawLines(of: event, on: &shard) {
             data = raw
         } else {
-            data = SharedBytes(LongEvent.count(event.count), countedIn: shard.clientMemory) {
+            data = SharedBytes(
+                LongEvent.byteCount(textBytes: event.count), countedIn: shard.clientMemory
+            ) {
                 writer in
                 LongEvent.write(into: &writer) { $0.write(event) }
             }
@@ -93,9 +95,11 @@ extension StreamForms {
 
     /// Nil: the event stays JSON, because it has too many lines, or is long and finds no memory.
     private static func rawLines(of event: RawSpan, on shard: inout Shard) -> SharedBytes? {
-        shard.replyMemory.countRendering(event.count)
+        shard.replyMemory.chargeRenderBudget(event.count)
         shard.replyMemory.dropUnusedTexts(for: event.count)
-        guard event.count <= ReplyMemory.copiedBytesMax || shard.clientMemory.hasRoom(event.count),
+        guard
+            event.count <= ReplyMemory.copiedBytesMax
+                || shard.clientMemory.hasCapacity(for: event.count),
             let lines = StreamForm.rawData(of: event)
         else { return nil }
         return SharedBytes(lines.count + 2, countedIn: shard.clientMemory) { writer in

@@ -33,7 +33,7 @@ public enum StreamMemory {
         -> Bool
     {
         shard[.subscribers][stream].payer == payer
-            || shard[.live].topicMemory[stream]?.payer == payer
+            || shard[.live].topicMemory[stream]?.tenant == payer
     }
 
     /// Call before a topic is added. False: client memory, or the client's share, is used up.
@@ -44,8 +44,8 @@ public enum StreamMemory {
         guard count > 0 else { return true }
         let held = shard[.live].topicMemory[stream] ?? memory(for: stream, on: &shard)
         shard.replyMemory.dropUnusedTexts(for: count)
-        guard held.grow(by: count) else {
-            if !held.isOverShare { shard.replyMemory.callForRoom() }
+        guard held.tryGrow(by: count) else {
+            if !held.isOverShare { shard.replyMemory.signalMemoryPressure() }
             return false
         }
         shard[.live].topicMemory[stream] = held
@@ -56,7 +56,7 @@ public enum StreamMemory {
     public static func moveTopicMemory(of stream: SubscriberID, on shard: inout Shard) {
         guard let old = shard[.live].topicMemory[stream] else { return }
         let held = memory(for: stream, on: &shard)
-        if held.grow(by: old.count) { shard[.live].topicMemory[stream] = held }
+        if held.tryGrow(by: old.count) { shard[.live].topicMemory[stream] = held }
     }
 
     static func release(

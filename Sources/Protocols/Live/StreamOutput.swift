@@ -41,7 +41,7 @@ public enum StreamOutput {
     private static let reservePart = 256
 
     private static func isMemoryShort(on shard: borrowing Shard) -> Bool {
-        !shard.clientMemory.hasRoom(shard.clientMemory.bytesMax / 4)
+        !shard.clientMemory.hasCapacity(for: shard.clientMemory.bytesMax / 4)
     }
 
     private static func isCopied(_ count: Int, on shard: borrowing Shard) -> Bool {
@@ -60,7 +60,7 @@ public enum StreamOutput {
         if hasExpired(stream, on: shard) { return false }
         let heldBytes = shard[.subscribers][stream].heldBytes
         if heldBytes <= emptyBytesMax {
-            return count <= copiedDataMax || shard.clientMemory.hasRoom(0)
+            return count <= copiedDataMax || shard.clientMemory.hasCapacity(for: 0)
         }
         guard Int(heldBytes) + count <= shard.settings.streamBufferBytes else { return false }
         if !isMemoryShort(on: shard),
@@ -79,7 +79,7 @@ public enum StreamOutput {
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         let bytes = Int(shard[.subscribers][stream].heldBytes) + count
         return !hasStopped(connection, on: &shard) && bytes <= 2 * batchBytesMax
-            && shard.clientMemory.hasRoom(reservePart * bytes)
+            && shard.clientMemory.hasCapacity(for: reservePart * bytes)
             && shard[.subscribers].pieces.count < shard.settings.capacities.eventPieces / 4 * 3
     }
 
@@ -100,7 +100,7 @@ public enum StreamOutput {
         guard Int(shard[.subscribers][stream].heldBytes) + count <= bytesMax,
             shard[.subscribers].pieces.count < shard.settings.capacities.eventPieces / 4
         else { return false }
-        if shard.clientMemory.hasRoom(shard.clientMemory.bytesMax / 2) { return true }
+        if shard.clientMemory.hasCapacity(for: shard.clientMemory.bytesMax / 2) { return true }
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         return !hasStopped(connection, on: &shard)
             && shard.clientMemory.admitsBacklog(count, for: shard.payer(of: connection))
@@ -253,7 +253,7 @@ public enum StreamOutput {
         guard shard[.subscribers][stream].flags.contains(.hasForm) else {
             return sendData(stream, event, withID: withID, on: &shard)
         }
-        let text = event.span.extracting(LongEvent.json(event.count))
+        let text = event.span.extracting(LongEvent.jsonRange(count: event.count))
         StreamForms.sendInForm(stream, text, withID: withID, long: event, on: &shard)
     }
 
@@ -265,15 +265,16 @@ public enum StreamOutput {
         let count = event.count
         let format = shard[.subscribers][stream].format
         if format == .webSocket {
-            sendMessage(stream, frame, LongEvent.json(count), withID: withID, on: &shard)
+            sendMessage(
+                stream, frame, LongEvent.jsonRange(count: count), withID: withID, on: &shard)
         } else {
-            let data = LongEvent.data(count, isChunk: false)
+            let data = LongEvent.dataRange(count: count, isChunk: false)
             sendEvent(
                 stream, capacity: idRoom(stream, on: &shard), chunkBeyond: data.count, on: &shard
             ) { shard, writer in
                 if withID { writeIDLine(stream, into: &writer, on: &shard) }
             }
-            let sent = LongEvent.data(count, isChunk: format == .chunked)
+            let sent = LongEvent.dataRange(count: count, isChunk: format == .chunked)
             add(frame, sent, to: stream, on: &shard)
         }
     }

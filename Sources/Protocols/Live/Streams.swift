@@ -185,7 +185,7 @@ public enum Streams {
     ) -> Bool {
         let resume = wanted.from == nil ? resume : nil
         let topic = Topic(
-            wanted.table, isKey: wanted.isKey, wanted.key, shard.store.keyspace.hashing)
+            wanted.table, isKey: wanted.isKey, wanted.key, hasher: shard.store.keyspace.hasher)
         let payer = shard[.subscribers][stream].payer
         // Behind a proxy, all clients have one address. So a short first topic needs no share.
         let isFirst = shard[.subscribers][stream].subscriptionCount == 0
@@ -194,14 +194,15 @@ public enum Streams {
         }
         let hasMemory = StreamMemory.reserve(topic, for: stream, isFirst: isFirst, on: &shard)
         guard hasMemory,
-            let subscription = shard[.subscribers].topics.subscribe(topic, stream.rawValue)
+            let subscription = shard[.subscribers].topics.subscribe(
+                to: topic, streamNumber: stream.rawValue)
         else {
             if hasMemory { StreamMemory.release(topic, of: stream, isLast: isFirst, on: &shard) }
             if !isFirst { shard[.subscribers].furtherTopics.release(1, from: payer) }
             return false
         }
         if shard.store.tables[wanted.table].isAwaited {
-            shard.store.registry.listen(to: wanted.table, begins: true)
+            shard.store.registry.countSubscriber(of: wanted.table, begins: true)
         }
         if let last = shard[.subscribers].subscriptions(of: stream).last {
             shard[.subscribers].topics[last].nextOfStream = subscription
@@ -298,8 +299,8 @@ public enum Streams {
         {
             return known
         }
-        let number = shard.store.registry.number(
-            awaiting: name, for: payer, updating: &shard.store.tables)
+        let number = shard.store.registry.findOrAwaitNumber(
+            of: name, for: payer, updating: &shard.store.tables)
         if let number, shard.store.tables[number].isAwaited {
             shard.store.heldTables.append(number)
         }
@@ -310,7 +311,7 @@ public enum Streams {
     /// them.
     static func releaseHeldTables(on shard: inout Shard) {
         for table in shard.store.heldTables {
-            shard.store.registry.listen(to: table, begins: false)
+            shard.store.registry.countSubscriber(of: table, begins: false)
         }
         shard.store.heldTables.removeAll(keepingCapacity: shard.store.heldTables.count < 1024)
     }
@@ -332,7 +333,7 @@ public enum Streams {
         else { return }
         let subscriptions = shard[.subscribers].subscriptions(of: stream)
         for subscription in subscriptions {
-            guard shard[.subscribers].topics.isOfKey(subscription) else { break }
+            guard shard[.subscribers].topics.isSingleKey(subscription) else { break }
             let state = shard[.subscribers].topics[subscription].state
             guard state.isChecked || state.isLive else { return }
         }
@@ -523,11 +524,11 @@ public enum Streams {
         let topic = shard[.subscribers].topics.topic(of: subscription)
         StreamMemory.release(topic, of: stream, isLast: isLast, on: &shard)
         if shard.store.tables[topic.table].isAwaited {
-            shard.store.registry.listen(to: topic.table, begins: false)
+            shard.store.registry.countSubscriber(of: topic.table, begins: false)
         }
         informOwners(
             of: subscription, topic, begins: false,
-            isLast: shard[.subscribers].topics.isLast(subscription), on: &shard)
+            isLast: shard[.subscribers].topics.isOnlySubscription(subscription), on: &shard)
         FanOut.skipInRound(subscription, on: &shard)
         shard[.subscribers].topics.unsubscribe(subscription)
     }
@@ -570,10 +571,13 @@ public enum Streams {
                 }
                 return endDeniedStream(connection, on: &shard)
             }
-            if topic.isKey, !shard.store.reading(table, caller).reach.contains(.others) {
+            if topic.isKey, !shard.store.readAccess(to: table, for: caller).reach.contains(.others)
+            {
                 CatchUps.requestOwnerCheck(for: subscription, on: &shard)
             }
-            if shard.store.reading(table, .nobody).reach == .nothing { needsToken = true }
+            if shard.store.readAccess(to: table, for: .nobody).reach == .nothing {
+                needsToken = true
+            }
         }
         guard needsToken else { return }
         shard[.subscribers][stream].flags.insert(.needsToken)

@@ -53,7 +53,7 @@ package struct Subscribers: ~Copyable {
         furtherTopics = Pool(.subscriptions, capacity: capacities.subscriptions)
         pieces = Slab(countMax: capacities.eventPieces)
         topics = TopicIndex(
-            hashing: shard.store.keyspace.hashing,
+            hasher: shard.store.keyspace.hasher,
             subscriptionsMax: slotCount + capacities.subscriptions)
         slots = Slab(countMax: slotCount)
         shardCount = shard.shardCount
@@ -133,7 +133,7 @@ package struct Subscribers: ~Copyable {
         if let queue = queues[topic] { return queue }
         let queue = spareQueues.popLast() ?? TopicQueue()
         (queue.topic, queue.seen) = (topic, order)
-        queue.isOfKey = topics.isOfKey(topics.firstSubscription(ofTopic: topic))
+        queue.isOfKey = topics.isSingleKey(topics.firstSubscription(ofTopic: topic))
         queues[topic] = queue
         giveTurn(to: queue)
         return queue

@@ -102,7 +102,7 @@ public import Wire
     /// Names a record of the client's table. It must not outlive `key`.
     @unsafe @inlinable @inline(always)
     func storeKey(_ key: RawSpan) -> Key {
-        unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
+        unsafe Key(context.table, key.unsafeBuffer, hasher: store.keyspace.hasher)
     }
 
     /// The key's record. This does not check the client's access.
@@ -116,13 +116,13 @@ public import Wire
     public func look(_ key: RawSpan) -> Found {
         guard let record = unsafe stored(key) else {
             store.counts.misses &+= 1
-            if unsafe store.reading(context.table, context.caller).admits(key) {
+            if unsafe store.readAccess(to: context.table, for: context.caller).mayDiscover(key) {
                 return .missing
             }
             out.writeError(RedisError.noPermission)
             return .refused
         }
-        if unsafe !store.shows(record, to: context.caller) {
+        if unsafe !store.isVisible(record, to: context.caller) {
             out.writeError(RedisError.noPermission)
             return .refused
         }
@@ -136,7 +136,9 @@ public import Wire
 
     /// Whether the client may read from the table at all; if not, the error has been written.
     func mayReadTable() -> Bool {
-        if unsafe store.reading(context.table, context.caller).admits(prefix: RawSpan()) {
+        if unsafe store.readAccess(to: context.table, for: context.caller).mayList(
+            prefix: RawSpan())
+        {
             return true
         }
         out.writeError(RedisError.noPermission)
@@ -168,11 +170,11 @@ public import Wire
         _ kind: Command.Kind, _ key: RawSpan, value: Value = unsafe .none,
         expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
-        let reach = unsafe store.writing(context.table, context.caller).reach(
+        let reach = unsafe store.writeAccess(to: context.table, for: context.caller).writableOwners(
             at: key, deletes: kind == .delete)
         return unsafe Command(
             kind, storeKey(key), by: context.caller.author,
-            reach: reach, value: value, expiry: expiry, condition: condition)
+            writableOwners: reach, value: value, expiry: expiry, condition: condition)
     }
 
     /// Changes a record, announces the event, and holds the reply back until the change is durable.
@@ -202,11 +204,13 @@ public import Wire
     /// `write`, for a command whose reply depends on what happened. nil: the write was refused.
     @unsafe @inlinable @inline(__always)
     func outcome(ofWriting command: borrowing Command, event: KeyEvent?) -> Reply? {
-        let reply = unsafe store.change(command)
+        let reply = unsafe store.execute(command)
         switch reply.status {
         case .created, .updated, .deleted:
             store.revealedWrite = reply.position
-            if let event { unsafe store.note(event, command.key.bytes.bytes, in: context.table) }
+            if let event {
+                unsafe store.notifyKeyEvent(event, for: command.key.bytes.bytes, in: context.table)
+            }
         case .found, .missing, .conditionFailed: break
         default:
             refuse(reply.status)
@@ -224,13 +228,14 @@ public import Wire
 
     /// Announces a further event of a write, such as the deletion of a list that became empty.
     func note(_ event: KeyEvent, _ key: RawSpan) {
-        store.note(event, key, in: context.table)
+        store.notifyKeyEvent(event, for: key, in: context.table)
     }
 
     /// Whether the target of a write exists. A key that the client may not write counts as absent,
     /// so that the write is refused alike in both cases.
     func isThere(_ key: RawSpan) -> Bool {
-        guard unsafe store.writing(context.table, context.caller).admits(key) else {
+        guard unsafe store.writeAccess(to: context.table, for: context.caller).mayDiscover(key)
+        else {
             return false
         }
         return unsafe stored(key) != nil
@@ -240,15 +245,15 @@ public import Wire
     /// its first write.
     func refusal(ofReplacing place: Int) -> Reply.Status? {
         guard mayOverwrite(words[place]) else { return .notOwner }
-        guard store.agreesOnLogs, !store.isDrafting else { return nil }
+        guard store.usesConsensusForLogs, !store.isDrafting else { return nil }
         let key = unsafe storeKey(words[place])
         return unsafe store.holdsStrongLog(key) ? .strongLog : nil
     }
 
     public func mayOverwrite(_ key: RawSpan) -> Bool {
-        let access = store.writing(context.table, context.caller)
-        guard unsafe access.reach(at: key) != .nothing else { return false }
+        let access = store.writeAccess(to: context.table, for: context.caller)
+        guard unsafe access.writableOwners(at: key) != .nothing else { return false }
         guard let record = unsafe stored(key) else { return true }
-        return unsafe access.covers(record)
+        return unsafe access.permits(record)
     }
 }

@@ -55,7 +55,7 @@ public import Wire
         let inner = unsafe UnsafeRawBufferPointer(rebasing: value[1..<(value.count - 1)])
         let backslash = unsafe memchr(inner.baseAddress.unsafelyUnwrapped, 0x5C, inner.count)
         if unsafe backslash == nil { return unsafe inner }
-        let room = unsafe decoded.take(JSONString.decodedCountMax(value.bytes))
+        let room = unsafe decoded.reserve(JSONString.decodedCountMax(value.bytes))
         let count = unsafe JSONString.decode(value.bytes, into: room) ?? 0
         return unsafe UnsafeRawBufferPointer(rebasing: room[..<count])
     }

@@ -65,7 +65,7 @@ extension Call {
         case .pexpiretime: timeLeft(unitMs: 1, isRelative: false)
         case .persist: persist()
         case .dbsize:
-            if mayReadTable() { out.writeInteger(store.keyspace.count(of: context.table)) }
+            if mayReadTable() { out.writeInteger(store.keyspace.recordCount(of: context.table)) }
         case .flushdb, .flushall: flush()
         // Lists.
         case .lpush: push(atFront: true, onlyExisting: false)

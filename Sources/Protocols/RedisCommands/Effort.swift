@@ -48,7 +48,7 @@ extension Call {
         switch facts.command {
         case .keys:
             // A pattern may be compared at every position of a key.
-            return store.keyspace.count(of: context.table) * max(8, words[1].count) / 64
+            return store.keyspace.recordCount(of: context.table) * max(8, words[1].count) / 64
         // Assume the worst case: an earlier command of the transaction may still write the strings.
         case .lcs: return 10_000
         case .copy, .rename, .renamenx:
@@ -78,8 +78,8 @@ extension Call {
             guard let value = unsafe peek(words[1], context.table), value.kind == .list else {
                 return 1
             }
-            let list = unsafe ListForm(value.bytes)
-            let last = unsafe list.used - list.place(before: list.used)
+            let list = unsafe ListEncoding(value.bytes)
+            let last = unsafe list.used - list.offset(before: list.used)
             return unsafe max(list.element(at: 0).next, last) / 256 + 1
         case .setbit, .setrange, .bitfield, .bitfieldRO:
             let bytes = touchedBytes() ?? 0..<0
@@ -107,7 +107,7 @@ extension Call {
         for place in facts.keyIndices(in: words) where place != target {
             guard let value = unsafe peek(words[place], context.table) else { continue }
             size.bytes += unsafe value.bytes.count
-            if value.kind == .list { size.count += unsafe ListForm(value.bytes).count }
+            if value.kind == .list { size.count += unsafe ListEncoding(value.bytes).count }
             if value.kind.hasMembers { size.count += unsafe Members(value.bytes).count }
         }
         return size
@@ -138,8 +138,8 @@ extension Call {
         guard let record = unsafe stored(words[1]), unsafe record.kind == .list else {
             return 1
         }
-        let count = unsafe ListForm(record.value).count
-        let used = unsafe ListForm(record.value).used
+        let count = unsafe ListEncoding(record.value).count
+        let used = unsafe ListEncoding(record.value).used
         let hasRange = facts.command == .lrange || facts.command == .ltrim
         if facts.command == .lindex || facts.command == .lset || hasRange,
             let index = RESPNumber.parseInteger(words[2])

@@ -101,20 +101,20 @@ extension Call {
         if members.kind == .set {
             guard Int64(members.count) <= numbersMax else { return "hashtable" }
             var areNumbers = true
-            unsafe members.each(all) {
+            unsafe members.forEach(all) {
                 areNumbers = areNumbers && RESPNumber.parseInteger($0.name) != nil
             }
             return areNumbers ? "intset" : "hashtable"
         }
         var isPacked = Int64(members.count) <= packedMax
         if isPacked {
-            unsafe members.each(all) {
+            unsafe members.forEach(all) {
                 isPacked =
                     isPacked && Int64($0.name.count) <= wordMax
                     && Int64($0.value.count) <= wordMax
             }
         }
-        if isPacked, unsafe members.hasEnds { return "listpackex" }
+        if isPacked, unsafe members.hasExpiries { return "listpackex" }
         if isPacked { return "listpack" }
         return members.kind == .hash ? "hashtable" : "skiplist"
     }
@@ -155,7 +155,7 @@ extension Call {
             // under both keys.
             guard
                 unsafe copiesInSteps(walk, record)
-                    || store.hasJournalRoom(changes: 2, valueBytes: record.valueCount)
+                    || store.hasJournalCapacity(changes: 2, valueBytes: record.valueCount)
             else {
                 refuse(.unwritable)
                 return true
@@ -225,7 +225,7 @@ extension Call {
     /// Only lists and collections can be written in parts.
     private func copiesInSteps(_ walk: MembersWalk, _ record: Record) -> Bool {
         guard unsafe record.kind == .list || record.kind.hasMembers else { return false }
-        return storesInSteps(walk, valueBytes: unsafe record.written.count)
+        return storesInSteps(walk, valueBytes: unsafe record.usedValue.count)
     }
 
     /// Copies a record's value and expiry to another key, or the next part of them.
@@ -237,7 +237,7 @@ extension Call {
         if unsafe copiesInSteps(walk, record) {
             walk.sourceExpiresAt = unsafe record.expiresAt
             if unsafe record.kind == .list {
-                return unsafe storeNext(&walk, ListForm(record.value), as: key, expiry, event)
+                return unsafe storeNext(&walk, ListEncoding(record.value), as: key, expiry, event)
             }
             return unsafe storeNext(&walk, Members(record.value), as: key, expiry, event)
         }
@@ -246,17 +246,17 @@ extension Call {
         if unsafe record.kind == .list {
             // Leaves out the free space at the list's ends, which may be as large as the list
             // itself.
-            let list = unsafe ListForm(record.value)
-            unsafe room = scratch.value.take(ListForm.headBytes + list.used)
-            unsafe ListForm.writeHead(
-                count: list.count, front: ListForm.headBytes, used: list.used,
+            let list = unsafe ListEncoding(record.value)
+            unsafe room = scratch.value.reserve(ListEncoding.headBytes + list.used)
+            unsafe ListEncoding.writeHead(
+                count: list.count, front: ListEncoding.headBytes, used: list.used,
                 to: room.baseAddress.unsafelyUnwrapped)
             unsafe list.copy(
                 0..<list.used,
-                to: UnsafeMutableRawBufferPointer(rebasing: room[ListForm.headBytes...]))
+                to: UnsafeMutableRawBufferPointer(rebasing: room[ListEncoding.headBytes...]))
         } else {
-            let value = unsafe record.written
-            unsafe room = scratch.value.take(value.count)
+            let value = unsafe record.usedValue
+            unsafe room = scratch.value.reserve(value.count)
             unsafe room.copyMemory(from: value)
         }
         let value = unsafe Value(
@@ -309,7 +309,7 @@ extension Call {
             return out.writeInteger(0)
         }
         guard mayOverwrite(key) else { return out.writeError(RedisError.noPermission) }
-        guard unsafe store.hasJournalRoom(changes: 2, valueBytes: record.valueCount) else {
+        guard unsafe store.hasJournalCapacity(changes: 2, valueBytes: record.valueCount) else {
             return refuse(.unwritable)
         }
         var walk = MembersWalk()
@@ -445,7 +445,7 @@ extension Call {
         // Checked once. If the table is closed to the client meanwhile, `access` hides the
         // remaining keys.
         guard !walk.last.isEmpty || mayReadTable() else { return true }
-        let access = store.reading(context.table, context.caller)
+        let access = store.readAccess(to: context.table, for: context.caller)
         let primaryGroups = store.primaryRecords(of: context.table)
         let pattern = words[1]
         let now = store.wallMs
@@ -454,11 +454,11 @@ extension Call {
         let everything = pattern.count == 1 && pattern[0] == UInt8(ascii: "*")
         let prefix = pattern.extracting(..<min(Glob.literalPrefixLength(pattern), Key.bytesMax))
         let isAtEnd = unsafe walk.last.withUnsafeBytes { last in
-            var page = unsafe store.keyspace.list(
+            var page = unsafe store.keyspace.beginListing(
                 context.table, prefix: prefix, after: last.bytes, steps: steps)
-            while let record = unsafe store.keyspace.next(&page, at: now) {
+            while let record = unsafe store.keyspace.nextRecord(&page, at: now) {
                 guard unsafe everything || Glob.matches(pattern, record.key.bytes) else { continue }
-                guard unsafe access.covers(record), unsafe primaryGroups?.has(record) != false
+                guard unsafe access.permits(record), unsafe primaryGroups?.contains(record) != false
                 else {
                     continue
                 }
@@ -481,25 +481,28 @@ extension Call {
 
     func randomKey() {
         guard mayReadTable() else { return }
-        let access = store.reading(context.table, context.caller)
+        let access = store.readAccess(to: context.table, for: context.caller)
         let primaryGroups = store.primaryRecords(of: context.table)
         var generator = SystemRandomNumberGenerator()
         for _ in 0..<Self.randomTries {
-            guard let record = unsafe store.keyspace.pick(from: context.table, generator.next())
+            guard
+                let record = unsafe store.keyspace.randomRecord(
+                    from: context.table, random: generator.next())
             else {
                 break
             }
             guard unsafe record.expiresAt == 0 || record.expiresAt > store.wallMs,
-                unsafe access.covers(record), unsafe primaryGroups?.has(record) != false
+                unsafe access.permits(record), unsafe primaryGroups?.contains(record) != false
             else { continue }
             return unsafe out.writeBulk(record.key)
         }
         // This client can read almost none of the keys: return the first that it can read.
-        var page = store.keyspace.list(
+        var page = store.keyspace.beginListing(
             context.table, prefix: RawSpan(), after: RawSpan(), steps: 64 * Self.randomTries
         )
-        while let record = unsafe store.keyspace.next(&page, at: store.wallMs) {
-            guard unsafe access.covers(record), unsafe primaryGroups?.has(record) != false else {
+        while let record = unsafe store.keyspace.nextRecord(&page, at: store.wallMs) {
+            guard unsafe access.permits(record), unsafe primaryGroups?.contains(record) != false
+            else {
                 continue
             }
             return unsafe out.writeBulk(record.key)
@@ -538,7 +541,7 @@ extension Call {
             place += 2
         }
         guard mayReadTable() else { return }
-        let access = store.reading(context.table, context.caller)
+        let access = store.readAccess(to: context.table, for: context.caller)
         let primaryGroups = store.primaryRecords(of: context.table)
         let shards = store.shardCount
         let now = store.wallMs
@@ -560,10 +563,10 @@ extension Call {
                 pages == 0 || Clock.monotonicNs() &- startNs < Self.scanNs
             {
                 pages += 1
-                isMore = unsafe store.keyspace.walk(&cursor.place) { record in
+                isMore = unsafe store.keyspace.scanRecords(&cursor.place) { record in
                     guard unsafe record.table == table, unsafe !record.isTombstone,
                         unsafe record.expiresAt == 0 || record.expiresAt > now,
-                        unsafe primaryGroups?.has(record) != false
+                        unsafe primaryGroups?.contains(record) != false
                     else { return }
                     seen += 1
                     if let kind, unsafe record.kind != kind,
@@ -576,7 +579,7 @@ extension Call {
                     {
                         return
                     }
-                    guard unsafe access.covers(record) else { return }
+                    guard unsafe access.permits(record) else { return }
                     found += 1
                     unsafe out.writeBulk(record.key)
                 }
@@ -596,11 +599,11 @@ extension Call {
             return out.writeError(RedisError.syntax)
         }
         if facts.command == .flushdb {
-            store.clear(context.table)
+            store.clearTable(context.table)
         } else {
-            store.noteFlush(of: nil)
+            store.recordFlush(of: nil)
             for database in 0..<Int64(RESPDatabases.count) {
-                if let table = store.tables.number(ofDatabase: database) { store.clear(table) }
+                if let table = store.tables.number(ofDatabase: database) { store.clearTable(table) }
             }
         }
         out.writeOK()

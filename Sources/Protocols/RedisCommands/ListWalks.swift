@@ -8,7 +8,7 @@ import Wire
 /// search can pause after any of them. It continues as long as the list is unchanged.
 public struct ListWalk {
     var hasBegun = false
-    var cursor = ListCursor(place: 0, index: 0)
+    var cursor = ListCursor(offset: 0, index: 0)
     /// LTRIM: where the remaining part begins, once that is known.
     var first: Int? = nil
     /// LPOS: the options, which only the first step parses.
@@ -67,14 +67,16 @@ extension Call {
 
     /// Moves the cursor to an index, starting from the nearer end of the list. False: it is not
     /// there yet.
-    @unsafe private func reach(_ index: Int, _ walk: inout ListWalk, _ list: ListForm, _ steps: Int)
+    @unsafe private func reach(
+        _ index: Int, _ walk: inout ListWalk, _ list: ListEncoding, _ steps: Int
+    )
         -> Bool
     {
         if !walk.hasBegun {
             walk.hasBegun = true
-            walk.cursor = list.nearerEnd(to: index)
+            walk.cursor = list.cursorAtNearerEnd(to: index)
         }
-        return unsafe list.move(&walk.cursor, to: index, steps: steps)
+        return unsafe list.moveCursor(&walk.cursor, to: index, steps: steps)
     }
 
     func listIndex(_ walk: inout ListWalk, _ steps: Int) -> Bool {
@@ -90,7 +92,7 @@ extension Call {
             return true
         }
         guard unsafe reach(Int(index), &walk, list, steps) else { return false }
-        unsafe out.writeBulk(list.element(at: walk.cursor.place).bytes)
+        unsafe out.writeBulk(list.element(at: walk.cursor.offset).bytes)
         return true
     }
 
@@ -99,19 +101,20 @@ extension Call {
         guard let (list, range) = rangeOfList() else { return true }
         if walk.first == nil {
             guard unsafe reach(range.lowerBound, &walk, list, steps) else { return false }
-            walk.first = walk.cursor.place
+            walk.first = walk.cursor.offset
             walk.replyStart = out.count
             out.beginArray(range.count)
         }
-        let from = walk.cursor.place
+        let from = walk.cursor.offset
         var left = steps
         var isDone = false
         // Elements may be long, so their bytes are counted, too.
-        while !isDone, left > 0, walk.cursor.place - from < Self.rangeStepBytes {
-            isDone = unsafe list.move(&walk.cursor, to: range.upperBound, steps: min(left, 64))
+        while !isDone, left > 0, walk.cursor.offset - from < Self.rangeStepBytes {
+            isDone = unsafe list.moveCursor(
+                &walk.cursor, to: range.upperBound, steps: min(left, 64))
             left -= 64
         }
-        let places = from..<walk.cursor.place
+        let places = from..<walk.cursor.offset
         return unsafe !longRange(list, places, from: walk.replyStart) || isDone
     }
 
@@ -128,10 +131,10 @@ extension Call {
             return true
         }
         guard unsafe reach(Int(index), &walk, list, steps) else { return false }
-        let place = walk.cursor.place
+        let place = walk.cursor.offset
         let next = unsafe list.element(at: place).next
         let change = unsafe ListSplice(
-            place: place, removed: next - place, inserted: encoded(words[3]), countChange: 0)
+            offset: place, removed: next - place, inserted: encoded(words[3]), countChange: 0)
         if unsafe splice(words[1], change, .lset) { out.writeOK() }
         return true
     }
@@ -157,13 +160,13 @@ extension Call {
         }
         if walk.first == nil {
             guard unsafe reach(Int(start), &walk, list, steps) else { return false }
-            walk.first = walk.cursor.place
+            walk.first = walk.cursor.offset
             walk.hasBegun = false
         }
         guard let from = walk.first, unsafe reach(Int(stop) + 1, &walk, list, steps) else {
             return false
         }
-        let kept = from..<walk.cursor.place
+        let kept = from..<walk.cursor.offset
         if unsafe trim(words[1], list, to: kept, elements: Int(start)...Int(stop)) {
             out.writeOK()
         }
@@ -172,7 +175,7 @@ extension Call {
 
     /// Removes everything before and after a part of a list.
     @unsafe private func trim(
-        _ key: RawSpan, _ list: ListForm, to kept: Range<Int>, elements: ClosedRange<Int>
+        _ key: RawSpan, _ list: ListEncoding, to kept: Range<Int>, elements: ClosedRange<Int>
     ) -> Bool {
         let headCount = elements.lowerBound
         let count = elements.count
@@ -180,7 +183,7 @@ extension Call {
         let to = kept.upperBound
         var change = ListSplice(place: 0, removed: from, countChange: count - list.count)
         if from == 0 {
-            change.place = to
+            change.offset = to
             change.removed = list.used - to
         } else if to < list.used, cutsBothEnds(of: list, keeping: kept.count) {
             let tail = list.count - headCount - count
@@ -188,7 +191,7 @@ extension Call {
             let second = ListSplice(place: kept.count, removed: list.used - to, countChange: -tail)
             return unsafe spliceTogether(key, change, second)
         } else if to < list.used {
-            let room = unsafe scratch.value.take(kept.count)
+            let room = unsafe scratch.value.reserve(kept.count)
             unsafe list.copy(kept, to: room)
             change.removed = list.used
             unsafe change.inserted = UnsafeRawBufferPointer(room)
@@ -198,9 +201,9 @@ extension Call {
 
     /// Whether LTRIM cuts off each end, instead of copying and journaling the elements that stay.
     /// The second cut must not fail, so the memory and the journal need room for both.
-    private func cutsBothEnds(of list: ListForm, keeping bytes: Int) -> Bool {
+    private func cutsBothEnds(of list: ListEncoding, keeping bytes: Int) -> Bool {
         bytes > 64 << 10 && !store.isDrafting && store.keyspace.freeBytes > 2 * list.used
-            && store.hasJournalRoom(changes: 4, valueBytes: 0)
+            && store.hasJournalCapacity(changes: 4, valueBytes: 0)
     }
 
     /// Makes both cuts of LTRIM in one transaction.
@@ -215,7 +218,7 @@ extension Call {
         if isDone { isDone = unsafe splice(key, second, .ltrim) }
         if isAlone { store.endAtomicWrites() }
         // A write to a strong table is durable only once the end record is synced.
-        if isAlone, store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
+        if isAlone, store.commitPoint.waitsForDisk { store.holdRepliesUntilSynced() }
         return isDone
     }
 
@@ -234,16 +237,16 @@ extension Call {
         }
         var left = steps
         guard
-            let pivot = unsafe list.find(
-                words[3].unsafeBuffer, &walk.cursor, isForward: true, steps: &left)
+            let pivot = unsafe list.findElement(
+                words[3].unsafeBuffer, from: &walk.cursor, isForward: true, steps: &left)
         else {
-            guard walk.cursor.place == list.used else { return false }
+            guard walk.cursor.offset == list.used else { return false }
             out.writeInteger(-1)
             return true
         }
         let count = list.count + 1
         let change = unsafe ListSplice(
-            place: isBefore ? pivot.lowerBound : pivot.upperBound, removed: 0,
+            offset: isBefore ? pivot.lowerBound : pivot.upperBound, removed: 0,
             inserted: encoded(words[4]), countChange: 1)
         if unsafe splice(words[1], change, .linsert) { out.writeInteger(count) }
         return true
@@ -260,10 +263,10 @@ extension Call {
         if walk.joined == 0 {
             var left = steps
             while walk.removedCount < most,
-                let match = unsafe list.find(
-                    words[3].unsafeBuffer, &walk.cursor, isForward: isForward, steps: &left)
+                let match = unsafe list.findElement(
+                    words[3].unsafeBuffer, from: &walk.cursor, isForward: isForward, steps: &left)
             { walk.take(match) }
-            let isAtEnd = walk.cursor.place == (isForward ? list.used : 0)
+            let isAtEnd = walk.cursor.offset == (isForward ? list.used : 0)
             guard isAtEnd || walk.removedCount >= most else { return false }
         }
         guard let first = walk.removed.first, let last = walk.removed.last else {
@@ -275,7 +278,8 @@ extension Call {
         let end = Int(max(first.end, last.end))
         let isDone = unsafe walk.kept.withUnsafeBytes { kept in
             let change = unsafe ListSplice(
-                place: place, removed: end - place, inserted: kept, countChange: -walk.removedCount)
+                offset: place, removed: end - place, inserted: kept, countChange: -walk.removedCount
+            )
             return unsafe splice(words[1], change, .lrem, isLast: walk.removedCount == list.count)
         }
         if isDone { out.writeInteger(walk.removedCount) }
@@ -284,7 +288,7 @@ extension Call {
 
     /// Copies the elements that remain between the runs to remove. False: there are more to copy.
     @unsafe private func join(
-        _ walk: inout ListWalk, _ list: ListForm, _ isForward: Bool, _ steps: Int
+        _ walk: inout ListWalk, _ list: ListEncoding, _ isForward: Bool, _ steps: Int
     )
         -> Bool
     {
@@ -324,8 +328,8 @@ extension Call {
         var left = min(steps, walk.elementsLeft)
         while !isEnough {
             let before = left
-            let match = unsafe list.find(
-                words[2].unsafeBuffer, &walk.cursor, isForward: isForward, steps: &left)
+            let match = unsafe list.findElement(
+                words[2].unsafeBuffer, from: &walk.cursor, isForward: isForward, steps: &left)
             walk.elementsLeft -= before - left
             guard match != nil else { break }
             if walk.toSkip > 0 {
@@ -337,7 +341,7 @@ extension Call {
             walk.found += 1
             isEnough = count > 0 && walk.found == count
         }
-        let isAtEnd = walk.cursor.place == (isForward ? list.used : 0)
+        let isAtEnd = walk.cursor.offset == (isForward ? list.used : 0)
         guard isEnough || isAtEnd || walk.elementsLeft == 0 else { return false }
         if options.count != nil {
             out.insertArrayHead(Int(walk.found), at: walk.replyStart)

@@ -9,20 +9,20 @@ extension Call {
     // MARK: Finding
 
     /// The key's list, or an empty one if the key does not exist. nil: the error has been written.
-    func lookList(_ key: RawSpan) -> ListForm? {
+    func lookList(_ key: RawSpan) -> ListEncoding? {
         switch look(key) {
         case .refused: return nil
-        case .missing: return unsafe ListForm(UnsafeRawBufferPointer(start: nil, count: 0))
+        case .missing: return unsafe ListEncoding(UnsafeRawBufferPointer(start: nil, count: 0))
         case .record(let record):
             guard unsafe record.kind == .list else {
                 out.writeError(RedisError.wrongType)
                 return nil
             }
-            return unsafe ListForm(record.value)
+            return unsafe ListEncoding(record.value)
         }
     }
 
-    func lookList() -> ListForm? {
+    func lookList() -> ListEncoding? {
         lookList(words[1])
     }
 
@@ -62,9 +62,9 @@ extension Call {
 
     /// Encodes an element in a buffer outside the arena.
     func encoded(_ element: RawSpan) -> UnsafeRawBufferPointer {
-        let bytes = ListForm.elementBytes(element.count)
-        let room = unsafe scratch.value.take(bytes)
-        unsafe ListForm.write(element.unsafeBuffer, to: room, at: 0)
+        let bytes = ListEncoding.elementBytes(element.count)
+        let room = unsafe scratch.value.reserve(bytes)
+        unsafe ListEncoding.write(element.unsafeBuffer, to: room, at: 0)
         return UnsafeRawBufferPointer(room)
     }
 
@@ -73,16 +73,16 @@ extension Call {
         if onlyExisting, list.count == 0 { return out.writeInteger(0) }
         let count = list.count + words.count - 2
         var bytes = 0
-        for place in 2..<words.count { bytes += ListForm.elementBytes(words[place].count) }
-        let room = unsafe scratch.value.take(bytes)
+        for place in 2..<words.count { bytes += ListEncoding.elementBytes(words[place].count) }
+        let room = unsafe scratch.value.reserve(bytes)
         var at = 0
         for number in 2..<words.count {
             // The element that is pushed to the front last comes first.
             let place = atFront ? words.count + 1 - number : number
-            at += unsafe ListForm.write(words[place].unsafeBuffer, to: room, at: at)
+            at += unsafe ListEncoding.write(words[place].unsafeBuffer, to: room, at: at)
         }
         let change = unsafe ListSplice(
-            place: atFront ? 0 : list.used, removed: 0, inserted: UnsafeRawBufferPointer(room),
+            offset: atFront ? 0 : list.used, removed: 0, inserted: UnsafeRawBufferPointer(room),
             countChange: words.count - 2)
         if unsafe splice(words[1], change, atFront ? .lpush : .rpush) {
             out.writeInteger(count)
@@ -119,9 +119,9 @@ extension Call {
         guard isSame || mayOverwrite(words[2]),
             mayOverwrite(words[1])
         else { return out.writeError(RedisError.noPermission) }
-        let place = unsafe fromFront ? 0 : source.place(before: source.used)
+        let place = unsafe fromFront ? 0 : source.offset(before: source.used)
         let (bytes, next) = unsafe source.element(at: place)
-        guard store.hasJournalRoom(changes: 2, valueBytes: bytes.count * 2) else {
+        guard store.hasJournalCapacity(changes: 2, valueBytes: bytes.count * 2) else {
             return refuse(.unwritable)
         }
         let element = unsafe encoded(bytes.bytes)
@@ -133,7 +133,7 @@ extension Call {
             return
         }
         let addition = unsafe ListSplice(
-            place: toFront ? 0 : target.used, removed: 0, inserted: element, countChange: 1)
+            offset: toFront ? 0 : target.used, removed: 0, inserted: element, countChange: 1)
         let isLast = source.count == 1
         guard unsafe splice(words[2], addition, toFront ? .lpush : .rpush) else { return }
         unsafe splice(words[1], removal, fromFront ? .lpop : .rpop, isLast: isLast)
@@ -141,16 +141,16 @@ extension Call {
 
     /// Moves an element from one end of its list to the other.
     private func rotate(
-        _ key: RawSpan, _ list: ListForm, _ removal: ListSplice,
+        _ key: RawSpan, _ list: ListEncoding, _ removal: ListSplice,
         _ element: UnsafeRawBufferPointer, _ toFront: Bool
     ) {
         let left = list.used - removal.removed
         guard unsafe splice(key, removal, toFront ? .rpop : .lpop) else { return }
         let addition = unsafe ListSplice(
-            place: toFront ? 0 : left, removed: 0, inserted: element, countChange: 1)
+            offset: toFront ? 0 : left, removed: 0, inserted: element, countChange: 1)
         var command = unsafe command(.splice, key)
         command.splice = addition
-        command.isSequel = true
+        command.isContinuation = true
         unsafe write(command, event: toFront ? .lpush : .rpush)
     }
 
@@ -158,9 +158,9 @@ extension Call {
 
     func listRange() {
         guard let (list, range) = rangeOfList() else { return }
-        var place = unsafe list.place(of: range.lowerBound)
+        var place = unsafe list.offset(ofIndex: range.lowerBound)
         if list.used > ReplyMemory.inlineBytesMax {
-            let end = unsafe list.place(of: range.upperBound)
+            let end = unsafe list.offset(ofIndex: range.upperBound)
             if end - place > ReplyMemory.inlineBytesMax {
                 out.beginArray(range.count)
                 _ = unsafe longRange(list, place..<end, from: replyStart)
@@ -177,7 +177,7 @@ extension Call {
 
     /// The list that LRANGE names, and the indexes of the elements it asks for. nil: the reply has
     /// been written.
-    func rangeOfList() -> (list: ListForm, range: Range<Int>)? {
+    func rangeOfList() -> (list: ListEncoding, range: Range<Int>)? {
         guard let first = integer(words[2]),
             let last = integer(words[3]),
             let list = lookList()
@@ -197,7 +197,7 @@ extension ListSplice {
     /// A change that only removes.
     init(place: Int, removed: Int, countChange: Int) {
         unsafe self.init(
-            place: place, removed: removed, inserted: .init(start: nil, count: 0),
+            offset: place, removed: removed, inserted: .init(start: nil, count: 0),
             countChange: countChange)
     }
 }

@@ -10,11 +10,11 @@ extension Call {
     /// Writes list elements to a reply whose head is written. They are copied in their stored form,
     /// and become text as the client reads them. False: client memory is full, and the reply is an
     /// error.
-    @unsafe func longRange(_ list: ListForm, _ places: Range<Int>, from start: Int) -> Bool {
+    @unsafe func longRange(_ list: ListEncoding, _ places: Range<Int>, from start: Int) -> Bool {
         store.replyMemory.dropUnusedTexts(for: places.count)
         let elements = SharedBytes.make(
-            places.count, .elements, countedIn: store.replyMemory.client,
-            for: store.replyMemory.payer
+            places.count, form: .elements, countedIn: store.replyMemory.client,
+            for: store.replyMemory.tenant
         ) {
             unsafe list.copy(
                 places,
@@ -22,7 +22,7 @@ extension Call {
                     start: $0.appendUninitialized(places.count), count: places.count))
         }
         guard let elements else {
-            store.replyMemory.callForRoom()
+            store.replyMemory.signalMemoryPressure()
             out.replaceReply(from: start, withError: RedisError.outOfRoom)
             return false
         }
@@ -43,7 +43,7 @@ extension Call {
     @unsafe func ensureRoomToCopy(_ ranks: Range<Int>, of members: Members) -> Bool {
         guard ranks.count > 1, members.bytes > store.limits.valueBytesMax else { return true }
         var bytes = 0
-        unsafe members.each(ranks) { bytes += $0.name.count }
+        unsafe members.forEach(ranks) { bytes += $0.name.count }
         return ensureRoomToCopy(bytes)
     }
 }
@@ -68,7 +68,7 @@ extension CommandScratch {
         }
         let name = unsafe SharedTexts.Name(
             form: .bulk, table: record.table,
-            hash: store.keyspace.hashing.hash(record.table, record.key.bytes),
+            hash: store.keyspace.hasher.hash(record.table, record.key.bytes),
             stamp: record.stamp.rawValue)
         var value = store.replyMemory.texts.find(name)
         if value == nil {

@@ -22,9 +22,9 @@ extension Call {
                 if let status = refusal(ofReplacing: place) { return refuse(status) }
             }
             if context.step == .allow { return out.writeOK() }
-            var bytes = Store.journalBytes(changes: (words.count - 1) / Int(facts.keyStep))
+            var bytes = Store.journalBytesMax(changes: (words.count - 1) / Int(facts.keyStep))
             for place in 1..<words.count { bytes += words[place].count }
-            guard store.keepJournalRoom(bytes, for: context.transaction) else {
+            guard store.reserveJournalSpace(bytes, for: context.transaction) else {
                 return refuse(.unwritable)
             }
             out.writeOK()
@@ -39,7 +39,8 @@ extension Call {
                     return out.writeError(RedisError.noPermission)
                 }
                 guard
-                    store.keepJournalRoom(Store.journalBytes(changes: 1), for: context.transaction)
+                    store.reserveJournalSpace(
+                        Store.journalBytesMax(changes: 1), for: context.transaction)
                 else {
                     return refuse(.unwritable)
                 }
@@ -75,7 +76,7 @@ extension Call {
                 return out.remove(from: replyStart, to: before)
             case .missing: out.writeNull()
             case .record(let record):
-                bytes += unsafe record.written.count
+                bytes += unsafe record.usedValue.count
                 guard ensureRoomToCopy(bytes) else { return }
                 unsafe writeBlock(record)
             }
@@ -83,7 +84,7 @@ extension Call {
     }
 
     private func writeBlock(_ record: Record) {
-        let count = unsafe RecordBlock.headBytes + record.written.count
+        let count = unsafe RecordBlock.headBytes + record.usedValue.count
         out.beginBulk(count)
         if let room = unsafe out.appendUninitialized(count) {
             unsafe RecordBlock.write(record, to: room)
@@ -99,15 +100,15 @@ extension Store {
     public mutating func stamp(_ key: RawSpan, _ table: TableNumber, for caller: Caller)
         -> UInt64?
     {
-        let access = reading(table, caller)
-        guard unsafe access.admits(key) else { return nil }
+        let access = readAccess(to: table, for: caller)
+        guard unsafe access.mayDiscover(key) else { return nil }
         guard
-            let trace = unsafe keyspace.trace(
-                of: Key(table, key.unsafeBuffer, keyspace.hashing), at: wallMs)
+            let trace = unsafe keyspace.keyState(
+                of: Key(table, key.unsafeBuffer, hasher: keyspace.hasher), at: wallMs)
         else { return 0 }
-        if unsafe access.covers(key, of: trace.owner) { return trace.number }
+        if unsafe access.permits(key, ownedBy: trace.owner) { return trace.revision }
         // For a client that could not read a deleted record, the record never existed.
-        return trace.isThere ? nil : 0
+        return trace.exists ? nil : 0
     }
 }
 
@@ -120,7 +121,7 @@ public enum RecordBlock {
         unsafe room.storeBytes(of: record.contentType, toByteOffset: 1, as: UInt16.self)
         unsafe room.storeBytes(of: record.expiresAt, toByteOffset: 3, as: Int64.self)
         unsafe UnsafeMutableRawBufferPointer(rebasing: room[headBytes...])
-            .copyMemory(from: record.written)
+            .copyMemory(from: record.usedValue)
     }
 
     public static func read(_ block: UnsafeRawBufferPointer) -> (Value, expiresAt: Int64) {

@@ -14,7 +14,7 @@ extension Call {
             guard let value = unsafe store.redisValue(of: record) else {
                 return out.writeError(Self.missingPage)
             }
-            let payload = RDBPayload.make(value, dialect: store.durability.dumpDialect)
+            let payload = RDBPayload.encode(value, dialect: store.durability.dumpDialect)
             out.writeBulk(payload)
         }
     }
@@ -63,7 +63,7 @@ extension Call {
                 ? 128 << 10 : 8 * store.limits.valueBytesMax)
         let read: RDBValue
         do throws(RDBPayload.Refusal) {
-            read = try RDBPayload.read(words[3], limits)
+            read = try RDBPayload.decode(words[3], limits: limits)
         } catch {
             return error == .footer
                 ? out.writeError("ERR DUMP payload version or checksum are wrong")
@@ -71,7 +71,7 @@ extension Call {
         }
         let expiry: Expiry = ttl == 0 ? .never : .at(endMs)
         if case .stream(let stream) = read { return restore(stream, expiry) }
-        guard let (kind, bytes) = DumpImport.value(of: read) else { return }
+        guard let (kind, bytes) = DumpImport.encodedValue(of: read) else { return }
         if put(words[1], kind, bytes.bytes, expiry: expiry, event: .restore) { out.writeOK() }
     }
 
@@ -80,16 +80,17 @@ extension Call {
         var creation = logWrite(at: 1, creates: true)
         creation.expiry = expiry
         if isThere(words[1]),
-            let status = unsafe store.refusal(ofRestoring: stream, creation, by: context.caller)
+            let status = unsafe store.refusal(
+                ofRestoring: stream, write: creation, by: context.caller)
         {
             return refuse(status)
         }
-        let hasBegun = store.beginLogWrites()
-        defer { store.endLogWrites(hasBegun) }
+        let hasBegun = store.beginLogTransaction()
+        defer { store.endLogTransaction(hasBegun: hasBegun) }
         let deletion = unsafe command(.delete, words[1])
         guard unsafe write(deletion, event: nil) else { return }
         if case .at(let endMs) = expiry, endMs <= store.wallMs { return out.writeOK() }
-        let status = unsafe store.restore(stream, creation)
+        let status = unsafe store.restoreStream(stream, write: creation)
         if status == .done {
             note(.restore, words[1])
             out.writeOK()

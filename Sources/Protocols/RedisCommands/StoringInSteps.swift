@@ -27,7 +27,8 @@ extension Call {
     /// Whether the journal and the quota have room for all parts. Without this check, only a part
     /// of the value would be written.
     private func canBegin(_ bytes: Int, _ caller: Caller) -> Bool {
-        guard store.fitsQuota(keys: 0, bytes: bytes + Quota.recordOverheadBytes, caller) else {
+        guard store.fitsQuota(keys: 0, bytes: bytes + Quota.recordOverheadBytes, caller: caller)
+        else {
             refuse(.overQuota)
             return false
         }
@@ -35,9 +36,9 @@ extension Call {
         let asked = min(bytes + bytes / 4, 32 << 20)
         // Other clients may fill the journal between two parts, so reserve room for the final
         // delete now.
-        if store.hasJournalRoom(changes: 2, valueBytes: asked),
-            store.keepJournalRoom(
-                Store.journalBytes(changes: 1), for: store.journalRange.transaction)
+        if store.hasJournalCapacity(changes: 2, valueBytes: asked),
+            store.reserveJournalSpace(
+                Store.journalBytesMax(changes: 1), for: store.journalRange.transaction)
         {
             return true
         }
@@ -50,7 +51,7 @@ extension Call {
     private func canReplace(_ key: RawSpan, bytes: Int) -> Bool {
         guard !store.limits.evicts, isThere(key) else { return true }
         let freed = unsafe stored(key)?.valueCount ?? 0
-        let kept = store.keyspace.bytesKept(from: context.caller)
+        let kept = store.keyspace.bytesWithheld(from: context.caller)
         if store.keyspace.freeBytes - kept >= 2 * bytes - freed { return true }
         refuse(.outOfMemory)
         return false
@@ -69,8 +70,8 @@ extension Call {
     /// permission when the command began.
     func deleteAfterParts(_ key: RawSpan) {
         var deletion = unsafe command(.delete, key)
-        deletion.reach = .all
-        let reply = unsafe store.changeInReservedRoom(deletion)
+        deletion.writableOwners = .all
+        let reply = unsafe store.executeInReservedSpace(deletion)
         if reply.status == .deleted { store.revealedWrite = reply.position }
     }
 
@@ -90,10 +91,11 @@ extension Call {
             walk.isChanging = true
             walk.steps = max(1, min(walk.steps, MemberBuffer.flatCountMax))
             var first = MemberBuffer()
-            first.begin(members.kind, seed: Randomness.uint64())
+            first.reset(to: members.kind, seed: Randomness.uint64())
             let isLast = unsafe walk.next(all, of: members) { member in
                 switch members.kind {
-                case .hash: first.put(member.name, value: member.value, endMs: member.endMs)
+                case .hash:
+                    first.put(member.name, value: member.value, expiresAtMs: member.expiresAtMs)
                 case .sortedSet: first.put(member.name, score: member.score)
                 default: first.put(member.name)
                 }
@@ -107,15 +109,15 @@ extension Call {
         unsafe walk.limitSteps(all, of: members, toBytes: Self.partBytes)
         let (part, isLast) = walk.next(all)
         var bytes = 0
-        unsafe members.each(part) { member in
+        unsafe members.forEach(part) { member in
             let value = members.kind == .hash ? member.value.count : 0
             bytes += MemberEdits.bytesMax(name: member.name.count, value: value)
         }
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
-        unsafe members.each(part) { member in
+        unsafe members.forEach(part) { member in
             switch members.kind {
-            case .hash: edits.put(member.name, member.value, endMs: member.endMs)
-            case .sortedSet: edits.put(member.name, member.score)
+            case .hash: edits.put(member.name, value: member.value, expiresAtMs: member.expiresAtMs)
+            case .sortedSet: edits.put(member.name, score: member.score)
             default: edits.put(member.name)
             }
         }
@@ -131,7 +133,7 @@ extension Call {
 
     /// Writes the next elements of a list under another key.
     @unsafe func storeNext(
-        _ walk: inout MembersWalk, _ list: ListForm, as key: RawSpan,
+        _ walk: inout MembersWalk, _ list: ListEncoding, as key: RawSpan,
         _ expiry: Expiry, _ event: KeyEvent
     ) -> Storing {
         if !walk.isChanging {
@@ -141,13 +143,13 @@ extension Call {
         }
         let from = walk.cursor
         var isLast = false
-        while !isLast, walk.cursor.place - from.place < Self.partBytes {
-            isLast = unsafe list.move(&walk.cursor, to: list.count, steps: 256)
+        while !isLast, walk.cursor.offset - from.offset < Self.partBytes {
+            isLast = unsafe list.moveCursor(&walk.cursor, to: list.count, steps: 256)
         }
-        let places = from.place..<walk.cursor.place
+        let places = from.offset..<walk.cursor.offset
         let count = walk.cursor.index - from.index
-        let headBytes = walk.isChanging ? 0 : ListForm.headBytes
-        let room = unsafe scratch.value.take(headBytes + places.count)
+        let headBytes = walk.isChanging ? 0 : ListEncoding.headBytes
+        let room = unsafe scratch.value.reserve(headBytes + places.count)
         unsafe list.copy(
             places, to: UnsafeMutableRawBufferPointer(rebasing: room[headBytes...]))
         let bytes = UnsafeRawBufferPointer(room)
@@ -155,15 +157,15 @@ extension Call {
         if walk.isChanging {
             guard canContinue(key) else { return .refused }
             let change = unsafe ListSplice(
-                place: places.lowerBound, removed: 0, inserted: bytes, countChange: count)
+                offset: places.lowerBound, removed: 0, inserted: bytes, countChange: count)
             var command = unsafe command(.splice, key)
             command.splice = change
-            command.isSequel = true
+            command.isContinuation = true
             isWritten = unsafe write(command, event: isLast ? event : nil)
             if !isWritten { deleteAfterParts(key) }
         } else {
             walk.isChanging = true
-            unsafe ListForm.writeHead(
+            unsafe ListEncoding.writeHead(
                 count: count, front: headBytes, used: places.count,
                 to: room.baseAddress.unsafelyUnwrapped)
             isWritten = unsafe put(

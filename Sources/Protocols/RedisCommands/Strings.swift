@@ -296,11 +296,11 @@ extension Call {
             var command = unsafe command(.splice, key)
             unsafe command.value.kind = .bytes
             command.splice = unsafe ListSplice(
-                place: removed.lowerBound, removed: removed.count, inserted: added.unsafeBuffer,
+                offset: removed.lowerBound, removed: removed.count, inserted: added.unsafeBuffer,
                 countChange: 0)
             isStored = unsafe write(command, event: event)
         } else {
-            let room = unsafe scratch.value.take(count)
+            let room = unsafe scratch.value.reserve(count)
             var writer = unsafe ByteWriter(over: room)
             writer.write(old.extracting(..<removed.lowerBound))
             writer.write(added)

@@ -111,7 +111,7 @@ enum CommandMail {
         let isInline = packed <= ReplyMemory.inlineBytesMax
         var memory: Unmanaged<OwnedBytes>? = nil
         if !isInline {
-            shard.clientMemory.hold(packed, for: Tenant(context.caller))
+            shard.clientMemory.forceAcquire(packed, for: Tenant(context.caller))
             unsafe memory = .passRetained(OwnedBytes(packing: words))
         }
         let head = unsafe Message.Command(
@@ -137,7 +137,7 @@ enum CommandMail {
         _ message: MessageView, from sender: Int, isFollower: Bool = false, on shard: inout Shard
     ) {
         var head = message.head(as: Message.Command.self)
-        shard.replyMemory.payer = Tenant(head.context.caller)
+        shard.replyMemory.tenant = Tenant(head.context.caller)
         let packed =
             unsafe head.memory.map { unsafe UnsafeRawPointer($0.takeUnretainedValue().start) }
             ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
@@ -174,7 +174,7 @@ enum CommandMail {
         {
             return
         }
-        if shard.store.agreesOnLogs,
+        if shard.store.usesConsensusForLogs,
             StrongStreams.mustDivert(head.facts, words, head.context, on: &shard)
         {
             if let why = StrongStreams.refusalToDivert(head.facts, words, head.context, on: &shard)
@@ -215,7 +215,7 @@ enum CommandMail {
         shard.store.journalRange = JournalRange(transaction: head.context.transaction)
         // An earlier step has reserved journal space for this one. Release it, so that this step
         // can use it.
-        if head.context.ownsLocks { shard.store.releaseJournalRoom(for: head.context.transaction) }
+        if head.context.ownsLocks { shard.store.releaseJournalSpace(for: head.context.transaction) }
         shard[.redis].scratch.mayWait =
             head.facts.flags.contains(.blocking) && !head.context.ownsLocks && head.ticket != 0
         unsafe Execution.execute(
@@ -229,7 +229,7 @@ enum CommandMail {
             return freeWords(head, on: &shard)
         }
         let last = shard.store.journalRange.last
-        shard.store.noteUncommitted(shard.store.journalRange)
+        shard.store.markUncommitted(shard.store.journalRange)
         shard.store.journalRange = range
         let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
         if head.ticket != 0 {
@@ -252,7 +252,7 @@ enum CommandMail {
         guard let memory = unsafe head.memory else { return }
         shard.turn.isClockDue = true
         unsafe memory.release()
-        shard.clientMemory.give(Int(head.packedBytes), from: Tenant(head.context.caller))
+        shard.clientMemory.release(Int(head.packedBytes), from: Tenant(head.context.caller))
     }
 
     /// Refuses a command that would have to wait for a lock, or to take one.
@@ -271,7 +271,9 @@ enum CommandMail {
         _ bytes: RawSpan, _ parts: [LongText.Part] = [], telling position: CommitPosition,
         last: CommitPosition = 0, to target: Int, ticket: UInt64, on shard: inout Shard
     ) {
-        if shard.store.commitPoint.waitsForDisk, shard.store.commitPoint.mustDelay(position) {
+        if shard.store.commitPoint.waitsForDisk,
+            shard.store.commitPoint.mustDelayReply(revealing: position)
+        {
             return delayReply(
                 bytes, parts, telling: position, last: last, to: target, ticket: ticket, on: &shard)
         }
@@ -376,7 +378,7 @@ enum CommandMail {
         }
         let all = LongText(Array(bytes), parts).flattened(
             heldBy: transaction.heldReplies, isNeeded: last > 0)
-        if all == nil { shard.replyMemory.callForRoom() }
+        if all == nil { shard.replyMemory.signalMemoryPressure() }
         Coordinator.transactionReplied(
             transaction, slot, all ?? RESPTransaction.outOfRoom, on: &shard)
     }

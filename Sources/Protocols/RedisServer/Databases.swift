@@ -20,7 +20,7 @@ enum Databases {
         selectedBy word: RawSpan, _ context: RESPContext, mayCreate: Bool = true,
         on shard: inout Shard
     ) -> Selection {
-        guard RESPDatabases.isName(word) else {
+        guard RESPDatabases.isTableName(word) else {
             guard let number = RESPNumber.parseInteger(word) else {
                 return .refused(RedisError.notInteger)
             }
@@ -40,7 +40,8 @@ enum Databases {
         guard shard.store.space(of: context.table) == .shared else {
             return .refused("ERR the space of an API key has only the databases 0 to 15")
         }
-        guard let table = shard.store.table(word, for: context.caller, writes: mayCreate) else {
+        guard let table = shard.store.resolveTable(word, for: context.caller, writes: mayCreate)
+        else {
             return .refused("NOPERM there is no such table, and this user may not create another")
         }
         shard[.redis].shared.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)

@@ -250,7 +250,8 @@ enum Dispatch {
             let bytes = (1..<words.count).reduce(0) { $0 + words[$1].count }
             let keys = words.count / 2
             let overheadBytes = keys * Quota.recordOverheadBytes
-            return shard.store.fitsQuota(keys: keys, bytes: bytes + overheadBytes, context.caller)
+            return shard.store.fitsQuota(
+                keys: keys, bytes: bytes + overheadBytes, caller: context.caller)
                 ? nil : RedisError.overQuota
         case .publish where words[1].equals(ServerCommands.topologyChannel):
             // Clients trust this channel: they send their passwords to the members that its

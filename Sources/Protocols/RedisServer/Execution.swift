@@ -161,8 +161,8 @@ enum Execution {
     ) -> Bool {
         shard.turn.isClockDue = true
         guard context.caller.isOrdinaryUser else { return false }
-        if !context.ownsLocks, facts.mayJournalMuch, shard.store.isHeldBack(context.caller) {
-            out.writeError(Store.heldBack)
+        if !context.ownsLocks, facts.mayJournalMuch, shard.store.isThrottled(context.caller) {
+            out.writeError(Store.throttledError)
             return true
         }
         guard facts.flags.contains(.costly), !facts.isSliced, !context.isWeighed,

@@ -166,7 +166,7 @@ enum LongCommands {
         } else {
             let lockSet = CommandLocks.lockSet(head.facts, words, head.context, on: &shard)
             if !lockSet.isEmpty {
-                lock = shard.store.nextTransaction()
+                lock = shard.store.nextTransactionID()
                 shard.transactions.locks.lock(lockSet, for: lock)
             }
         }
@@ -251,7 +251,7 @@ enum LongCommands {
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
     private static func continueCommand(_ long: LongCommand, on shard: inout Shard) -> Bool {
-        shard.replyMemory.payer = long.payer
+        shard.replyMemory.tenant = long.payer
         let head = long.head
         let start = Clock.cycleCount()
         defer { shard.charge(head.context.caller, since: start, for: head.facts.command) }
@@ -267,7 +267,7 @@ enum LongCommands {
         let step = runStep(long, on: &shard)
         long.out.countMax = 0
         let isDone = step.isDone || long.out.isFull
-        shard.store.noteUncommitted(shard.store.journalRange)
+        shard.store.markUncommitted(shard.store.journalRange)
         long.last = max(long.last, shard.store.journalRange.last)
         // The reply may resume a transaction, whose next command must not overtake these events.
         shard.announceChanges()
@@ -312,8 +312,8 @@ enum LongCommands {
             long.work = givesUp ? .refused(overtaken) : .members(MembersWalk())
         }
         if long.mustBeginWriting, long.isReadyToWrite {
-            if shard.store.isHeldBack(head.context.caller) {
-                long.work = .refused(Store.heldBack)
+            if shard.store.isThrottled(head.context.caller) {
+                long.work = .refused(Store.throttledError)
             } else {
                 // The write may have to wait for a snapshot to end.
                 guard TransactionJournal.beginWriting(long.lock, on: &shard) else { return false }
@@ -389,8 +389,8 @@ enum LongCommands {
         var hashes = Set<UInt64>()
         long.presentKeys = head.facts.keyIndices(in: words).filter { place in
             let key = unsafe Key(
-                head.context.table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
-            return unsafe shard.store.keyspace.trace(of: key, at: shard.turn.wallMs)?.isThere
+                head.context.table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
+            return unsafe shard.store.keyspace.keyState(of: key, at: shard.turn.wallMs)?.exists
                 == true
                 && hashes.insert(key.hash).inserted
         }
@@ -404,9 +404,10 @@ enum LongCommands {
         let words = long.words
         var changes: UInt64 = 1
         for place in long.presentKeys {
-            let key = unsafe Key(table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
+            let key = unsafe Key(
+                table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
             let number =
-                unsafe shard.store.keyspace.trace(of: key, at: shard.turn.wallMs)?.number ?? 0
+                unsafe shard.store.keyspace.keyState(of: key, at: shard.turn.wallMs)?.revision ?? 0
             changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
         }
         return changes
@@ -420,8 +421,8 @@ enum LongCommands {
         let held = long.held ?? shard.memory(for: long.head.context.caller)
         long.held = held
         shard.replyMemory.dropUnusedTexts(for: more)
-        if held.grow(by: more) { return true }
-        shard.replyMemory.callForRoom()
+        if held.tryGrow(by: more) { return true }
+        shard.replyMemory.signalMemoryPressure()
         long.out.removeAll()
         long.out.writeError(RedisError.outOfRoom)
         return false
@@ -435,7 +436,7 @@ enum LongCommands {
         // commands may wait.
         let head = shard[.redis].longCommands[place].head
         if unsafe head.memory != nil {
-            shard.clientMemory.give(Int(head.packedBytes), from: Tenant(head.context.caller))
+            shard.clientMemory.release(Int(head.packedBytes), from: Tenant(head.context.caller))
         }
         // This is the last reference, so the memory is free before the waiting requests run.
         shard[.redis].longCommands.remove(at: place)

@@ -75,7 +75,7 @@ enum LongReplies {
             inserts = unsafe taken.1
             from = first
         } else {
-            let isHeld = shard.replyMemory.reserve(count)
+            let isHeld = shard.replyMemory.tryAcquire(count)
             guard isHeld || isNeeded else { return false }
             let bytes = unsafe UnsafeRawBufferPointer(rebasing: out.written[first...])
             text = SharedBytes(count, countedIn: shard.clientMemory, isCounted: isHeld) {
@@ -116,7 +116,7 @@ enum LongReplies {
             return
         }
         let isTooLong = out.isFull && out.isTooLong
-        if !isTooLong { shard.replyMemory.callForRoom() }
+        if !isTooLong { shard.replyMemory.signalMemoryPressure() }
         out.dropReply(from: start)
         let mayHaveWritten = facts.flags.contains(.write) || facts.command.mayWriteByScript
         if mayHaveWritten { return out.writeError(replyDropped) }
@@ -144,7 +144,7 @@ extension LongText {
             size += one.part.range.count * (one.part.bytes.form == .elements ? 3 : 1)
         }
         // Counts three copies, because a reply is split, joined and sent.
-        guard held.grow(by: 3 * size, isNeeded: isNeeded) else { return nil }
+        guard held.tryGrow(by: 3 * size, isNeeded: isNeeded) else { return nil }
         var all: [UInt8] = []
         all.reserveCapacity(size)
         var from = 0
@@ -155,7 +155,7 @@ extension LongText {
                 unsafe all.append(contentsOf: one.part.raw)
                 continue
             }
-            let list = unsafe ListForm(elements: one.part.bytes.bytes)
+            let list = unsafe ListEncoding(elements: one.part.bytes.bytes)
             var place = one.part.range.lowerBound
             while place < one.part.range.upperBound {
                 let (bytes, next) = unsafe list.element(at: place)

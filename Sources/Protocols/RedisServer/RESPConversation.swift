@@ -61,7 +61,7 @@ enum RESPConversation: CommandServer {
             let (key, _) = RESPLookahead.peekFirstArgument(bytes, at: 0)
         else { return nil }
         let table = shard[.sessions][session].context.table
-        return shard.store.keyspace.hashing.hash(table, bytes.extracting(key))
+        return shard.store.keyspace.hasher.hash(table, bytes.extracting(key))
     }
 
     static func session(of connection: Connection, on shard: inout Shard) -> CommandSession? {

@@ -123,7 +123,7 @@ struct RESPSession: ~Copyable {
             credential: Credential(caller: context.caller, login: apiKey),
             subscriptionCount: subscriptionCount, bodyBytes: arriving?.capacity ?? 0,
             waitsToPublish: isPaused && publishWaitsSinceMs != nil,
-            payers: (subscriptionMemory?.payer, watchedBytes?.payer))
+            payers: (subscriptionMemory?.tenant, watchedBytes?.tenant))
     }
 
     private mutating func updateIsUnusual() {
@@ -186,7 +186,7 @@ struct CommandQueue {
     ) -> Bool {
         let size = command.packedBytes + MemoryLayout<Entry>.stride
         // Reserves twice the size, because the array grows by doubling.
-        if let held, !held.grow(by: 2 * size) { return false }
+        if let held, !held.tryGrow(by: 2 * size) { return false }
         if !words.isEmpty, 8 * words.count + command.packedBytes > Self.blockBytesMax {
             fullBlocks.append(words)
             words = []
@@ -210,7 +210,7 @@ struct CommandQueue {
     @unsafe mutating func adopt(
         _ facts: CommandMetadata, _ context: RESPContext, _ command: ArrivingCommand
     ) -> Bool {
-        if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
+        if let held, !held.tryGrow(by: Self.bytes(adopting: command)) { return false }
         unsafe bytes += command.words.packedBytes
         if facts.flags.contains(.costly) { isCostly = true }
         if facts.command.runsScript { runsScripts = true }

@@ -89,7 +89,7 @@ import Wire
         out = RESPWriter(capacity: 16 * 1024, countedIn: shard.clientMemory)
         nextID = UInt64(shard.number) + 1
         channels = Channels(
-            hashing: shard.store.keyspace.hashing, namesOfNode: shared.value.subscribedNames)
+            hashing: shard.store.keyspace.hasher, namesOfNode: shared.value.subscribedNames)
         unsafe scratchMemory.initialize(
             to: CommandScratch(lookup: lookup, tunables: shared.value.tunables))
     }

@@ -63,7 +63,7 @@ enum Sessions {
         let isServed = shard[.sessions][session].isServed
         let fd = shard.transport.fd(of: connection)
         shard.setPayer(Tenant(caller, network: PeerAddress.of(fd).network), of: connection)
-        shard.replyMemory.payer = shard.payer(of: connection)
+        shard.replyMemory.tenant = shard.payer(of: connection)
         let id = shard[.sessions][session].id
         let place = ClientPlace(
             shard: shard.number, connection: connection.number, user: caller.principal)
@@ -168,13 +168,13 @@ enum Sessions {
         var count = 0
         while count < prefetchedMax, let (key, end) = RESPLookahead.peekKey(bytes, at: at) {
             let name = bytes.extracting(key)
-            let hash = shard.store.keyspace.hashing.hash(table, name)
-            shard.store.keyspace.prepare(hash)
+            let hash = shard.store.keyspace.hasher.hash(table, name)
+            shard.store.keyspace.prefetchBucket(hash)
             hashes[count] = hash
             at = end
             count &+= 1
         }
-        for place in 0..<count { shard.store.keyspace.fetch(hashes[place]) }
+        for place in 0..<count { shard.store.keyspace.prefetchRecord(hashes[place]) }
     }
 
     /// Whether the pipeline's next command may be processed in this pass.
@@ -386,7 +386,9 @@ enum Sessions {
                 &state.pointee.out, from: 0, isNeeded: true, on: &shard)
         }
         let revealed = shard.store.revealedWrite
-        if shard.store.commitPoint.waitsForDisk, shard.store.commitPoint.mustDelay(revealed) {
+        if shard.store.commitPoint.waitsForDisk,
+            shard.store.commitPoint.mustDelayReply(revealing: revealed)
+        {
             guard let slot = shard.reserveSlot(orDisconnect: connection) else {
                 shard.store.revealedWrite = 0
                 return shard[.redis].out.removeAll()

@@ -194,7 +194,7 @@ enum StrongCommands {
         guard names.count <= strongKeysMax else { return refuseCommand(.tooLarge, on: &shard) }
         let slots = names.map { name in
             let offset = shard.store.tables[name.table].slotOffset
-            return Slot.of(name.key.bytes, offset: offset)
+            return Slot.forKey(name.key.bytes, offset: offset)
         }
         let isOfLogs = shard.store.hasStrongLogs(context.table)
         guard slots.allSatisfy({ $0 == slots[0] }) else {
@@ -211,7 +211,7 @@ enum StrongCommands {
             request.role = .logWrite
             connection.flags.insert(.writesStrongLog)
         }
-        let target = Slot.shard(ofGroup: Slot.group(slots.first ?? 0), shards: shard.shardCount)
+        let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
         // A diverted command has this tenant too, so the two keep their order.
         let payer = isOfLogs ? Tenant(context.caller) : shard.payer(of: connection)
         shard.propose(request, bytes: queue.bytes, for: payer, on: target)
@@ -227,7 +227,7 @@ enum StrongCommands {
             names, writes: queue.entries.contains { writes($0.facts) },
             growthBytes: queue.entries.contains {
                 $0.facts.flags.contains(.denyoom) && !$0.facts.command.runsScript
-            } ? queue.bytes + shard.store.keyspace.bytesKept(from: context.caller) : 0,
+            } ? queue.bytes + shard.store.keyspace.bytesWithheld(from: context.caller) : 0,
             run: { shard in
                 var messages: [StrongScripts.DraftedMessage] = []
                 let reply = draft(queue, watched, context, &messages, on: &shard)

@@ -43,7 +43,7 @@ enum StrongStreams {
     static func strongLogUse(of queue: CommandQueue, _ watched: [WatchedKey], on shard: inout Shard)
         -> StrongCommands.StrongUse
     {
-        guard shard.store.agreesOnLogs else { return .none }
+        guard shard.store.usesConsensusForLogs else { return .none }
         let uses = queue.entries.enumerated().map { number, entry in
             queue.withWords(number) { strongLogUse(entry.facts, $0, entry.context, on: &shard) }
         }
@@ -137,7 +137,8 @@ enum StrongStreams {
             shard.store.shard(of: words[place], in: context.table) == shard.number,
             runsOnItsKeys(facts, words), !facts.mayBlock(words)
         else { return false }
-        let key = unsafe Key(context.table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
+        let key = unsafe Key(
+            context.table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
         let writes = StrongCommands.writes(facts)
         guard
             unsafe shard.mustDivert(key, writes: writes)
@@ -160,7 +161,8 @@ enum StrongStreams {
             strongLogUse(facts, words, context, on: &shard) == .none,
             let place = facts.keyIndices(in: words).first
         else { return nil }
-        let key = unsafe Key(context.table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
+        let key = unsafe Key(
+            context.table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
         return unsafe shard.store.holdsStrongLog(key)
             ? nil : "TRYAGAIN The key's stream is being replaced"
     }

@@ -97,7 +97,7 @@ public struct Node {
         }
         // Also without an app: the table may hold private events from an earlier start, and nobody
         // may put false members into it for a later one.
-        registry.addChannels(named: ChannelKey.table)
+        registry.addChannelsTable(named: ChannelKey.table)
         let owners = OwnerNumbers.make()
         let usage = UsageCounters(shards: shardCount)
         let accounts = try setup.accounts(isLocalMode: settings.isLocalMode)
@@ -110,12 +110,12 @@ public struct Node {
             return try DatabaseThread(mirror, usage: usage)
         }
         let durability = try Durability.make(
-            setup.disk, in: setup.path, configuration, wakers: wakers)
+            setup.disk, in: setup.path, configuration: configuration, wakers: wakers)
         let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
         unsafe state.unsafeValue.hooks = HookExchange(configuration, accounts.shared, exchange, log)
         unsafe state.unsafeValue.problemCheck = ProblemCheck(state, durability, exchange)
         unsafe state.unsafeValue.features = features
-        durability.lastBackup.expectNext()
+        durability.lastBackup.loadLastBackupTime()
 
         self.setup = setup
         self.database = database
@@ -180,9 +180,9 @@ public struct Node {
             feature.didLoad(loaded.found, memory: state.value.clientMemory)
         }
         state.value.loaded.withLock { $0 = loaded.shards }
-        try parts.durability.handOver(
+        try parts.durability.publishLoadedFiles(
             loaded, startedS: setup.facts.startedMs / 1000,
-            wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log)
+            wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log: log)
         try database?.start()
         state.value.wakeAll()
     }
@@ -261,7 +261,7 @@ public struct Node {
         exchange.stop(withinMs: ClusterBootstrap.stopMs)
         state.value.hooks.stop()
         database?.stop()
-        parts.durability.snapshotter?.close()
+        parts.durability.snapshotter?.closeJournals()
         state.value.backendAddresses.saveIfChanged(log)
         log.info("stopped", ("addr", bound))
         return exchange.isRemoved.load(ordering: .sequentiallyConsistent) ? 1 : 0

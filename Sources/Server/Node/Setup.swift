@@ -65,8 +65,8 @@ struct Setup {
         _ = configuration.applyClusterRules(bootstrap.savedRules, of: [.eviction])
         self.configuration = configuration
         var keyspace = try Self.keyspaceSettings(
-            configuration, shardCount: shardCount, seed: KeyspaceSeed.open(path))
-        if let cluster { keyspace.share(as: cluster.origin) }
+            configuration, shardCount: shardCount, seed: KeyspaceSeed.loadOrCreate(in: path))
+        if let cluster { keyspace.enableClusterMode(origin: cluster.origin) }
         if keyspace.memoryBytesMax > 0 {
             // A cluster keeps more: a member that missed a dropped deletion brings its key back.
             keyspace.tombstoneBytesMax = keyspace.memoryBytesMax / (cluster == nil ? 16 : 4)
@@ -78,7 +78,7 @@ struct Setup {
             configuration.testScarcity
             ? .scarce(shardCount: shardCount, valueBytesMax: configuration.valueBytesMax)
             : .standard
-        let affordableBytes = ClientMemory.bytes(
+        let affordableBytes = ClientMemory.defaultBytesMax(
             available: ShardMemory.bytesLeft(shards: shardCount), records: recordBytes,
             valueBytesMax: configuration.valueBytesMax)
         let defaultBytes = min(affordableBytes, capacities.clientBytes)
@@ -177,7 +177,7 @@ struct Setup {
     ) throws(SystemError) -> Keyspace.Settings {
         var settings = Keyspace.Settings(seed: seed)
         settings.eviction = configuration.eviction == .lru ? .lru : .none
-        settings.ownTables = ReservedTable.count
+        settings.internalTables = ReservedTable.count
         if configuration.quotaKeys != nil || configuration.quotaBytes != nil {
             settings.quota = Quota(
                 Quota.Amount(

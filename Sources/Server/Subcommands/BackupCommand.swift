@@ -15,23 +15,24 @@ public enum BackupCommand {
         if request.destination == "-", isatty(1) == 1 {
             throw LoadFailure("backup: stdout is a terminal; give a file or a pipe")
         }
-        if request.destination != "-" { try requireOutsideNodes(request.destination) }
+        if request.destination != "-" { try requireOutsideDataDirectories(request.destination) }
         switch request.source {
         case .directory(let path):
-            return Backups.status(lostFiles: try backUp(directory: path, to: request.destination))
+            return Backups.exitStatus(
+                lostFiles: try backUp(directory: path, to: request.destination))
         case .node(let url):
             let node = NodeClient(url, silenceMsMax: snapshotMsMax)
             let token = try Backups.adminToken(request, node)
             let reply = try node.ask("GET", "/admin/backup", token: token)
-            try save(to: request.destination) { try reply.read($0) }
+            try verifyAndSave(to: request.destination) { try reply.read($0) }
             let lost = reply.head.first { $0.lowercased().hasPrefix("lost-files:") }
-            return Backups.status(
+            return Backups.exitStatus(
                 lostFiles: lost.flatMap { Int(String($0.filter(\.isNumber))) } ?? 0)
         }
     }
 
     /// A backup there could replace a file of the node, and would be lost with the directory.
-    private static func requireOutsideNodes(_ destination: String) throws {
+    private static func requireOutsideDataDirectories(_ destination: String) throws {
         // Creating the file reports a folder that is missing.
         guard let real = unsafe realpath(AtomicFile.folder(of: destination), nil) else { return }
         defer { unsafe free(real) }
@@ -54,7 +55,7 @@ public enum BackupCommand {
     {
         guard unsafe access("\(path)/\(FileNames.manifest)", F_OK) == 0 else {
             if errno == ENOENT, path.contains(":"), !path.contains("/") {
-                // The word is not repeated, because it may hold a password.
+                // The argument is not repeated, because it may hold a password.
                 throw LoadFailure(
                     "backup: a node's address needs http:// or https://, as in http://127.0.0.1:6660"
                 )
@@ -62,7 +63,7 @@ public enum BackupCommand {
             let hint = "give the directory of a stopped node, or a URL with http:// or https://"
             throw SystemError("open \(path)/\(FileNames.manifest)", errno, hint: hint)
         }
-        let directory = try Backups.lock(
+        let directory = try Backups.lockDirectory(
             path, whenTaken: "a node is running there: give its URL, and --dir")
         let disk = directory.disk
         let member = try ClusterFile.read(path)
@@ -77,7 +78,7 @@ public enum BackupCommand {
             )
         }
         if let refusal = member?.refusal, !refusal.isEmpty {
-            complain(
+            printError(
                 "this backup may be out of date, because a node cannot start in \(path): \(refusal)"
             )
         }
@@ -85,36 +86,37 @@ public enum BackupCommand {
         let rules = try RestoredOptions.read(disk, in: path)
         let writer: BackupWriter
         do throws(JournalFailure) {
-            writer = try BackupWriter(disk, options: RestoredOptions.contents(saved ?? rules))
+            writer = try BackupWriter(
+                disk, options: RestoredOptions.fileContents(for: saved ?? rules))
         } catch {
             throw LoadFailure(error, in: path)
         }
         let report = try Salvage(disk).report
         if let damage = report.damage.first { throw LoadFailure(.damage(damage), in: path) }
         var block: ArraySlice<UInt8> = []
-        try save(to: destination) { count in
+        try verifyAndSave(to: destination) { count in
             if block.isEmpty {
-                block = try writer.next()[...]
+                block = try writer.nextBlock()[...]
             }
             defer { block = block.dropFirst(count) }
             return Array(block.prefix(count))
         }
         if saved == nil {
-            complain(
+            printError(
                 "this backup lacks the flags of the node, such as --table-read: give them again after a restore"
             )
         }
-        return try UnpackedBackup.lostFiles(in: path, disk)
+        return try UnpackedBackup.countLostFiles(in: path, disk)
     }
 
-    private static func save(to destination: String, _ input: Backups.Input) throws {
+    private static func verifyAndSave(to destination: String, _ input: Backups.Input) throws {
         let output = try AtomicFile(destination)
         var size = 0
-        try Backups.follow("the backup", input) { bytes, _ in
+        try Backups.readAndVerify("the backup", input: input) { bytes, _ in
             size += bytes.count
             try output.write(bytes)
         }
         try output.commit()
-        complain("backed up \(size) bytes to \(destination == "-" ? "stdout" : destination)")
+        printError("backed up \(size) bytes to \(destination == "-" ? "stdout" : destination)")
     }
 }

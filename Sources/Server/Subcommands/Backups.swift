@@ -10,9 +10,9 @@ enum Backups {
     /// The exit status if the backup lacks the bytes of some files.
     private static let lostFilesCode: Int32 = 3
 
-    static func status(lostFiles: Int) -> Int32 {
+    static func exitStatus(lostFiles: Int) -> Int32 {
         guard lostFiles > 0 else { return 0 }
-        complain("the backup lacks the contents of \(lostFiles) files: no live node had them")
+        printError("the backup lacks the contents of \(lostFiles) files: no live node had them")
         return lostFilesCode
     }
 
@@ -23,7 +23,7 @@ enum Backups {
             return try node.logInAsAdmin(password)
         }
         do throws(SystemError) {
-            let token = try TokenCommand.sign(request.token)
+            let token = try TokenCommand.makeSignedToken(request.token)
             return String(decoding: token, as: UTF8.self)
         } catch {
             throw LoadFailure("backup: \(error), or its ADMIN_PASSWORD")
@@ -31,7 +31,7 @@ enum Backups {
     }
 
     /// Locks a directory, and gives it no id.
-    static func lock(_ path: String, whenTaken: String = "a node is running there")
+    static func lockDirectory(_ path: String, whenTaken: String = "a node is running there")
         throws -> DataDirectory
     {
         do throws(SystemError) {
@@ -62,24 +62,24 @@ enum Backups {
     typealias Input = (Int) throws -> [UInt8]
 
     /// Reads and checks a backup, and shows the progress on a terminal.
-    static func follow(
-        _ name: String, _ input: Input, expectsEnd: Bool = false,
+    static func readAndVerify(
+        _ name: String, input: Input, expectsEnd: Bool = false,
         _ body: ([UInt8], BackupReader.Piece?) throws -> Void
     ) throws {
         var reader = BackupReader()
         var bar = ProgressBar()
         defer { bar.end() }
-        func take(_ bytes: [UInt8]) throws -> BackupReader.Piece? {
-            do throws(BackupReader.Fault) { return try reader.take(bytes) } catch {
+        func consume(_ bytes: [UInt8]) throws -> BackupReader.Piece? {
+            do throws(BackupReader.Fault) { return try reader.parseNext(bytes) } catch {
                 throw LoadFailure("\(name) \(error)")
             }
         }
         while reader.wantedBytes > 0 {
             let bytes = try input(reader.wantedBytes)
-            try body(bytes, try take(bytes))
+            try body(bytes, try consume(bytes))
             bar.show(reader.offset, of: reader.totalBytes)
         }
-        if expectsEnd { _ = try take(try input(1)) }
+        if expectsEnd { _ = try consume(try input(1)) }
     }
 }
 
@@ -95,10 +95,10 @@ private struct ProgressBar {
         percent = now
         let bar = String((0..<Self.width).map { $0 < now * Self.width / 100 ? "#" : " " })
         let size = total < 10 << 20 ? "\((total + 1023) >> 10) KiB" : "\(total >> 20) MiB"
-        put("\r[\(bar)] \(now)% of \(size)")
+        writeToStderr("\r[\(bar)] \(now)% of \(size)")
     }
 
-    func end() { if percent != nil { put("\n") } }
+    func end() { if percent != nil { writeToStderr("\n") } }
 
-    private func put(_ text: String) { _ = unsafe write(2, text, text.utf8.count) }
+    private func writeToStderr(_ text: String) { _ = unsafe write(2, text, text.utf8.count) }
 }

@@ -23,13 +23,13 @@ public enum CertCommand {
         let made = try authority.issueCertificate(
             names: names, nowS: nowS, serial: UInt64.random(in: 1...UInt64.max / 2))
         // The key first: a running node reads both when the certificate changes.
-        try put(made.key, "key.pem", in: directory, mode: 0o600)
-        try put(made.certificate, "cert.pem", in: directory, mode: 0o644)
+        try writeFile(made.key, named: "key.pem", in: directory, mode: 0o600)
+        try writeFile(made.certificate, named: "cert.pem", in: directory, mode: 0o644)
         var flags = "--tls-cert \(directory)/cert.pem --tls-key \(directory)/key.pem"
         if request.withP12 {
             let identity = try TLSIdentity.fromPEM(certificates: made.certificate, key: made.key)
-            try put(
-                identity.exportPKCS12(password: p12Password, name: "needletail"), "cert.p12",
+            try writeFile(
+                identity.exportPKCS12(password: p12Password, name: "needletail"), named: "cert.p12",
                 in: directory, mode: 0o600)
             flags = "--tls-p12 \(directory)/cert.p12"
         }
@@ -65,8 +65,8 @@ public enum CertCommand {
         let name = hostName.isEmpty ? "Needletail" : "Needletail on \(hostName)"
         let made = LocalAuthority.make(
             name: name, nowS: nowS, serial: UInt64.random(in: 1...UInt64.max / 2))
-        try put(made.keyPEM, "ca-key.pem", in: directory, mode: 0o600)
-        try put(made.certificatePEM, "ca.pem", in: directory, mode: 0o644)
+        try writeFile(made.keyPEM, named: "ca-key.pem", in: directory, mode: 0o600)
+        try writeFile(made.certificatePEM, named: "ca.pem", in: directory, mode: 0o644)
         return made
     }
 
@@ -78,7 +78,9 @@ public enum CertCommand {
         return text == "localhost" ? "" : text
     }
 
-    private static func put(_ bytes: [UInt8], _ name: String, in directory: String, mode: mode_t)
+    private static func writeFile(
+        _ bytes: [UInt8], named name: String, in directory: String, mode: mode_t
+    )
         throws
     {
         let hint = "give --out a directory that this user may write to"

@@ -12,10 +12,10 @@ public enum CheckCommand {
     /// Prints what was found, and returns the process's exit status: 0 if a node can start in the
     /// directory, or if the repaired copy was written.
     public static func run(_ request: CheckRequest) throws -> Int32 {
-        let fd = try open(request.directory)
+        let fd = try openDirectory(request.directory)
         defer { close(fd) }
         let isRepair = request.repairInto != nil
-        let state = lock(fd, isKept: isRepair)
+        let state = tryLock(fd, isKept: isRepair)
         defer { if case .held(let fd) = state { close(fd) } }
         if state.isTaken {
             guard !isRepair else {
@@ -33,8 +33,8 @@ public enum CheckCommand {
             throw LoadFailure(error, in: request.directory)
         }
         var report = found.report
-        let isClusterFileSound = checkMember(
-            request.directory, disk, &report, isRunning: state.isTaken)
+        let isClusterFileSound = checkClusterFile(
+            in: request.directory, disk: disk, report: &report, isRunning: state.isTaken)
         printReport(report)
         guard found.report.node != nil else {
             print("empty: no node has stored anything in \(request.directory)")
@@ -45,15 +45,15 @@ public enum CheckCommand {
             "\(isSound ? "sound: a node starts" : "damaged: a node does not start") "
                 + "in \(request.directory)")
         guard let target = request.repairInto else { return isSound ? 0 : 1 }
-        try write(found, fd, into: target)
+        try writeRepairedCopy(found, from: fd, into: target)
         print("written: the readable data is in \(target)")
         return 0
     }
 
     /// Reads the file `cluster`, compares the journals with it, and gives a member's damage its own
     /// remedy. Returns false if that file can't be read.
-    private static func checkMember(
-        _ directory: String, _ disk: FileDisk, _ report: inout CheckReport, isRunning: Bool
+    private static func checkClusterFile(
+        in directory: String, disk: FileDisk, report: inout CheckReport, isRunning: Bool
     ) -> Bool {
         let file: ClusterFile?
         do throws(SystemError) {
@@ -66,7 +66,8 @@ public enum CheckCommand {
         if report.isSound, !isRunning {
             do throws(JournalFailure) {
                 let recovery = try Recovery.open(disk)
-                try recovery.require(file.journalEnds, try recovery.examine(disk))
+                try recovery.verifyJournalsReach(
+                    file.journalEnds, verdicts: try recovery.scanAndValidateJournals(disk))
             } catch {
                 guard case .damage(let damage) = error else {
                     print("\(error)")
@@ -82,7 +83,7 @@ public enum CheckCommand {
     private static func printReport(_ report: CheckReport) {
         for damage in report.damage { print("\(damage)") }
         let damaged = Set(report.damage.map(\.file))
-        for cut in report.cuts where !damaged.contains(cut.file) {
+        for cut in report.tornTails where !damaged.contains(cut.file) {
             print("\(cut) at the next start")
         }
         for file in report.leftovers { print("\(file): unused; the next start removes it") }
@@ -94,7 +95,7 @@ public enum CheckCommand {
 
     // MARK: The directories
 
-    private static func open(_ directory: String) throws -> Int32 {
+    private static func openDirectory(_ directory: String) throws -> Int32 {
         let fd = unsafe Glibc.open(directory, O_RDONLY | O_DIRECTORY | O_CLOEXEC)
         guard fd >= 0 else {
             let code = errno
@@ -113,7 +114,7 @@ public enum CheckCommand {
         var isTaken: Bool { if case .taken = self { true } else { false } }
     }
 
-    private static func lock(_ directory: Int32, isKept: Bool) -> Lock {
+    private static func tryLock(_ directory: Int32, isKept: Bool) -> Lock {
         let fd = unsafe openat(directory, "lock", O_RDONLY | O_CLOEXEC)
         // A copy of a directory may lack the lock file. No node runs in such a copy.
         guard fd >= 0 else { return .free }
@@ -123,13 +124,13 @@ public enum CheckCommand {
         return isFree ? .free : .taken
     }
 
-    private static func write(
-        _ found: Salvage, _ source: Int32, into target: String
+    private static func writeRepairedCopy(
+        _ found: Salvage, from source: Int32, into target: String
     ) throws {
         guard unsafe mkdir(target, 0o700) == 0 else {
             throw SystemError("make directory \(target)", errno, hint: "give --repair a new one")
         }
-        let fd = try open(target)
+        let fd = try openDirectory(target)
         defer { close(fd) }
         do throws(DiskFailure) {
             let disk = FileDisk(directory: source)
@@ -144,7 +145,7 @@ public enum CheckCommand {
                 try other.write(file, bytes)
                 try other.sync(file)
             }
-            try found.write(from: disk, into: other)
+            try found.writeRepairedCopy(from: disk, into: other)
         } catch {
             throw LoadFailure(error, in: target)
         }

@@ -10,7 +10,7 @@ import Storage
 /// `needletail import` and `needletail export`: import a Redis dump into a directory, or export one
 /// from it. No node may run in the directory.
 public enum DumpCommand {
-    public static func importDump(_ path: String, _ configuration: Configuration, _ log: Logger)
+    public static func importDump(from path: String, configuration: Configuration, log: Logger)
         throws -> Int32
     {
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
@@ -20,14 +20,14 @@ public enum DumpCommand {
         ).run()
         switch outcome {
         case .whole: return 0
-        case .inPart: return leftOutCode
+        case .partial: return leftOutCode
         case .notNew:
             throw LoadFailure(
                 "\(directory.path) already contains records; import into a new --dir")
         }
     }
 
-    public static func exportDump(_ path: String, _ configuration: Configuration, _ log: Logger)
+    public static func exportDump(to path: String, configuration: Configuration, log: Logger)
         throws -> Int32
     {
         guard unsafe access(configuration.dir, F_OK) == 0 else {
@@ -44,10 +44,11 @@ public enum DumpCommand {
             directory.disk, in: directory.path, keyspace: settings,
             parseSettings: TableSettingsBody.readStored, log: log)
         loading.signals = Signals.block()
-        guard let loader = try loading.readOnly().first else { return 1 }
+        guard let loader = try loading.loadReadOnly().first else { return 1 }
         var tables = Tables(seed: 0)
-        loading.registry.update(&tables)
-        let (written, leftOut) = try export(loader, tables, to: path, configuration.dumpDialect)
+        loading.registry.refreshCopy(&tables)
+        let (written, leftOut) = try exportRecords(
+            loader, tables: tables, to: path, dialect: configuration.dumpDialect)
         log.info("exported", ("file", path), ("records", written))
         if leftOut > 0 {
             log.warn(
@@ -59,31 +60,31 @@ public enum DumpCommand {
     /// The exit status if some records were left out, so that a script can notice it.
     private static let leftOutCode: Int32 = 3
 
-    private static func export(
-        _ loader: MoveBox<ShardLoader>, _ tables: borrowing Tables, to path: String,
-        _ dialect: RDBDialect
+    private static func exportRecords(
+        _ loader: MoveBox<ShardLoader>, tables: borrowing Tables, to path: String,
+        dialect: RDBDialect
     ) throws -> (written: Int, leftOut: Int) {
         let nowMs = Int64(Clock.wallMs())
         let export = try DumpExport(path, dialect, libraries: loader.value.found.libraries)
         var leftOut = 0
         for number in ReservedTable.count..<TableNumber(tables.count) {
-            guard let name = unsafe tables.name(number) else { continue }
-            let count = loader.value.keyspace.count(of: number)
+            guard let name = unsafe tables.name(of: number) else { continue }
+            let count = loader.value.keyspace.recordCount(of: number)
             let isShared = tables[number].space == .shared
             guard count > 0 else { continue }
             guard isShared, let database = unsafe DumpNames.database(of: Array(name)) else {
                 leftOut += count
                 continue
             }
-            export.select(database, records: count)
+            export.selectDatabase(database, records: count)
             let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-            var page = unsafe loader.value.keyspace.list(
+            var page = unsafe loader.value.keyspace.beginListing(
                 number, prefix: all.bytes, after: all.bytes, steps: .max)
-            while let record = unsafe loader.value.keyspace.next(&page, at: nowMs) {
+            while let record = unsafe loader.value.keyspace.nextRecord(&page, at: nowMs) {
                 try unsafe export.add(record, in: &loader.value.keyspace)
             }
         }
-        try export.end()
+        try export.finish()
         return (export.written, leftOut)
     }
 }

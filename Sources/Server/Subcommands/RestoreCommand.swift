@@ -12,27 +12,27 @@ public enum RestoreCommand {
     public static func run(_ source: String, into path: String) throws -> Int32 {
         let fd = try open(backup: source)
         try RestoreTarget.requireEmpty(path)
-        let directory = try Backups.lock(path)
+        let directory = try Backups.lockDirectory(path)
         let target = try RestoreTarget(directory.disk, in: path)
         defer { target.discard() }
         let parts = UnpackedBackup(in: target.stagingPath)
-        try follow(source, fd) { piece in
+        try readBackup(source, fd: fd) { piece in
             if case .part = piece { return try parts.add(piece) }
             try parts.isEmpty ? target.add(piece) : parts.add(piece)
         }
-        var lost = parts.isEmpty ? 0 : try join(parts, into: target)
+        var lost = parts.isEmpty ? 0 : try mergeParts(parts, into: target)
         try target.finish()
         if parts.isEmpty {
-            lost = try UnpackedBackup.lostFiles(in: path, directory.disk)
+            lost = try UnpackedBackup.countLostFiles(in: path, directory.disk)
         }
         if try RestoredOptions.read(directory.disk, in: path).isEmpty {
-            complain(
+            printError(
                 "this backup has no options: give flags such as --table-read again, or their defaults apply"
             )
         }
         print("restored: start a node with --dir \(directory.path)")
         print("users must log in again, unless the node gets the same JWT_SECRET as before")
-        return Backups.status(lostFiles: lost)
+        return Backups.exitStatus(lostFiles: lost)
     }
 
     /// Fills a running cluster, or a single node, that has no records.
@@ -40,19 +40,19 @@ public enum RestoreCommand {
         signal(SIGPIPE, SIG_IGN)
         guard case .node(let url) = request.source else { return 1 }
         let fd = try open(backup: source)
-        let filling = Filling(NodeClient(url, silenceMsMax: 120_000), request)
+        let upload = RestoreUpload(NodeClient(url, silenceMsMax: 120_000), request)
         // A refusal should not wait for a long backup to be read.
-        _ = try filling.admit()
+        _ = try upload.fetchClusterOptions()
         let scratch = try makeScratchFolder()
         defer { RestoreTarget.removeAll(scratch) }
         let backup = UnpackedBackup(in: scratch)
-        try follow(source, fd, backup.add)
+        try readBackup(source, fd: fd, backup.add)
         try backup.finish()
-        try filling.send(backup)
-        print("restored \(filling.count) records into \(url.address)")
-        print("left out: usage counts, and \(filling.pendingChanges) pending changes of hooks")
+        try upload.send(backup)
+        print("restored \(upload.count) records into \(url.address)")
+        print("left out: usage counts, and \(upload.pendingChanges) pending changes of hooks")
         print("users must log in again, unless the nodes have the same JWT_SECRET as before")
-        return Backups.status(lostFiles: filling.lostFiles)
+        return Backups.exitStatus(lostFiles: upload.lostFiles)
     }
 
     private static func open(backup source: String) throws -> Int32 {
@@ -61,11 +61,12 @@ public enum RestoreCommand {
         return fd
     }
 
-    private static func follow(
-        _ source: String, _ fd: Int32, _ body: (BackupReader.Piece) throws -> Void
+    private static func readBackup(
+        _ source: String, fd: Int32, _ body: (BackupReader.Piece) throws -> Void
     ) throws {
         let input: Backups.Input = { try Backups.read($0, from: fd, source) }
-        try Backups.follow(source == "-" ? "stdin" : source, input, expectsEnd: true) { _, piece in
+        try Backups.readAndVerify(source == "-" ? "stdin" : source, input: input, expectsEnd: true)
+        { _, piece in
             if let piece { try body(piece) }
         }
     }
@@ -83,17 +84,18 @@ public enum RestoreCommand {
     }
 
     /// Makes one snapshot of the parts. Returns the number of files without bytes.
-    private static func join(_ backup: UnpackedBackup, into target: RestoreTarget)
+    private static func mergeParts(_ backup: UnpackedBackup, into target: RestoreTarget)
         throws -> Int
     {
         try backup.finish()
         let disk = try target.stagingDisk()
         let rows = SnapshotRows(shard: 0)
-        let snapshot = try SnapshotFile.ofNewNode(disk)
+        let snapshot = try SnapshotFile.forEmptyNode(on: disk)
         var lost = 0
         var moved: Set<VersionID> = []
-        try backup.read { space, table, bytes in
-            if let entry = BackupRecord(bytes).file(space, table), let id = entry.id,
+        try backup.readRecords { space, table, bytes in
+            if let entry = BackupRecord(bytes).fileEntry(space: space, table: table),
+                let id = entry.id,
                 !moved.contains(id)
             {
                 guard let path = backup.path(of: entry) else { return lost += 1 }
@@ -101,13 +103,13 @@ public enum RestoreCommand {
                 moved.insert(id)
             }
             unsafe bytes.withUnsafeBytes {
-                if let record = unsafe JournalRecord(travelled: $0) { unsafe rows.add(record) }
+                if let record = unsafe JournalRecord(encoded: $0) { unsafe rows.add(record) }
             }
-            if rows.isFull { try snapshot.add(rows) }
+            if rows.isFull { try snapshot.writeBlock(rows) }
         }
-        try snapshot.publishAsOnlyRun(adding: rows, disk)
+        try snapshot.publishAsOnlyRun(adding: rows, on: disk)
         try target.add(.file(FileNames.options))
-        try target.add(.contents(RestoredOptions.contents(backup.rules)[...]))
+        try target.add(.contents(RestoredOptions.fileContents(for: backup.rules)[...]))
         return lost
     }
 }

@@ -7,24 +7,24 @@ import Replication
 public enum StatusCommand {
     private static let silenceMsMax = 5000
     /// Far more than the metrics of 256 shards.
-    private static let answerBytesMax = 256 << 10
+    private static let replyBytesMax = 256 << 10
 
     public static func run(_ url: NodeURL) -> Int32 {
         signal(SIGPIPE, SIG_IGN)
         let node = NodeClient(url, silenceMsMax: silenceMsMax)
         do throws(NodeClient.Failure) {
-            var answers: [(code: Int, body: [UInt8])] = []
+            var replies: [(code: Int, body: [UInt8])] = []
             for path in ["/ready", "/metrics", "/membership?detail=1"] {
                 let (code, body) = try node.request("GET", path)
-                answers.append((code, try body.read(answerBytesMax)))
+                replies.append((code, try body.read(replyBytesMax)))
             }
             if let status = NodeStatus(
-                ready: answers[0].body, metrics: answers[1].body, membership: answers[2].body)
+                ready: replies[0].body, metrics: replies[1].body, membership: replies[2].body)
             {
                 print(status.lines.joined(separator: "\n"))
                 return status.isWell ? 0 : 1
             }
-            let code = answers.first { $0.code != 200 }?.code ?? 200
+            let code = replies.first { $0.code != 200 }?.code ?? 200
             let advice =
                 switch code {
                 case 308: "use https://"
@@ -32,9 +32,9 @@ public enum StatusCommand {
                 case 503: "the node may wait for its cluster, or be at its connection limit"
                 default: "is this a node?"
                 }
-            complain("\(url.address) answers with \(code), and gives no status: \(advice)")
+            printError("\(url.address) answers with \(code), and gives no status: \(advice)")
         } catch {
-            complain("\(error)")
+            printError("\(error)")
         }
         return 2
     }

@@ -72,14 +72,18 @@ final class UnpackedBackup {
     }
 
     /// The number of files whose bytes a node's directory lacks. It loads no other records.
-    static func lostFiles(in path: String, _ disk: FileDisk) throws -> Int {
+    static func countLostFiles(in path: String, _ disk: FileDisk) throws -> Int {
         let directory = UnpackedBackup(in: path)
         directory.parts = [(path, disk, nil)]
         let files = Array(Tables.filesName)
         var lost = 0
-        try directory.read(only: [files, ReservedTable.name(ReservedTable.cleared)], begin: {}) {
+        try directory.readRecords(
+            only: [files, ReservedTable.name(of: ReservedTable.cleared)], begin: {}
+        ) {
             space, table, bytes in
-            guard let entry = BackupRecord(bytes).file(space, table), !entry.isFolder else {
+            guard let entry = BackupRecord(bytes).fileEntry(space: space, table: table),
+                !entry.isFolder
+            else {
                 return
             }
             if directory.path(of: entry) == nil { lost += 1 }
@@ -89,65 +93,69 @@ final class UnpackedBackup {
 
     /// Visits each living record once, the node's own tables first. `begin` runs before the first.
     /// For a running node, the head of a log may come a second time, and replaces the first.
-    func read(
+    func readRecords(
         only tables: [[UInt8]]? = nil, forRunningNode: Bool = false,
         begin: () throws -> Void = {}, _ visit: Visit
     ) throws {
-        for (place, part) in parts.enumerated() {
+        for (index, part) in parts.enumerated() {
             var loading = Loading(
                 part.disk, in: part.path, keyspace: Keyspace.Settings(seed: Randomness.uint64()),
                 parseSettings: TableSettingsBody.readStored,
                 log: Logger(level: tables == nil ? .info : .warn, format: .text))
             loading.onlyTables = tables
-            let loader = try loading.readOnly()[0]
+            let loader = try loading.loadReadOnly()[0]
             defer { _ = loader.take() }
-            if place == 0 {
+            if index == 0 {
                 rules += loader.value.found.rules
                 try begin()
             }
-            try Self.read(
-                loader.value.keyspace, loading, part.label, isFirst: place == 0,
+            try Self.readRecords(
+                of: loader.value.keyspace, loading: loading, label: part.label, isFirst: index == 0,
                 forRunningNode: forRunningNode, visit)
         }
     }
 
-    private static func read(
-        _ keyspace: borrowing Keyspace, _ loading: Loading, _ label: PartLabel?, isFirst: Bool,
+    private static func readRecords(
+        of keyspace: borrowing Keyspace, loading: Loading, label: PartLabel?, isFirst: Bool,
         forRunningNode: Bool, _ visit: Visit
     ) throws {
         var tables = Tables(seed: 0)
-        loading.registry.update(&tables)
+        loading.registry.refreshCopy(&tables)
         var map = Placement(number: 0, replicas: 0, groups: [])
         map.exceptions = label?.exceptions ?? []
         let nowMs = Int64(Clock.wallMs())
 
-        func each(
-            _ table: TableNumber, _ prefix: [UInt8], _ body: (Record) throws -> Void
+        func forEachRecord(
+            in table: TableNumber, prefix: [UInt8], _ body: (Record) throws -> Void
         ) throws {
-            var page = keyspace.list(table, prefix: prefix.bytes, after: RawSpan(), steps: .max)
-            while let record = unsafe keyspace.next(&page, at: nowMs) { try unsafe body(record) }
+            var page = keyspace.beginListing(
+                table, prefix: prefix.bytes, after: RawSpan(), steps: .max)
+            while let record = unsafe keyspace.nextRecord(&page, at: nowMs) {
+                try unsafe body(record)
+            }
         }
 
         for table in 0..<TableNumber(tables.count)
         where table != ReservedTable.logs && table != ReservedTable.cleared {
             let info = tables[table]
-            let name = unsafe tables.name(table).map { unsafe Array($0) } ?? []
+            let name = unsafe tables.name(of: table).map { unsafe Array($0) } ?? []
             let isSpread =
                 label != nil && table >= ReservedTable.count
                 && map.isSpread(info.space, table: name)
             guard isFirst || isSpread else { continue }
             func emit(_ record: Record, as value: [UInt8]? = nil) throws {
-                let bytes = unsafe Store.entry(
-                    of: record, tables, loading.owners, loading.contentTypes
+                let bytes = unsafe Store.replicationEntry(
+                    of: record, tables: tables, owners: loading.owners,
+                    contentTypes: loading.contentTypes
                 )
                 .value
                 try visit(
                     info.space, name, value.map { BackupRecord(bytes).with(value: $0) } ?? bytes)
             }
-            try unsafe each(table, []) { record in
+            try unsafe forEachRecord(in: table, prefix: []) { record in
                 if isSpread,
                     unsafe label?.groups.has(
-                        slot: Slot.of(record.key.bytes, offset: info.slotOffset))
+                        slot: Slot.forKey(record.key.bytes, offset: info.slotOffset))
                         != true
                 {
                     return
@@ -161,7 +169,7 @@ final class UnpackedBackup {
                 try unsafe emit(record, as: isTrimmed ? Log(record).withoutAgeLimit : nil)
                 for kind in [LogParts.Kind.anchor, .page, .side] {
                     let prefix = parts.withKey(kind) { Array($0) }
-                    try unsafe each(ReservedTable.logs, prefix) { part in
+                    try unsafe forEachRecord(in: ReservedTable.logs, prefix: prefix) { part in
                         try unsafe emit(part)
                     }
                 }
@@ -180,7 +188,7 @@ struct BackupRecord {
     init(_ bytes: [UInt8]) {
         self.bytes = bytes
         (key, valueCount) = unsafe bytes.withUnsafeBytes {
-            unsafe JournalRecord(travelled: $0).map { unsafe (Array($0.key), $0.value.count) } ?? (
+            unsafe JournalRecord(encoded: $0).map { unsafe (Array($0.key), $0.value.count) } ?? (
                 [], 0
             )
         }
@@ -190,15 +198,15 @@ struct BackupRecord {
 
     func with(value: [UInt8]) -> [UInt8] {
         unsafe bytes.withUnsafeBytes { bytes in
-            guard var record = unsafe JournalRecord(travelled: bytes) else { return [] }
+            guard var record = unsafe JournalRecord(encoded: bytes) else { return [] }
             return unsafe value.withUnsafeBytes {
                 unsafe record.value = $0
-                return unsafe record.travelling
+                return unsafe record.encoded
             }
         }
     }
 
-    func file(_ space: Space, _ table: [UInt8]) -> FileEntry? {
+    func fileEntry(space: Space, table: [UInt8]) -> FileEntry? {
         guard space == .shared, unsafe table.elementsEqual(Tables.filesName.unsafeBuffer) else {
             return nil
         }

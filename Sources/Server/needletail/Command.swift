@@ -12,7 +12,7 @@ enum Command {
         do {
             let service = ServiceSettings.find(
                 for: arguments, environment: SystemInfo.environment)
-            if let notice = service.notice { complain(notice) }
+            if let notice = service.notice { printError(notice) }
             let invocation = try Invocation.parse(arguments) {
                 SystemInfo.environment($0) ?? service[$0]
             }
@@ -27,7 +27,7 @@ enum Command {
             _ = unsafe write(2, line, line.utf8.count)
             return OptionsError.exitCode
         } catch {
-            complain("\(error)")
+            printError("\(error)")
             return 1
         }
     }
@@ -43,9 +43,11 @@ enum Command {
         case .serve(let configuration):
             return try Node.run(configuration, features: features, log: Logger(configuration))
         case .importDump(let file, let configuration):
-            return try DumpCommand.importDump(file, configuration, Logger(configuration))
+            return try DumpCommand.importDump(
+                from: file, configuration: configuration, log: Logger(configuration))
         case .exportDump(let file, let configuration):
-            return try DumpCommand.exportDump(file, configuration, Logger(configuration))
+            return try DumpCommand.exportDump(
+                to: file, configuration: configuration, log: Logger(configuration))
         case .check(let request): return try CheckCommand.run(request)
         case .backup(let request): return try BackupCommand.run(request)
         case .restore(let source, let path): return try RestoreCommand.run(source, into: path)

@@ -66,7 +66,9 @@ public final class KeyRing: Sendable {
             var list = Grants()
             for topic in kept.key.read?.topics ?? [] { list.add(topic, for: .read) }
             for topic in kept.key.write?.topics ?? [] { list.add(topic, for: .write) }
-            guard let topics = grants.number(keeping: list, nowS: nowMs / 1000) else { return nil }
+            guard let topics = grants.retainedNumber(of: list, nowS: nowMs / 1000) else {
+                return nil
+            }
             state.keys[id]?.topics = topics
             return Found(key: kept.key, topics: topics)
         }

@@ -10,7 +10,7 @@ public import Storage
 /// A damaged file stops the start. Otherwise every user's token would become invalid without a
 /// message.
 public enum SigningKey {
-    public static let file = KeptSecret(
+    public static let file = StoredSecret(
         name: "jwt-key", signature: Array("NTLJWT1\n".utf8), bytes: 32)
 
     public static func open(
@@ -28,7 +28,7 @@ public enum SigningKey {
     }
 
     private static func kept(_ directory: String) throws(SystemError) -> [UInt8] {
-        guard case .secret(let key) = try file.open(directory) else {
+        guard case .secret(let key) = try file.loadOrCreate(in: directory) else {
             throw SystemError(
                 "read \(directory)/\(file.name)", EBADMSG,
                 hint: "the signing key is damaged: restore the file from a copy, or delete it, "

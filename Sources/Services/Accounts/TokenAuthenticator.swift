@@ -338,7 +338,8 @@ public struct TokenAuthenticator: ~Copyable {
             var list = Grants()
             for topic in claims.read?.topics ?? [] { list.add(topic, for: .read) }
             for topic in claims.write?.topics ?? [] { list.add(topic, for: .write) }
-            let number = shared.grants.number(of: list, endsAtS: claims.expiresAtS, nowS: nowS)
+            let number = shared.grants.findOrAddNumber(
+                of: list, endsAtS: claims.expiresAtS, nowS: nowS)
             guard let number else { return .invalid }
             topics = number
         }

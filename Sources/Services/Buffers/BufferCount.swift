@@ -20,7 +20,7 @@ public struct BufferCount {
     }
 
     /// The bytes of each connection. Streams share their events, which take `frameBytes` in all.
-    public func bytes(frameBytes: Int) -> [UInt32: Int] {
+    public func bytesByConnection(frameBytes: Int) -> [UInt32: Int] {
         var all = own
         for (bytes, connections) in shared.values {
             for connection in connections {

@@ -24,76 +24,76 @@ struct MemoryPools {
 
     var excess: Pool.Excess? { all.excess ?? kept.excess ?? keptByAddresses.excess }
 
-    mutating func keep(_ bytes: Int, for payer: Tenant, isIndivisible: Bool) -> Bool {
-        if payer.isAddress,
-            !keptByAddresses.tryAcquire(bytes, for: payer, isIndivisible: isIndivisible)
+    mutating func tryAcquireKept(_ bytes: Int, for tenant: Tenant, isIndivisible: Bool) -> Bool {
+        if tenant.isAddress,
+            !keptByAddresses.tryAcquire(bytes, for: tenant, isIndivisible: isIndivisible)
         {
             return false
         }
-        if kept.tryAcquire(bytes, for: payer, isIndivisible: isIndivisible) { return true }
-        keptByAddresses.release(bytes, from: payer)
+        if kept.tryAcquire(bytes, for: tenant, isIndivisible: isIndivisible) { return true }
+        keptByAddresses.release(bytes, from: tenant)
         return false
     }
 
-    mutating func giveKept(_ bytes: Int, from payer: Tenant) {
-        kept.release(bytes, from: payer)
-        keptByAddresses.release(bytes, from: payer)
+    mutating func releaseKept(_ bytes: Int, from tenant: Tenant) {
+        kept.release(bytes, from: tenant)
+        keptByAddresses.release(bytes, from: tenant)
     }
 
     /// Makes `all` agree with the bytes that are in use.
-    mutating func balance(heldBytes: Int) {
+    mutating func reconcile(heldBytes: Int) {
         all.release(all.amountHeld(by: .backend), from: .backend)
         all.forceAcquire(heldBytes - all.count, for: .backend)
     }
 
     /// Whether a tenant gets bytes of the reserve, of which `freeBytes` are left. If it is within
     /// its share, the largest holder has to give way.
-    mutating func admitToReserve(_ bytes: Int, for payer: Tenant, freeBytes: Int) -> Bool {
-        guard isWithinShare(payer) else {
+    mutating func admitToReserve(_ bytes: Int, for tenant: Tenant, freeBytes: Int) -> Bool {
+        guard isWithinShare(tenant) else {
             all.name.counters.countRefusal(isUnfair: false)
             return false
         }
-        let wanted = estimateHeld(by: payer) + bytes
+        let wanted = estimatedBytesHeld(by: tenant) + bytes
         // Several large holders, each within its share, must not use up the reserve together.
         let usersHoldMost = all.count - all.amountHeld(by: .backend) > all.capacity / 2
-        let leavesHalf = payer != .backend && wanted > littleBytes && usersHoldMost
+        let leavesHalf = tenant != .backend && wanted > smallHolderBytesMax && usersHoldMost
         let isAdmitted = bytes + (leavesHalf ? all.lowWaterMark / 2 : 0) <= freeBytes
         if !isAdmitted {
             all.name.counters.countRefusal(
-                isUnfair: payer == .backend || wanted <= all.smallestShare)
+                isUnfair: tenant == .backend || wanted <= all.smallestShare)
         }
-        all.requestReclaim(isAdmitted ? 0 : bytes, for: payer)
+        all.requestReclaim(isAdmitted ? 0 : bytes, for: tenant)
         return isAdmitted
     }
 
     /// One shard makes a reply, and another may hold it. While that one is late with its count, the
-    /// tenant must not pass for a small holder.
-    private func estimateHeld(by payer: Tenant) -> Int {
-        uncountedBuffers.reduce(all.amountHeld(by: payer)) { max($0, $1[payer] ?? 0) }
+    /// tenant must not look like a small holder.
+    private func estimatedBytesHeld(by tenant: Tenant) -> Int {
+        uncountedBuffers.reduce(all.amountHeld(by: tenant)) { max($0, $1[tenant] ?? 0) }
     }
 
-    var littleBytes: Int { all.capacity / 32 }
+    var smallHolderBytesMax: Int { all.capacity / 32 }
 
     /// A burst may have filled memory before any shard has counted its buffers.
-    func isWithinShare(_ payer: Tenant) -> Bool {
-        payer == .backend
-            || newBuffers[payer] ?? 0 <= littleBytes && all.isWithinShare(0, for: payer)
+    func isWithinShare(_ tenant: Tenant) -> Bool {
+        tenant == .backend
+            || newBuffers[tenant] ?? 0 <= smallHolderBytesMax && all.isWithinShare(0, for: tenant)
     }
 
-    mutating func noteNewBuffer(_ bytes: Int, for payer: Tenant) {
-        newBuffers[payer, default: 0] += bytes
+    mutating func recordNewBuffer(_ bytes: Int, for tenant: Tenant) {
+        newBuffers[tenant, default: 0] += bytes
         for shard in uncountedBuffers.indices {
-            uncountedBuffers[shard][payer, default: 0] += bytes
+            uncountedBuffers[shard][tenant, default: 0] += bytes
         }
-        all.forceAcquire(bytes, for: payer)
+        all.forceAcquire(bytes, for: tenant)
     }
 
-    mutating func setBuffers(_ counted: [Tenant: Int], ofShard shard: Int) {
-        for (payer, bytes) in newBuffers { all.release(bytes, from: payer) }
+    mutating func reportBufferUsage(_ counted: [Tenant: Int], ofShard shard: Int) {
+        for (tenant, bytes) in newBuffers { all.release(bytes, from: tenant) }
         newBuffers = [:]
         uncountedBuffers[shard] = [:]
-        for (payer, bytes) in buffers[shard] ?? [:] { all.release(bytes, from: payer) }
-        for (payer, bytes) in counted { all.forceAcquire(bytes, for: payer) }
+        for (tenant, bytes) in buffers[shard] ?? [:] { all.release(bytes, from: tenant) }
+        for (tenant, bytes) in counted { all.forceAcquire(bytes, for: tenant) }
         buffers[shard] = counted
     }
 }

@@ -68,7 +68,7 @@ public final class MessageBacklog {
     }
 
     /// Removes the messages for one send. Short ones are joined, as far as memory allows.
-    public func nextBatch() -> SharedBytes? {
+    public func popBatch() -> SharedBytes? {
         guard let head = popFirst() else { return nil }
         let freeBytes = clientMemory.bytesMax - clientMemory.heldBytes
         let bytesMax = min(Self.batchBytesMax, freeBytes / Self.batchesInFlight)

@@ -21,12 +21,12 @@ public struct ReplyMemory: ~Copyable {
     public let client: ClientMemory
     /// The client whose request the shard is working on. It is set where a connection or a message is
     /// served, because replies are made far below.
-    public var payer = Tenant.backend
+    public var tenant = Tenant.backend
     public var texts = SharedTexts()
     /// When the requests that wait for memory are tried again.
     public var retryMs: UInt64 = 0
     /// Bytes of text that this turn has made.
-    public var bytesMade = 0
+    public var renderedBytes = 0
     @usableFromInline var nowMs: UInt64 = 0
     /// The time of the last refused allocation for which this shard has tried to free memory.
     private var servedMs: UInt64 = 0
@@ -40,27 +40,27 @@ public struct ReplyMemory: ~Copyable {
     @inlinable
     public mutating func beginTurn(nowMs: UInt64) {
         self.nowMs = nowMs
-        bytesMade = 0
+        renderedBytes = 0
     }
 
     /// Counts a buffer for `tenant`, if it is admitted. Long texts that are kept only for the next
     /// reader are dropped first.
-    public mutating func reserve(_ bytes: Int) -> Bool {
+    public mutating func tryAcquire(_ bytes: Int) -> Bool {
         dropUnusedTexts(for: bytes)
-        return client.takeBuffer(bytes, for: payer)
+        return client.tryAcquireBuffer(bytes, for: tenant)
     }
 
     /// Whether `tenant` may have further bytes. If not, the caller refuses or delays it.
     public mutating func admits(_ bytes: Int) -> Bool {
         dropUnusedTexts(for: bytes)
-        if client.admits(bytes, for: payer) { return true }
-        callForRoom()
+        if client.admits(bytes, for: tenant) { return true }
+        signalMemoryPressure()
         return false
     }
 
     /// Called before client memory is reserved, so that no request is refused for texts that nobody reads.
     public mutating func dropUnusedTexts(for bytes: Int) {
-        if !texts.isEmpty, !client.hasRoom(bytes + client.reserveBytes) {
+        if !texts.isEmpty, !client.hasCapacity(for: bytes + client.reserveBytes) {
             texts.dropUnused(nowMs: nowMs)
         }
     }
@@ -72,53 +72,53 @@ public struct ReplyMemory: ~Copyable {
         _ write: (inout ByteWriter) -> Void
     ) -> SharedBytes? {
         if let known = texts.find(name) { return known }
-        if mayWait, hasMadeEnoughText() { return nil }
+        if mayWait, isRenderBudgetSpent() { return nil }
         dropUnusedTexts(for: count)
-        var made = SharedBytes.make(count, countedIn: client, for: payer, write)
+        var made = SharedBytes.make(count, countedIn: client, for: tenant, write)
         if made == nil {
-            callForRoom()
+            signalMemoryPressure()
             guard isNeeded else { return nil }
             made = SharedBytes(count, countedIn: client, write)
         }
         guard let made else { return nil }
-        countRendering(count)
+        chargeRenderBudget(count)
         texts.add(name, made, nowMs: nowMs)
         return made
     }
 
     /// Whether this turn's budget for long text is used up. Waiting requests are then tried again
     /// in the next turn.
-    public mutating func hasMadeEnoughText() -> Bool {
-        guard bytesMade >= Self.longBytesPerTurn else { return false }
+    public mutating func isRenderBudgetSpent() -> Bool {
+        guard renderedBytes >= Self.longBytesPerTurn else { return false }
         retryMs = nowMs
         return true
     }
 
     /// Charges work on a long value to this turn.
-    public mutating func countRendering(_ bytes: Int) { bytesMade += bytes }
+    public mutating func chargeRenderBudget(_ bytes: Int) { renderedBytes += bytes }
 
     // MARK: When memory is short
 
     /// Memory was refused: wakes the other shards, so that they close connections that have stopped
     /// reading.
-    public func callForRoom() {
-        client.shared.value.wantedMs.store(nowMs, ordering: .relaxed)
+    public func signalMemoryPressure() {
+        client.shared.value.lastRefusalMs.store(nowMs, ordering: .relaxed)
         // Refusals may come faster than `retryAfterMs`. They must not postpone the next wake-up.
-        let called = client.shared.value.calledMs.load(ordering: .relaxed)
+        let called = client.shared.value.lastWakeMs.load(ordering: .relaxed)
         guard nowMs >= called + Self.retryAfterMs else { return }
-        client.shared.value.calledMs.store(nowMs, ordering: .relaxed)
+        client.shared.value.lastWakeMs.store(nowMs, ordering: .relaxed)
         for shard in otherShards { shard.wake() }
     }
 
-    /// Whether any shard has refused an allocation since `answerCall`. The refusal may be old,
-    /// because on a busy machine a shard is scheduled late.
-    public var isWanted: Bool {
-        client.shared.value.wantedMs.load(ordering: .relaxed) > servedMs
+    /// Whether any shard has refused an allocation since `handleMemoryPressure`. The refusal may be
+    /// old, because on a busy machine a shard is scheduled late.
+    public var hasMemoryPressure: Bool {
+        client.shared.value.lastRefusalMs.load(ordering: .relaxed) > servedMs
     }
 
-    /// Drops unused texts, and takes all refusals so far as handled.
-    public mutating func answerCall() {
-        servedMs = client.shared.value.wantedMs.load(ordering: .relaxed)
+    /// Drops unused texts, and marks all refusals so far as handled.
+    public mutating func handleMemoryPressure() {
+        servedMs = client.shared.value.lastRefusalMs.load(ordering: .relaxed)
         if !texts.isEmpty { texts.dropUnused(nowMs: nowMs) }
     }
 }

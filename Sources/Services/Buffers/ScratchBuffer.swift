@@ -14,7 +14,7 @@
     /// Space for `bytes` bytes. The previous content is lost.
     @unsafe
     @inlinable
-    public mutating func take(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
+    public mutating func reserve(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
         if bytes > capacity || capacity > Self.keptBytesMax && bytes <= Self.keptBytesMax {
             unsafe base.deallocate()
             capacity = max(bytes, 4096)

@@ -28,9 +28,10 @@ public import Wire
     public var source: AnyObject?
     private let clientMemory: ClientMemory
 
-    /// Counts the bytes even if there is no room for them. Where a request can be refused, use `make`.
+    /// Counts the bytes even if there is no capacity for them. Where a request can be refused, use
+    /// `make`.
     public init(
-        _ count: Int, _ form: Form = .bytes, countedIn clientMemory: ClientMemory,
+        _ count: Int, form: Form = .bytes, countedIn clientMemory: ClientMemory,
         isCounted: Bool = false, _ write: (inout ByteWriter) -> Void
     ) {
         if !isCounted { clientMemory.holdBuffer(count) }
@@ -43,7 +44,7 @@ public import Wire
         self.clientMemory = clientMemory
     }
 
-    /// Takes over allocated bytes, and counts them even if there is no room.
+    /// Takes over allocated bytes, and counts them even if there is no capacity.
     public init(taking bytes: UnsafeRawBufferPointer, countedIn clientMemory: ClientMemory) {
         clientMemory.holdBuffer(bytes.count)
         unsafe self.bytes = bytes
@@ -53,12 +54,11 @@ public import Wire
 
     /// Makes the bytes and counts them in `ClientMemory`. Nil: client memory is used up.
     public static func make(
-        _ count: Int, _ form: Form = .bytes, countedIn clientMemory: ClientMemory,
-        for payer: Tenant,
+        _ count: Int, form: Form = .bytes, countedIn clientMemory: ClientMemory, for tenant: Tenant,
         _ write: (inout ByteWriter) -> Void
     ) -> SharedBytes? {
-        guard clientMemory.takeBuffer(count, for: payer) else { return nil }
-        return SharedBytes(count, form, countedIn: clientMemory, isCounted: true, write)
+        guard clientMemory.tryAcquireBuffer(count, for: tenant) else { return nil }
+        return SharedBytes(count, form: form, countedIn: clientMemory, isCounted: true, write)
     }
 
     deinit {
@@ -68,16 +68,16 @@ public import Wire
 
     // MARK: In messages and slabs, which hold plain data
 
-    /// A retained reference. `taken` consumes it.
+    /// A retained reference. `takeRetained` consumes it.
     public var retained: UnsafeMutableRawPointer { unsafe Unmanaged.passRetained(self).toOpaque() }
 
     /// Takes over a reference.
-    public static func taken(_ reference: UnsafeMutableRawPointer) -> SharedBytes {
+    public static func takeRetained(_ reference: UnsafeMutableRawPointer) -> SharedBytes {
         unsafe Unmanaged<SharedBytes>.fromOpaque(reference).takeRetainedValue()
     }
 
     /// The object behind a reference, without consuming the reference.
-    public static func at(_ reference: UnsafeMutableRawPointer) -> SharedBytes {
+    public static func fromUnretained(_ reference: UnsafeMutableRawPointer) -> SharedBytes {
         unsafe Unmanaged<SharedBytes>.fromOpaque(reference).takeUnretainedValue()
     }
 }

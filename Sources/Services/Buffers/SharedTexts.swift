@@ -53,15 +53,15 @@ public struct SharedTexts {
     public func find(_ name: Name) -> SharedBytes? { texts.first { $0.name == name }?.bytes }
 
     public func length(of name: Name) -> Int? {
-        guard let known = lengths[place(of: name)], known.name == name else { return nil }
+        guard let known = lengths[lengthSlot(of: name)], known.name == name else { return nil }
         return known.count
     }
 
-    public mutating func note(length: Int, of name: Name) {
-        lengths[place(of: name)] = (name, length)
+    public mutating func record(length: Int, of name: Name) {
+        lengths[lengthSlot(of: name)] = (name, length)
     }
 
-    private func place(of name: Name) -> Int {
+    private func lengthSlot(of name: Name) -> Int {
         Int((name.hash &+ UInt64(name.form.rawValue)) % UInt64(lengths.count))
     }
 
@@ -75,8 +75,8 @@ public struct SharedTexts {
 
     public mutating func dropUnused(nowMs: UInt64) {
         dueMs = nowMs + Self.keptMs
-        texts = texts.indices.compactMap { place in
-            isKnownUniquelyReferenced(&texts[place].bytes) ? nil : texts[place]
+        texts = texts.indices.compactMap { index in
+            isKnownUniquelyReferenced(&texts[index].bytes) ? nil : texts[index]
         }
     }
 }

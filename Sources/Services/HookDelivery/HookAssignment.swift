@@ -41,8 +41,8 @@ extension Store {
     mutating func hookAssignment(of origin: Origin) -> HookAssignment? {
         value(.assignment(origin)).map {
             var read = Unpacker($0)
-            let groups = GroupSet(rawValue: read.take(UInt128.self))
-            return HookAssignment(groups: groups, checkpoint: Checkpoint(encoded: read.takeBytes()))
+            let groups = GroupSet(rawValue: read.read(UInt128.self))
+            return HookAssignment(groups: groups, checkpoint: Checkpoint(encoded: read.readBytes()))
         }
     }
 

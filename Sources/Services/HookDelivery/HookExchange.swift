@@ -116,7 +116,7 @@ public final class HookExchange: @unchecked Sendable {
         let safe = store.deliverable
         while notes.count < 1024, let change = store.hooked.changes.first {
             guard change.position <= safe else {
-                _ = store.makeSafe(change.position)
+                _ = store.ensureDurable(upTo: change.position)
                 break
             }
             store.hooked.removeFirst()
@@ -139,7 +139,7 @@ public final class HookExchange: @unchecked Sendable {
                 var hasWebhook = false
                 var hasPush = false
                 _ = note.subject.withParts { table, key in
-                    filter?.hasTopic(table, key) {
+                    filter?.hasTopic(table: table, key: key) {
                         hasWebhook = hasWebhook || backlogs.webhooks.topics.contains($0)
                         hasPush = hasPush || backlogs.pushes.topics.contains($0)
                         return false

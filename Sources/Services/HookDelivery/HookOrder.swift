@@ -196,7 +196,8 @@ public struct HookOrder: Sendable {
     }
 
     private func isFull(_ store: inout Store) -> Bool {
-        !caller.mayAdminister && store.keyspace.count(of: ReservedTable.hooks) >= Self.recordsMax
+        !caller.mayAdminister
+            && store.keyspace.recordCount(of: ReservedTable.hooks) >= Self.recordsMax
     }
 
     /// Why the caller could not make this hook. The rule is that of `subscribe`.
@@ -211,16 +212,17 @@ public struct HookOrder: Sendable {
                 let lists = store.topicLists(of: caller) ?? []
                 let isNamed = unsafe lists.withUnsafeBytes {
                     topic.isPrefix
-                        ? unsafe Grants.touch($0.bytes, .read, table: name, prefix: key)
-                        : unsafe Grants.name($0.bytes, .read, table: name, key: key)
+                        ? unsafe Grants.overlapsPrefix(
+                            $0.bytes, for: .read, table: name, prefix: key)
+                        : unsafe Grants.matchesKey($0.bytes, for: .read, table: name, key: key)
                 }
-                let access = table.map { store.reading($0, caller) }
+                let access = table.map { store.readAccess(to: $0, for: caller) }
                 let isAdmitted =
                     access.map {
-                        unsafe topic.isPrefix ? $0.admits(prefix: key) : $0.admits(key)
+                        unsafe topic.isPrefix ? $0.mayList(prefix: key) : $0.mayDiscover(key)
                     }
-                    ?? rules.reading(caller).admits(isNamed: isNamed)
-                return isAdmitted ? nil : Store.mayNotRead(rules, caller)
+                    ?? rules.readableOwners(for: caller).mayRevealExistence(isNamed: isNamed)
+                return isAdmitted ? nil : Store.readRefusalReason(under: rules, for: caller)
             }
             if let why { return why }
         }

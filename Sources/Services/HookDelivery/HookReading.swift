@@ -35,9 +35,9 @@ public struct HookReading: Sendable {
     public func read(_ store: inout Store, _ key: Key?) -> Result {
         guard let key = unsafe key, let record = unsafe store.keyspace.get(key, at: store.wallMs)
         else {
-            return unsafe readEnd(key.flatMap { unsafe store.keyspace.lastVersion(of: $0) })
+            return unsafe readEnd(key.flatMap { unsafe store.keyspace.recordOrTombstone(for: $0) })
         }
-        guard unsafe store.shows(record, to: caller) else { return .outcome(.dropped(.all)) }
+        guard unsafe store.isVisible(record, to: caller) else { return .outcome(.dropped(.all)) }
         if unsafe record.kind != .log || hook.isForPusher {
             return unsafe readValue(record, &store)
         }
@@ -82,9 +82,10 @@ public struct HookReading: Sendable {
             version: record.version)
         var body: [UInt8]?
         if !hook.isPush {
-            switch unsafe store.render(text, record, of: record.table, .exactLength, mayWait: true)
+            switch unsafe store.renderEvent(
+                text, for: record, of: record.table, as: .exactLength, mayWait: true)
             {
-            case .length(let count) where store.hasRoom(forText: count): break
+            case .length(let count) where store.hasMemory(forText: count): break
             case .tooLong: text.isTooLong = true
             case .length, .later, .text: return later(store.wallMs)
             }
@@ -106,12 +107,12 @@ public struct HookReading: Sendable {
     {
         let log = unsafe Log(record)
         let after = max(entries.after, floor)
-        var cursor = unsafe store.seek(log, hook.isPush ? .end : .after(after))
+        var cursor = unsafe store.seek(log, to: hook.isPush ? .end : .after(after))
         var found: LogEntry?
         if hook.isPush {
             // Only the newest entries are pending.
             var left = entries.count
-            while left > 0, let entry = unsafe store.previous(&cursor), entry.offset > after {
+            while left > 0, let entry = unsafe store.previousEntry(&cursor), entry.offset > after {
                 if entry.offset <= entries.end {
                     found = entry
                     left -= 1
@@ -120,10 +121,10 @@ public struct HookReading: Sendable {
         } else if after < entries.end {
             // Retention has dropped the entry at `after`, or the cluster has lost it.
             if cursor.state == .gone {
-                cursor = unsafe store.seek(log, .since(ms: after.stamp.milliseconds))
+                cursor = unsafe store.seek(log, to: .since(ms: after.stamp.milliseconds))
             }
             repeat {
-                found = unsafe store.next(&cursor)
+                found = unsafe store.nextEntry(&cursor)
             } while found.map({ $0.offset <= after }) == true
         }
         if cursor.state == .missing { return later(store.wallMs) }
@@ -140,7 +141,7 @@ public struct HookReading: Sendable {
         if isUnwanted { return .outcome(.dropped(part)) }
         var body: [UInt8]?
         if !hook.isPush {
-            guard unsafe store.hasRoom(forText: entry.bytes.count) else {
+            guard unsafe store.hasMemory(forText: entry.bytes.count) else {
                 return later(store.wallMs)
             }
             body = unsafe text(.appended, entry, log)

@@ -34,11 +34,11 @@ public struct HookScan: Sendable {
         let checkpointsOfGroups = checkpointsOfGroups
         let sinceMs = sinceMs
         var found: [HookedChange] = []
-        isAtEnd = !store.findHooked(&cursor, into: &found) { stamp, expiry, group in
+        isAtEnd = !store.scanForHookedChanges(&cursor, into: &found) { stamp, expiry, group in
             (expiry ?? stamp).milliseconds >= sinceMs && !checkpoint.covers(stamp, expiry: expiry)
                 && group.map { checkpointsOfGroups[$0].covers(stamp, expiry: expiry) } != true
         }
-        for change in found { store.noteHooked(change) }
+        for change in found { store.enqueueHookedChange(change) }
         return true
     }
 }

@@ -197,8 +197,8 @@ public final class HookService {
                 exchange.backlogs.withLock {
                     $0[isPush: isPush].topics.formSymmetricDifference(added + removed)
                 }
-                for topic in added { filter.count(topic, by: 1) }
-                for topic in removed { filter.count(topic, by: -1) }
+                for topic in added { filter.adjustCount(of: topic, by: 1) }
+                for topic in removed { filter.adjustCount(of: topic, by: -1) }
             }
             sinceMs = min(sinceMs, hook?.sinceMs ?? .max)
             queue.update(number, to: hook, atMs: store.wallMs)
@@ -260,7 +260,7 @@ public final class HookService {
 
     private func number(of topic: Subject) -> UInt64 {
         topic.withParts(asTopic: true) {
-            filter?.topic($0, $1, isPrefix: topic.isPrefix) ?? 0
+            filter?.registerTopic(table: $0, key: $1, isPrefix: topic.isPrefix) ?? 0
         }
     }
 
@@ -305,7 +305,7 @@ public final class HookService {
         let nowS = UInt64(store.wallMs / 1000)
         // The list is needed until the key's shard has read the record.
         let grants = maker.grants.map {
-            exchange.credentials.grants.number(
+            exchange.credentials.grants.findOrAddNumber(
                 of: Grants(packed: $0), endsAtS: nowS + 60, nowS: nowS)
         }
         guard let owner = owner(maker.user, &store), let grants = grants ?? .some(0) else {
@@ -323,7 +323,7 @@ public final class HookService {
     /// Deletes a user's ended hooks at once. `sweepEnded` finds those beyond the first thousand.
     public func deleteEnded(of user: Identifier, _ store: inout Store) {
         var after: [UInt8] = []
-        let own = HookRecord.hook(id: HookRecord.id(user, [])).key
+        let own = HookRecord.hook(id: HookRecord.id(user: user, name: [])).key
         deleteEnded(among: store.hookKeys(own, after: &after, count: 1000) ?? [], &store)
     }
 
@@ -362,7 +362,7 @@ public final class HookService {
                 || !firstCheckpoints[note.subject.group].covers(note.stamp, expiry: note.expiry)
             {
                 _ = note.subject.withParts { table, key in
-                    filter?.hasTopic(table, key) {
+                    filter?.hasTopic(table: table, key: key) {
                         hooks.append(($0, indexes[kind].hooks(of: $0).makeIterator()))
                         return false
                     }
@@ -388,7 +388,7 @@ public final class HookService {
         {
             let memory = store.replyMemory.client
             queue.note(
-                note, for: number, id: stored.id, stored.hook, hasRoom: memory.hasRoom(1),
+                note, for: number, id: stored.id, stored.hook, hasRoom: memory.hasCapacity(for: 1),
                 bytesMax: memory.bytesMax / 2, atMs: store.wallMs)
         }
         return true
@@ -404,8 +404,8 @@ public final class HookService {
         guard hook.isPush, let caller = caller(of: hook, &store) else { return true }
         return store.with(note.subject) { store, table, key in
             guard let table else { return false }
-            return unsafe store.reading(table, caller).covers(
-                key, of: RecordOwner(rawValue: note.owner))
+            return unsafe store.readAccess(to: table, for: caller).permits(
+                key, ownedBy: RecordOwner(rawValue: note.owner))
         }
     }
 
@@ -590,7 +590,7 @@ public final class HookService {
         let backlogBytes = exchange.backlogs.withLock { $0.webhooks.bytes + $0.pushes.bytes }
         let bytes = indexBytes + backlogBytes + queue.pushBytes + queue.webhookBytes + flyingBytes
         // The queues have pools of their own, and nobody is disconnected for them.
-        store.replyMemory.client.hold(bytes - heldBytes, for: .backend)
+        store.replyMemory.client.forceAcquire(bytes - heldBytes, for: .backend)
         heldBytes = bytes
     }
 

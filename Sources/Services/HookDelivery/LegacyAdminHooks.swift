@@ -28,7 +28,7 @@ struct LegacyAdminHooks {
     /// Follows a changed record. A restore, or a copy from another node, can add such a hook.
     mutating func update(key: [UInt8], _ store: inout Store) {
         guard isScanned || !lastScannedKey.isEmpty, case .hook(let id) = HookRecord(key),
-            !id.starts(with: HookRecord.id(.admin, []))
+            !id.starts(with: HookRecord.id(user: .admin, name: []))
         else { return }
         if store.hook(id)?.hook.isOfAdmin == true {
             ids.insert(id)
@@ -40,10 +40,10 @@ struct LegacyAdminHooks {
     /// The id of the admin's hook with this name. If several have the name, each credential still
     /// gets the one that it has made.
     func id(named name: [UInt8], for user: Identifier, _ store: inout Store) -> [UInt8] {
-        let usual = HookRecord.id(.admin, name)
+        let usual = HookRecord.id(user: .admin, name: name)
         let named = ids.filter { $0.dropFirst(Identifier.textCount + 1).elementsEqual(name) }
             .sorted { $0.lexicographicallyPrecedes($1) }
-        let own = named.filter { $0 == HookRecord.id(user, name) }
+        let own = named.filter { $0 == HookRecord.id(user: user, name: name) }
         return (own + [usual] + named).first { store.hook($0) != nil } ?? usual
     }
 }

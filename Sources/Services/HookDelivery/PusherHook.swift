@@ -10,7 +10,7 @@ public import Storage
 /// The hook of PUSHER_WEBHOOK_URL. It watches the held records of members and of occupied channels.
 extension Hook {
     /// No request can make a hook of this user.
-    static let pusherID = HookRecord.id(OwnerNumbers.nobody, Array("pusher".utf8))
+    static let pusherID = HookRecord.id(user: OwnerNumbers.nobody, name: Array("pusher".utf8))
 
     init(pusherURL url: [UInt8]) {
         let maker = Maker(

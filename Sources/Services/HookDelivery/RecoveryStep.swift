@@ -21,7 +21,7 @@ public struct RecoveryStep: Sendable {
         guard store.hooked.filter === filter else { return false }
         let sinceMs = max(missed.sinceMs, hook.createdMs)
         var found: [HookedChange] = []
-        isAtEnd = !store.findHooked(&cursor, into: &found) { stamp, expiry, _ in
+        isAtEnd = !store.scanForHookedChanges(&cursor, into: &found) { stamp, expiry, _ in
             (expiry ?? stamp).milliseconds >= sinceMs
         }
         for change in found {

@@ -20,7 +20,7 @@ struct StoredHook {
 extension Store {
     mutating func record(_ name: HookRecord) -> Record? {
         unsafe name.key.withUnsafeBytes {
-            unsafe keyspace.get(Key(ReservedTable.hooks, $0, keyspace.hashing), at: wallMs)
+            unsafe keyspace.get(Key(ReservedTable.hooks, $0, hasher: keyspace.hasher), at: wallMs)
         }
     }
 
@@ -38,10 +38,11 @@ extension Store {
         defer { keyspace.sparesReserve = false }
         return unsafe name.key.withUnsafeBytes { key in
             unsafe (value ?? []).withUnsafeBytes { bytes in
-                unsafe change(
+                unsafe execute(
                     Command(
                         value == nil ? .delete : .put,
-                        Key(ReservedTable.hooks, key, keyspace.hashing), by: owner, reach: .all,
+                        Key(ReservedTable.hooks, key, hasher: keyspace.hasher), by: owner,
+                        writableOwners: .all,
                         value: Value(.bytes, bytes), expiry: expiry)
                 ).status
             }
@@ -50,7 +51,7 @@ extension Store {
 
     mutating func hookNumber(_ id: [UInt8]) -> UInt64 {
         let key = HookRecord.hook(id: id).key
-        return keyspace.hashing.hash(ReservedTable.hooks, key.bytes)
+        return keyspace.hasher.hash(ReservedTable.hooks, key.bytes)
     }
 
     mutating func hook(_ id: [UInt8]) -> StoredHook? { hook(number: hookNumber(id)) }
@@ -75,9 +76,9 @@ extension Store {
     mutating func hookKeys(_ prefix: [UInt8], after: inout [UInt8], count: Int) -> [[UInt8]]? {
         var keys: [[UInt8]] = []
         let last = unsafe prefix.withUnsafeBytes { prefix in
-            var page = unsafe keyspace.list(
+            var page = unsafe keyspace.beginListing(
                 ReservedTable.hooks, prefix: prefix.bytes, after: after.bytes, steps: count)
-            while let record = unsafe keyspace.next(&page, at: wallMs) {
+            while let record = unsafe keyspace.nextRecord(&page, at: wallMs) {
                 keys.append(unsafe Array(record.key))
             }
             return unsafe page.last.map { unsafe Array($0.key) }
@@ -100,9 +101,11 @@ extension Store {
 
     public mutating func shows(_ subject: Subject, to caller: Caller) -> Bool {
         with(subject) { store, table, key in
-            let key = unsafe table.map { unsafe Key($0, key.unsafeBuffer, store.keyspace.hashing) }
+            let key = unsafe table.map {
+                unsafe Key($0, key.unsafeBuffer, hasher: store.keyspace.hasher)
+            }
             let record = unsafe key.flatMap { unsafe store.keyspace.get($0, at: store.wallMs) }
-            return unsafe record.map { unsafe store.shows($0, to: caller) } ?? false
+            return unsafe record.map { unsafe store.isVisible($0, to: caller) } ?? false
         }
     }
 

@@ -20,9 +20,9 @@ public struct DatabaseMetrics {
         var all: [DatabaseMetrics] = []
         for database in 0..<Int64(RESPDatabases.count) {
             guard let table = store.tables.number(ofDatabase: database) else { continue }
-            let keys = store.keyspace.count(of: table)
+            let keys = store.keyspace.recordCount(of: table)
             guard keys > 0 else { continue }
-            let ends = store.keyspace.ends(of: table)
+            let ends = store.keyspace.expiryTotals(of: table)
             all.append(
                 DatabaseMetrics(
                     database: Int(database), keys: keys, expiring: ends.count,

@@ -66,7 +66,7 @@ public struct NodeSnapshot {
         slices = histogram { $0.addSlices(to: &$1) }
         pushes = histogram { $0.addPushes(to: &$1) }
         // Other shards may have made tables since.
-        store.registry.update(&store.tables)
+        store.registry.refreshCopy(&store.tables)
         // Every node also has the table `pusher`.
         tables = store.tables.count - Int(ReservedTable.count) - 1 - store.tables.ownSpaces
         clientBytes = store.replyMemory.client.heldBytes
@@ -82,8 +82,8 @@ public struct NodeSnapshot {
     }
 
     /// Why writes are refused: the worst reason that any shard has.
-    var diskTrouble: DiskTrouble? {
-        DiskTrouble(rawValue: shards.map(\.diskTrouble).max() ?? 0)
+    var diskTrouble: DiskProblem? {
+        DiskProblem(rawValue: shards.map(\.diskTrouble).max() ?? 0)
     }
 
     var blockPoolUsedBytes: UInt64 { sum(\.blocksInUse) &* UInt64(BlockPool.blockBytes) }

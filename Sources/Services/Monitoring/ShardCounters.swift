@@ -75,7 +75,7 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
     /// Bytes that this run has written to the journal, and syncs of the journal.
     public var journalBytes: UInt64 = 0
     public var syncs: UInt64 = 0
-    /// Why writes are refused: a `DiskTrouble`, or 0.
+    /// Why writes are refused: a `DiskProblem`, or 0.
     public var diskTrouble: UInt64 = 0
     /// The numbers of the sync in flight and of the lock that was taken first, or 0.
     public var pendingSync: UInt64 = 0

@@ -65,22 +65,22 @@ extension CallRun {
 
     public static func unpack(_ bytes: [UInt8]) -> (runs: [CallRun], untilMs: Int64)? {
         var from = Unpacker(bytes)
-        let untilMs = from.take(Int64.self)
+        let untilMs = from.read(Int64.self)
         var runs: [CallRun] = []
-        for _ in 0..<from.takeCount(bytesMin: 17) {
-            let table = from.takeBytes()
-            let key = from.takeBytes()
-            guard let kind = Kind(rawValue: from.take(UInt8.self)) else { return nil }
-            let keep = Int(from.take(Int32.self))
+        for _ in 0..<from.readCount(bytesMin: 17) {
+            let table = from.readBytes()
+            let key = from.readBytes()
+            guard let kind = Kind(rawValue: from.read(UInt8.self)) else { return nil }
+            let keep = Int(from.read(Int32.self))
             var run = CallRun(table: table, key: key, kind: kind, keep: keep < 0 ? nil : keep)
-            for _ in 0..<from.takeCount(bytesMin: 20) {
+            for _ in 0..<from.readCount(bytesMin: 20) {
                 run.add(
-                    number: from.take(UInt64.self), value: from.takeBytes(),
-                    ttlMs: from.take(Int64.self))
+                    number: from.read(UInt64.self), value: from.readBytes(),
+                    ttlMs: from.read(Int64.self))
             }
             runs.append(run)
         }
-        return from.isWhole ? (runs, untilMs) : nil
+        return from.isValid ? (runs, untilMs) : nil
     }
 }
 
@@ -98,10 +98,10 @@ extension RunResult {
         var from = Unpacker(bytes)
         let results = (0..<count).map { _ in
             var result = RunResult()
-            result.failures = from.takeTexts().map { $0.isEmpty ? nil : $0 }
-            result.delay = from.takeText()
+            result.failures = from.readTexts().map { $0.isEmpty ? nil : $0 }
+            result.delay = from.readText()
             return result
         }
-        return from.isWhole ? results : nil
+        return from.isValid ? results : nil
     }
 }

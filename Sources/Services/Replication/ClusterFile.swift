@@ -139,48 +139,48 @@ public struct ClusterFile: Equatable, Sendable {
         guard isFirstFormat || (body.starts(with: Self.signature) && Self.sealed(body) == bytes)
         else { return nil }
         var from = Unpacker(body[Self.signature.count...])
-        clusterID = from.takeText()
-        origin = from.take(Origin.self)
-        signingKey = from.takeBytes()
-        guard let membership = Membership(packed: from.takeBytes()) else { return nil }
+        clusterID = from.readText()
+        origin = from.read(Origin.self)
+        signingKey = from.readBytes()
+        guard let membership = Membership(packed: from.readBytes()) else { return nil }
         self.membership = membership
-        membersSequence = from.take(UInt64.self)
-        epoch = from.take(UInt32.self)
-        isNew = from.takeFlag()
-        owesRelay = from.takeFlag()
+        membersSequence = from.read(UInt64.self)
+        epoch = from.read(UInt32.self)
+        isNew = from.readFlag()
+        owesRelay = from.readFlag()
         last = from.takeMark()
         stored = from.takeMark()
-        storedSequence = from.take(UInt64.self)
-        storedStamp = from.takeStamp()
-        for _ in 0..<from.takeCount(bytesMin: 41) {
-            let origin = from.take(Origin.self)
+        storedSequence = from.read(UInt64.self)
+        storedStamp = from.readStamp()
+        for _ in 0..<from.readCount(bytesMin: 41) {
+            let origin = from.read(Origin.self)
             cursors[origin] = from.takeCursor()
         }
-        claim = from.takeStamp()
-        complete = from.takeStamp()
-        reserved = from.takeStamp()
-        copied = from.takeStamp()
-        horizon = from.takeStamp()
-        agreed.sequence = from.take(UInt64.self)
-        agreedStamp = from.takeStamp()
-        isRegrouping = from.takeFlag()
-        rules = from.takeTexts()
-        lock = from.takeText()
-        refusal = from.takeText()
-        isAlone = from.takeFlag()
+        claim = from.readStamp()
+        complete = from.readStamp()
+        reserved = from.readStamp()
+        copied = from.readStamp()
+        horizon = from.readStamp()
+        agreed.sequence = from.read(UInt64.self)
+        agreedStamp = from.readStamp()
+        isRegrouping = from.readFlag()
+        rules = from.readTexts()
+        lock = from.readText()
+        refusal = from.readText()
+        isAlone = from.readFlag()
         if !isFirstFormat {
-            formerEngines = from.takeTexts()
-            agreed.hash = from.take(UInt64.self)
-            journalEnds.epoch = from.take(UInt64.self)
-            journalEnds.positions = (0..<from.takeCount(bytesMin: 8)).map { _ in
-                from.take(UInt64.self)
+            formerEngines = from.readTexts()
+            agreed.hash = from.read(UInt64.self)
+            journalEnds.epoch = from.read(UInt64.self)
+            journalEnds.positions = (0..<from.readCount(bytesMin: 8)).map { _ in
+                from.read(UInt64.self)
             }
         }
-        if from.left > 0 {
+        if from.remainingBytes > 0 {
             guard let inventory = Inventory(from: &from) else { return nil }
             self.inventory = inventory
         }
-        guard from.isWhole, from.left == 0, origin > 0 else { return nil }
+        guard from.isValid, from.remainingBytes == 0, origin > 0 else { return nil }
     }
 
     init() {}

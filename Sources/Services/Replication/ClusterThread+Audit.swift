@@ -71,7 +71,7 @@ final class AuditScan {
     /// expire counts as deleted.
     private func row(of entry: Entry) -> (name: [UInt8], row: Audit.Row)? {
         unsafe entry.value.withUnsafeBytes { bytes in
-            guard let record = unsafe JournalRecord(travelled: bytes) else { return nil }
+            guard let record = unsafe JournalRecord(encoded: bytes) else { return nil }
             let table = unsafe Array(record.table)
             if record.space == .shared, table.first == UInt8(ascii: "_") { return nil }
             var name = Packer()
@@ -88,7 +88,7 @@ final class AuditScan {
                 // Each node drops expired fields by itself, and the stamp stays. Such a hash counts
                 // as too new to compare.
                 let endMs =
-                    record.valueKind == .hash ? unsafe Members(record.value).earliestEndMs : 0
+                    record.valueKind == .hash ? unsafe Members(record.value).earliestExpiryMs : 0
                 if endMs != 0, endMs <= scope.expiryMs { stamp = Stamp(rawValue: .max) }
             }
             let isSpread = map?.isSpread(record.space, table: table) ?? false
@@ -101,8 +101,8 @@ final class AuditScan {
     private static func hash(_ value: UnsafeRawBufferPointer, of kind: ValueKind, _ seed: UInt64)
         -> UInt64
     {
-        if kind == .list, unsafe ListForm.isValid(value) {
-            let list = unsafe ListForm(value)
+        if kind == .list, unsafe ListEncoding.isValid(value) {
+            let list = unsafe ListEncoding(value)
             var elements: [UInt8] = []
             unsafe list.append(0..<list.used, to: &elements)
             return hash(elements.bytes, seed)
@@ -110,8 +110,8 @@ final class AuditScan {
         guard kind.hasMembers else { return unsafe hash(value.bytes, seed) }
         let members = unsafe Members(value)
         var sum = seed
-        unsafe members.each(0..<members.count) {
-            let numbers = $0.score.bitPattern ^ UInt64(bitPattern: $0.endMs)
+        unsafe members.forEach(0..<members.count) {
+            let numbers = $0.score.bitPattern ^ UInt64(bitPattern: $0.expiresAtMs)
             sum &+= hash($0.value, hash($0.name, seed ^ numbers))
         }
         return sum
@@ -193,9 +193,9 @@ extension ClusterThread {
 
     private func report(_ mend: Audit.Mend) {
         var name = Unpacker(mend.name)
-        _ = name.take(UInt64.self)
+        _ = name.read(UInt64.self)
         log.warn(
-            "a copy differs", ("table", name.takeText()), ("key", name.takeText()),
+            "a copy differs", ("table", name.readText()), ("key", name.readText()),
             ("addr", journal.next.membership[mend.odd]?.address ?? ""),
             ("hint", "it is replaced by what most replicas have: check that machine's memory"))
     }

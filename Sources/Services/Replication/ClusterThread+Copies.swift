@@ -138,14 +138,14 @@ extension ClusterThread {
 
     func receiveRequest(_ payload: [UInt8], _ inbox: String) {
         var from = Unpacker(payload)
-        guard replica != nil, !clock.isFar, from.take(UInt8.self) == Batch.format else { return }
-        let kind = from.take(UInt8.self)
-        let number = from.take(UInt64.self)
+        guard replica != nil, !clock.isFar, from.read(UInt8.self) == Batch.format else { return }
+        let kind = from.read(UInt8.self)
+        let number = from.read(UInt64.self)
         if kind == Kind.begin {
             // Send the shards all records that the header covers before the scan reads any.
             flush()
-            let request = from.left > 0 ? CopyRequest(from: &from) : nil
-            guard from.isWhole,
+            let request = from.remainingBytes > 0 ? CopyRequest(from: &from) : nil
+            guard from.isValid,
                 let head = ownReplica.copyHead(for: request, sequence: journal.sequence)
             else { return }
             let walk = walk(
@@ -167,8 +167,8 @@ extension ClusterThread {
             link?.publish(inbox, packer.bytes)
             return
         }
-        let wanted = from.take(UInt32.self)
-        guard kind == Kind.piece, from.isWhole, let walk = walks[number],
+        let wanted = from.read(UInt32.self)
+        guard kind == Kind.piece, from.isValid, let walk = walks[number],
             case .copy(_, let next, let last) = walk.purpose
         else { return }
         walks[number]!.usedMs = nowMs
@@ -238,18 +238,18 @@ extension ClusterThread {
 
     func receiveCopy(_ payload: [UInt8]) {
         var from = Unpacker(payload)
-        guard var copying, from.take(UInt8.self) == Batch.format else { return }
-        let kind = from.take(UInt8.self)
-        guard from.take(UInt64.self) == copying.number else { return }
+        guard var copying, from.read(UInt8.self) == Batch.format else { return }
+        let kind = from.read(UInt8.self)
+        guard from.read(UInt64.self) == copying.number else { return }
         if kind == Kind.begin, copying.next == nil {
-            copying.number = from.take(UInt64.self)
+            copying.number = from.read(UInt64.self)
             var head = CopyHead(from: &from)
             copying.agreed = GroupCopy(
                 position: from.takeLogPosition(),
-                entries: [Entry(key: [], value: [], stamp: from.takeStamp())])
-            if from.left > 0 { head.part = CopyHead.Part(from: &from) }
+                entries: [Entry(key: [], value: [], stamp: from.readStamp())])
+            if from.remainingBytes > 0 { head.part = CopyHead.Part(from: &from) }
             defer { publishMapView() }
-            guard from.isWhole, ownReplica.begin(head, &journal) else {
+            guard from.isValid, ownReplica.begin(head, &journal) else {
                 self.copying = nil
                 return
             }
@@ -259,12 +259,12 @@ extension ClusterThread {
             self.copying = copying
             return askPiece()
         }
-        guard kind == Kind.piece, let next = copying.next, from.take(UInt32.self) == next else {
+        guard kind == Kind.piece, let next = copying.next, from.read(UInt32.self) == next else {
             return
         }
-        let isLast = from.takeFlag()
+        let isLast = from.readFlag()
         let entries = from.takeEntries()
-        guard from.isWhole, let route = route(of: copying) else { return }
+        guard from.isValid, let route = route(of: copying) else { return }
         journal.laterRoute = route
         defer { journal.laterRoute = .chain }
         if copying.isGain { moves.copiedBytes += UInt64(payload.count) }

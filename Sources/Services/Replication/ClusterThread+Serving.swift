@@ -99,11 +99,11 @@ extension ClusterThread {
             return exchange.deliver(isCrowded ? message.lost : message)
         }
         from = Unpacker(payload)
-        guard from.take(UInt8.self) == Batch.format else { return }
-        let channel = from.takeBytes()
-        let message = from.takeBytes()
-        let isSharded = from.takeFlag()
-        guard from.isWhole, !isCrowded else { return }
+        guard from.read(UInt8.self) == Batch.format else { return }
+        let channel = from.readBytes()
+        let message = from.readBytes()
+        let isSharded = from.readFlag()
+        guard from.isValid, !isCrowded else { return }
         noteArrival(of: MessageCounts(channels: 1), from.takeSenderCounts())
         exchange.deliver(channel, message, isSharded: isSharded)
     }

@@ -21,7 +21,7 @@ public struct StrongLog {
 
     static let subject = "s.strong"
     /// Room for the largest value plus some small ones. This size fits in one engine message.
-    public static let proposalBytesMax = Keyspace.sharedValueBytesMax + (1 << 20)
+    public static let proposalBytesMax = Keyspace.clusterValueBytesMax + (1 << 20)
 
     var group = Group(0, epoch: 0)
     var turns = AppendOrder()

@@ -10,14 +10,14 @@ extension Placement {
     /// nil: every node keeps the record.
     public func group(of entry: Entry) -> Int? {
         unsafe entry.value.withUnsafeBytes { bytes in
-            guard let record = unsafe JournalRecord(travelled: bytes) else { return nil }
-            let group = Slot.group(record.slot)
+            guard let record = unsafe JournalRecord(encoded: bytes) else { return nil }
+            let group = Slot.group(of: record.slot)
             guard unsafe record.space == .shared && record.table.first == UInt8(ascii: "_") else {
                 return unsafe isSpread(record.space, table: record.table) ? group : nil
             }
             guard entry.key.count > 8 else { return nil }
             var head = Unpacker(entry.key)
-            let space = Space(rawValue: head.take(UInt64.self))
+            let space = Space(rawValue: head.read(UInt64.self))
             return isSpread(space, table: entry.key[8...]) ? group : nil
         }
     }

@@ -35,8 +35,8 @@ enum JoinMessages {
 
     static func rules(in bytes: [UInt8]) -> [String]? {
         var from = Unpacker(bytes)
-        let rules = from.takeTexts()
-        return from.isWhole ? rules : nil
+        let rules = from.readTexts()
+        return from.isValid ? rules : nil
     }
 
     /// A name for a cluster or an engine that no other has.
@@ -105,9 +105,9 @@ struct Introduction {
     static func unpack(_ bytes: [UInt8]) -> Introduction? {
         var from = Unpacker(bytes)
         let read = Introduction(
-            hasData: from.takeFlag(), isMember: from.takeFlag(), name: from.takeText(),
-            first: from.takeText())
-        return from.isWhole ? read : nil
+            hasData: from.readFlag(), isMember: from.readFlag(), name: from.readText(),
+            first: from.readText())
+        return from.isValid ? read : nil
     }
 }
 
@@ -163,15 +163,15 @@ struct JoinRequest: Equatable {
 
     init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
-        nonce = from.takeBytes()
-        nowMs = from.take(Int64.self)
+        guard from.read(UInt8.self) == Batch.format else { return nil }
+        nonce = from.readBytes()
+        nowMs = from.read(Int64.self)
         member = Membership.Member(
-            origin: 0, nodeID: from.takeText(), address: from.takeText(),
-            engineAddress: from.takeText(), engineName: from.takeText())
-        rules = from.takeTexts()
-        met = from.takeTexts()
-        guard from.takeFlag(), from.isWhole else { return nil }
+            origin: 0, nodeID: from.readText(), address: from.readText(),
+            engineAddress: from.readText(), engineName: from.readText())
+        rules = from.readTexts()
+        met = from.readTexts()
+        guard from.readFlag(), from.isValid else { return nil }
     }
 }
 
@@ -213,26 +213,26 @@ enum JoinAnswer: Equatable {
 
     init?(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        guard from.take(UInt8.self) == Batch.format else { return nil }
-        switch from.take(UInt8.self) {
+        guard from.read(UInt8.self) == Batch.format else { return nil }
+        switch from.read(UInt8.self) {
         case 1:
             var file = ClusterFile()
-            file.clusterID = from.takeText()
-            file.origin = from.take(Origin.self)
-            file.signingKey = from.takeBytes()
-            guard let membership = Membership(packed: from.takeBytes()) else { return nil }
+            file.clusterID = from.readText()
+            file.origin = from.read(Origin.self)
+            file.signingKey = from.readBytes()
+            guard let membership = Membership(packed: from.readBytes()) else { return nil }
             file.membership = membership
-            file.membersSequence = from.take(UInt64.self)
+            file.membersSequence = from.read(UInt64.self)
             file.isNew = true
             self = .joined(file)
-        case 2: self = .wait(from.takeText())
-        case 3: self = .refused(from.takeText())
+        case 2: self = .wait(from.readText())
+        case 3: self = .refused(from.readText())
         case 4:
-            let clusterID = from.takeText()
-            let members = (0..<from.takeCount(bytesMin: 17)).map { _ in from.takeMember() }
+            let clusterID = from.readText()
+            let members = (0..<from.readCount(bytesMin: 17)).map { _ in from.takeMember() }
             self = .meet(clusterID: clusterID, members)
         default: return nil
         }
-        guard from.isWhole else { return nil }
+        guard from.isValid else { return nil }
     }
 }

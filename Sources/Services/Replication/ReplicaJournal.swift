@@ -69,7 +69,7 @@ struct ReplicaJournal: Records {
     private static func isUnplacedPart(_ entry: Entry) -> Bool {
         unsafe entry.key.isEmpty && !entry.isTombstone
             && entry.value.withUnsafeBytes {
-                unsafe JournalRecord(travelled: $0)?.table.elementsEqual("_logs".utf8) == true
+                unsafe JournalRecord(encoded: $0)?.table.elementsEqual("_logs".utf8) == true
             }
     }
 
@@ -82,12 +82,12 @@ struct ReplicaJournal: Records {
 
     func shard(of entry: Entry) -> Int? {
         Self.slot(of: entry.value).map {
-            Slot.shard(ofGroup: Slot.group($0), shards: merges.count)
+            Slot.shard(ofGroup: Slot.group(of: $0), shards: merges.count)
         }
     }
 
     private static func slot(of record: [UInt8]) -> UInt16? {
-        unsafe record.withUnsafeBytes { unsafe JournalRecord(travelled: $0)?.slot }
+        unsafe record.withUnsafeBytes { unsafe JournalRecord(encoded: $0)?.slot }
     }
 
     mutating func commit(_ entry: Entry) { if !isOwn { merge(entry) } }

@@ -17,7 +17,7 @@ import Safety
 
     @inlinable @inline(__always)
     init(
-        _ reach: OwnerSet, _ caller: Caller, _ use: Grants.Use, table: UnsafeRawBufferPointer,
+        _ reach: OwnerSet, caller: Caller, use: Grants.Use, table: UnsafeRawBufferPointer,
         topics: UnsafeRawBufferPointer
     ) {
         self.reach = reach
@@ -28,53 +28,55 @@ import Safety
     }
 
     @inlinable @inline(always)
-    @unsafe public func covers(_ record: Record) -> Bool {
-        unsafe reach.covers(recordOf: record.owner, for: caller, isNamed: isNamed(record.key.bytes))
+    @unsafe public func permits(_ record: Record) -> Bool {
+        unsafe reach.allowsAccess(
+            toRecordOf: record.owner, for: caller, isNamed: isGranted(record.key.bytes))
     }
 
     @inlinable @inline(__always)
-    @unsafe public func covers(_ key: RawSpan, of owner: RecordOwner) -> Bool {
-        unsafe reach.covers(recordOf: owner, for: caller, isNamed: isNamed(key))
+    @unsafe public func permits(_ key: RawSpan, ownedBy owner: RecordOwner) -> Bool {
+        unsafe reach.allowsAccess(toRecordOf: owner, for: caller, isNamed: isGranted(key))
     }
 
     /// Whether the client may learn if there is a record under this key.
     @inlinable @inline(__always)
-    @unsafe public func admits(_ key: RawSpan) -> Bool {
-        unsafe reach.admits(isNamed: isNamed(key))
+    @unsafe public func mayDiscover(_ key: RawSpan) -> Bool {
+        unsafe reach.mayRevealExistence(isNamed: isGranted(key))
     }
 
-    /// Whether the client may list the keys with this prefix, and subscribe to them. `covers` then
+    /// Whether the client may list the keys with this prefix, and subscribe to them. `permits` then
     /// filters the individual records.
-    @unsafe public func admits(prefix: RawSpan) -> Bool {
-        unsafe reach.admits(isNamed: isNamed(prefix, isPrefix: true))
+    @unsafe public func mayList(prefix: RawSpan) -> Bool {
+        unsafe reach.mayRevealExistence(isNamed: isGranted(prefix, isPrefix: true))
     }
 
     /// The owners whose record a write to this key may change.
     @inlinable @inline(__always)
-    @unsafe public func reach(at key: RawSpan, deletes: @autoclosure () -> Bool = false)
+    @unsafe public func writableOwners(at key: RawSpan, deletes: @autoclosure () -> Bool = false)
         -> OwnerSet
     {
         guard reach.contains(.onlyNamed) else { return reach }
-        return unsafe isNamed(key) && (!reach.contains(.onlyDeletes) || deletes())
+        return unsafe isGranted(key) && (!reach.contains(.onlyDeletes) || deletes())
             ? reach : .nothing
     }
 
     @inlinable @inline(__always)
-    @unsafe func isNamed(_ key: RawSpan) -> Bool {
-        unsafe Self.isNamed(key, reach, caller, use, table, topics)
+    @unsafe func isGranted(_ key: RawSpan) -> Bool {
+        unsafe Self.isGranted(
+            key, reach: reach, caller: caller, use: use, table: table, topics: topics)
     }
 
     /// Takes the fields one by one. A method would make every request build its `Access` in memory.
     @inline(never)
-    @usableFromInline static func isNamed(
-        _ key: RawSpan, _ reach: OwnerSet, _ caller: Caller, _ use: Grants.Use,
-        _ table: UnsafeRawBufferPointer, _ topics: UnsafeRawBufferPointer
+    @usableFromInline static func isGranted(
+        _ key: RawSpan, reach: OwnerSet, caller: Caller, use: Grants.Use,
+        table: UnsafeRawBufferPointer, topics: UnsafeRawBufferPointer
     ) -> Bool {
-        unsafe Access(reach, caller, use, table: table, topics: topics).isNamed(
+        unsafe Access(reach, caller: caller, use: use, table: table, topics: topics).isGranted(
             key, isPrefix: false)
     }
 
-    @unsafe private func isNamed(_ key: RawSpan, isPrefix: Bool) -> Bool {
+    @unsafe private func isGranted(_ key: RawSpan, isPrefix: Bool) -> Bool {
         var name = unsafe table
         if reach.contains(.orPublicChannels) {
             if isPrefix || Self.isPublicChannel(key) { return true }
@@ -83,15 +85,15 @@ import Safety
             }
         }
         if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
-            if reach.contains(.inFolder), unsafe !isInFolder(key, isPrefix: isPrefix) {
+            if reach.contains(.inFolder), unsafe !isInOwnFolder(key, isPrefix: isPrefix) {
                 return false
             }
             if caller.grants == 0 { return true }
             unsafe name = Tables.filesName.unsafeBuffer
         }
         return unsafe isPrefix
-            ? Grants.touch(topics.bytes, use, table: name.bytes, prefix: key)
-            : Grants.name(topics.bytes, use, table: name.bytes, key: key)
+            ? Grants.overlapsPrefix(topics.bytes, for: use, table: name.bytes, prefix: key)
+            : Grants.matchesKey(topics.bytes, for: use, table: name.bytes, key: key)
     }
 
     /// Members, caches and users have keys with `/` or `#`, which no channel's name has.
@@ -100,7 +102,7 @@ import Safety
             && !key.contains { $0 == UInt8(ascii: "/") || $0 == UInt8(ascii: "#") }
     }
 
-    @unsafe private func isInFolder(_ key: RawSpan, isPrefix: Bool) -> Bool {
+    @unsafe private func isInOwnFolder(_ key: RawSpan, isPrefix: Bool) -> Bool {
         let count = unsafe table.count
         // A longer name may have been cut, so several users may have it.
         guard count > 0, count <= OwnerNumbers.nameBytesMax - 3 else { return false }
@@ -112,57 +114,61 @@ import Safety
 extension Store {
     @inlinable @inline(__always)
     public mutating func rules(of table: TableNumber) -> TableRules {
-        learn(table)
+        ensureTableIsKnown(table)
         return tables[table].rules
     }
 
     @inlinable @inline(__always)
-    public mutating func reading(_ table: TableNumber, _ caller: Caller) -> Access {
-        access(rules(of: table).reading(caller), table, caller, .read)
+    public mutating func readAccess(to table: TableNumber, for caller: Caller) -> Access {
+        makeAccess(rules(of: table).readableOwners(for: caller), to: table, for: caller, use: .read)
     }
 
     @inlinable @inline(__always)
-    public mutating func writing(_ table: TableNumber, _ caller: Caller) -> Access {
-        access(rules(of: table).writing(caller), table, caller, .write)
+    public mutating func writeAccess(to table: TableNumber, for caller: Caller) -> Access {
+        makeAccess(
+            rules(of: table).writableOwners(for: caller), to: table, for: caller, use: .write)
     }
 
     @inlinable @inline(always)
-    public mutating func shows(_ record: Record, to caller: Caller) -> Bool {
-        unsafe reading(record.table, caller).covers(record)
+    public mutating func isVisible(_ record: Record, to caller: Caller) -> Bool {
+        unsafe readAccess(to: record.table, for: caller).permits(record)
     }
 
     @inlinable @inline(__always)
-    mutating func access(
-        _ reach: OwnerSet, _ table: TableNumber, _ caller: Caller, _ use: Grants.Use
+    mutating func makeAccess(
+        _ reach: OwnerSet, to table: TableNumber, for caller: Caller, use: Grants.Use
     ) -> Access {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let (name, topics) =
             unsafe reach.contains(.onlyNamed) || caller.isBackend
-            ? nameAndTopics(reach, table, caller) : (none, none)
-        return unsafe Access(reach, caller, use, table: name, topics: topics)
+            ? grantNameAndTopics(reach, table: table, caller: caller) : (none, none)
+        return unsafe Access(reach, caller: caller, use: use, table: name, topics: topics)
     }
 
     /// What an access that depends on the key needs besides: see `Access.table`.
     @inline(never)
-    @usableFromInline mutating func nameAndTopics(
-        _ reach: OwnerSet, _ table: TableNumber, _ caller: Caller
+    @usableFromInline mutating func grantNameAndTopics(
+        _ reach: OwnerSet, table: TableNumber, caller: Caller
     ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer) {
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let isOwnSpace = tables[table].space != .shared
-        var name = unsafe isOwnSpace ? nameless : tables.name(table) ?? nameless
+        var name = unsafe isOwnSpace ? nameless : tables.name(of: table) ?? nameless
         if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
             unsafe name = owners.name(of: caller.principal.rawValue).unsafeBuffer
         }
-        return unsafe (name, caller.grants == 0 ? nameless : grants.topics(caller.grants))
+        return unsafe (name, caller.grants == 0 ? nameless : grants.topics(of: caller.grants))
     }
 }
 
 extension Store {
     /// The table of a client's request. A write creates a missing table, if the client may.
     @inlinable @inline(__always)
-    public mutating func table(_ name: RawSpan, for caller: Caller, writes: Bool) -> TableNumber? {
+    public mutating func resolveTable(_ name: RawSpan, for caller: Caller, writes: Bool)
+        -> TableNumber?
+    {
         if let known = table(name, adding: false) { return known }
-        guard writes, mayWrite(inNew: name, caller), registry.allowance.take(for: caller)
+        guard writes, mayWrite(inMissingTable: name, as: caller),
+            registry.allowance.acquire(for: caller)
         else { return nil }
         return table(name, adding: true)
     }
@@ -174,28 +180,30 @@ extension Store {
     )
         -> Bool
     {
-        unsafe writing(table, caller).reach(at: key).isSuperset(of: .all)
+        unsafe writeAccess(to: table, for: caller).writableOwners(at: key).isSuperset(of: .all)
     }
 
     /// Whether the rules let the client subscribe to a key or a prefix, whoever owns its records.
     public mutating func maySubscribe(
         to name: RawSpan, isKey: Bool, in table: TableNumber, as caller: Caller
     ) -> Bool {
-        let access = reading(table, caller)
-        return unsafe isKey ? access.admits(name) : access.admits(prefix: name)
+        let access = readAccess(to: table, for: caller)
+        return unsafe isKey ? access.mayDiscover(name) : access.mayList(prefix: name)
     }
 
     /// Whether the client could write any key of a table that does not exist yet.
     @inline(never)
-    public mutating func mayWrite(inNew name: RawSpan, _ caller: Caller) -> Bool {
-        let reach = registry.inherited.writing(caller)
+    public mutating func mayWrite(inMissingTable name: RawSpan, as caller: Caller) -> Bool {
+        let reach = registry.inherited.writableOwners(for: caller)
         guard reach.contains(.onlyNamed) else { return reach != .nothing }
-        return unsafe Grants.touch(
-            grants.topics(caller.grants).bytes, .write, table: name, prefix: RawSpan())
+        return unsafe Grants.overlapsPrefix(
+            grants.topics(of: caller.grants).bytes, for: .write, table: name, prefix: RawSpan())
     }
 
     /// Why a signed-in client may not read a table or one of its keys.
-    public static func mayNotRead(_ rules: TableRules, _ caller: Caller) -> StaticString {
+    public static func readRefusalReason(under rules: TableRules, for caller: Caller)
+        -> StaticString
+    {
         if caller.rights.contains(.readsNothing) { return "The API key lacks the read scope" }
         if caller.grants != 0, rules.read != .admin, rules.read != .channels {
             return "The token's read list does not name this"
@@ -212,7 +220,9 @@ extension Store {
         }
     }
 
-    public static func mayNotWrite(_ rules: TableRules, _ caller: Caller) -> StaticString {
+    public static func writeRefusalReason(under rules: TableRules, for caller: Caller)
+        -> StaticString
+    {
         if caller.rights.contains(.writesNothing) { return "The API key lacks the write scope" }
         if rules.write == .folder {
             return caller.rights.contains(.writesFiles)

@@ -14,7 +14,7 @@ import Machine
     }
 
     /// Counts one more. False: the user has reached the limit.
-    @usableFromInline func take(for caller: Caller) -> Bool {
+    @usableFromInline func acquire(for caller: Caller) -> Bool {
         if caller.isAdmin { return true }
         return counts.withLock { counts in
             let count = counts.ofUser[caller.principal.rawValue] ?? 0

@@ -10,7 +10,7 @@ extension Quota {
     }
 
     /// Follows a record of that table, if it has such a key.
-    public func adoptBackend(recordKey key: RawSpan, _ owners: OwnerNumbers) {
+    public func markBackend(fromRecordKey key: RawSpan, owners: OwnerNumbers) {
         guard key.count == Identifier.textCount + 1,
             let id = Identifier(key, 0..<Identifier.textCount),
             let number = owners.number(adding: id, name: RawSpan())

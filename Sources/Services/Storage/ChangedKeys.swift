@@ -26,7 +26,7 @@ public struct ChangedKey {
 /// The changed keys that the node has not read yet, oldest first. The node empties the queue after
 /// each command, so only a command that changes very many keys can fill it.
 @usableFromInline struct ChangedKeys {
-    /// Room for about 200,000 short keys.
+    /// Enough for about 200,000 short keys.
     static let bytesMax = 16 << 20
     private static let entryBytes = 72
     private static let keptCountMax = 1024
@@ -37,7 +37,7 @@ public struct ChangedKey {
     private var bytes = 0
 
     mutating func append(
-        _ reason: ChangedKey.Reason, _ key: RawSpan, in table: TableNumber, of owner: RecordOwner
+        _ reason: ChangedKey.Reason, for key: RawSpan, in table: TableNumber, of owner: RecordOwner
     ) {
         guard bytes <= Self.bytesMax else { return }
         bytes += Self.entryBytes + key.count
@@ -48,7 +48,7 @@ public struct ChangedKey {
                 : ChangedKey(reason: .overflow, table: table, key: [], owner: owner))
     }
 
-    mutating func next() -> ChangedKey? {
+    mutating func popFirst() -> ChangedKey? {
         guard !isEmpty else { return nil }
         let entry = entries[first]
         first += 1
@@ -62,7 +62,8 @@ public struct ChangedKey {
     }
 }
 
-/// Who needs to hear of a shard's changes. They share a byte, so that a write checks them at once.
+/// Who must be notified of a shard's changes. They share a byte, so that a write checks them at
+/// once.
 struct Watchers: OptionSet {
     let rawValue: UInt8
 
@@ -98,80 +99,81 @@ extension Store {
 
     var isWatched: Bool { notifies || !watchers.isEmpty || hasTrackers }
 
-    /// Passes every change of the table `files` to `take`. Its records are not evicted: their bytes
-    /// are not a cache.
-    public mutating func watch(files table: TableNumber, _ take: @escaping (Change) -> Void) {
-        fileOutlet = (table, take)
+    /// Passes every change of the table `files` to `handler`. Its records are not evicted: their
+    /// bytes are not a cache.
+    public mutating func watchFiles(in table: TableNumber, _ handler: @escaping (Change) -> Void) {
+        fileWatcher = (table, handler)
         watchers.insert(.files)
-        keyspace.keep(table, true)
+        keyspace.setEvictionExempt(table, to: true)
     }
 
     @inlinable @inline(__always)
     public var hasChangedKeys: Bool { !changedKeys.isEmpty }
 
-    public mutating func nextChangedKey() -> ChangedKey? { changedKeys.next() }
+    public mutating func nextChangedKey() -> ChangedKey? { changedKeys.popFirst() }
 
     /// A command names the event of the change that it has just made. The event joins the same
     /// queue as the changes, so their order holds.
     @inlinable @inline(__always)
-    public mutating func note(_ event: KeyEvent, _ key: RawSpan, in table: TableNumber) {
-        if notifies { queue(event, key, in: table) }
+    public mutating func notifyKeyEvent(_ event: KeyEvent, for key: RawSpan, in table: TableNumber)
+    {
+        if notifies { enqueueKeyEvent(event, for: key, in: table) }
     }
 
     @usableFromInline @inline(never)
-    mutating func queue(_ event: KeyEvent, _ key: RawSpan, in table: TableNumber) {
+    mutating func enqueueKeyEvent(_ event: KeyEvent, for key: RawSpan, in table: TableNumber) {
         // A strong write is announced when it is merged. Key names in a user's private space must
         // not be revealed to others.
         guard !isDrafting, !keyEvents.isDisjoint(with: event.classes), space(of: table) == .shared
         else { return }
-        changedKeys.append(.event(event), key, in: table, of: changedOwner)
+        changedKeys.append(.event(event), for: key, in: table, of: changedOwner)
     }
 
     /// The same for a command that has changed only a side record of the key's log.
-    public mutating func noteOfGroup(_ event: KeyEvent, _ key: Key) {
+    public mutating func notifyConsumerGroupEvent(_ event: KeyEvent, for key: Key) {
         guard notifies, let head = unsafe keyspace.get(key, at: wallMs) else { return }
         changedOwner = unsafe head.owner
-        unsafe queue(event, key.bytes.bytes, in: key.table)
+        unsafe enqueueKeyEvent(event, for: key.bytes.bytes, in: key.table)
     }
 
     @unsafe @inline(never)
-    mutating func queue(_ change: Change) {
+    mutating func enqueueForWatchers(_ change: Change) {
         let key = unsafe change.record.key
         let table = change.table
         let owner = unsafe change.record.owner
         if table == ReservedTable.logs { return }
-        if watchers.contains(.hooks) { unsafe queueForHooks(change) }
-        if table == fileOutlet?.table { fileOutlet?.take(change) }
-        if notifies { unsafe queueEvents(of: change) }
-        if hasBlockedClients, unsafe mayUnblock(change) {
-            unsafe changedKeys.append(.filled, key.bytes, in: table, of: owner)
+        if watchers.contains(.hooks) { unsafe enqueueForHooks(change) }
+        if table == fileWatcher?.table { fileWatcher?.handler(change) }
+        if notifies { unsafe enqueueKeyEvents(of: change) }
+        if hasBlockedClients, unsafe mayUnblockClients(change) {
+            unsafe changedKeys.append(.filled, for: key.bytes, in: table, of: owner)
         }
         guard hasTrackers else { return }
         // An expiry is no change of the client whose command notices it.
         let isByClient = change.kind != .expired && change.kind != .evicted && !expiresFields
         let writer = isByClient && commandClient != Self.noCommand ? commandClient : 0
-        unsafe changedKeys.append(.changed(writer: writer), key.bytes, in: table, of: owner)
+        unsafe changedKeys.append(.changed(writer: writer), for: key.bytes, in: table, of: owner)
     }
 
-    @unsafe private mutating func mayUnblock(_ change: Change) -> Bool {
+    @unsafe private mutating func mayUnblockClients(_ change: Change) -> Bool {
         // The key may have held a stream until now.
         if hasBlockedConsumers { return true }
         guard change.kind == .updated else { return false }
-        // A client that blocked before its table became strong would pop without the cluster's
-        // agreement.
+        // A client that blocked before its table became strong would pop without
+        // consensus.
         let kind = unsafe change.record.kind
         return kind == .log || (kind == .list || kind == .sortedSet) && !isStrong(change.table)
     }
 
-    /// Makes the clients that wait for a key look again, although its record is unchanged.
-    public mutating func wakeClients(of key: RawSpan, in table: TableNumber) {
+    /// Makes the clients that wait for a key check it again, although its record is unchanged.
+    public mutating func wakeBlockedClients(of key: RawSpan, in table: TableNumber) {
         guard hasBlockedClients, !isDrafting else { return }
-        changedKeys.append(.filled, key, in: table, of: changedOwner)
+        changedKeys.append(.filled, for: key, in: table, of: changedOwner)
     }
 
     /// Notifies of a new key, and of a change that no Redis command will name: one made over another
     /// protocol, an expiry, or an eviction.
-    @unsafe private mutating func queueEvents(of change: Change) {
+    @unsafe private mutating func enqueueKeyEvents(of change: Change) {
         changedOwner = unsafe change.record.owner
         let lostFields = expiresFields && change.position == 0
         let first: KeyEvent? =
@@ -184,7 +186,11 @@ extension Store {
             case .expired: lostFields ? .del : .expired
             case .evicted: .evicted
             }
-        if let first { unsafe queue(first, change.record.key.bytes, in: change.table) }
-        if let event { unsafe queue(event, change.record.key.bytes, in: change.table) }
+        if let first {
+            unsafe enqueueKeyEvent(first, for: change.record.key.bytes, in: change.table)
+        }
+        if let event {
+            unsafe enqueueKeyEvent(event, for: change.record.key.bytes, in: change.table)
+        }
     }
 }

@@ -12,7 +12,7 @@ import Safety
 /// positions.
 public struct CommitPoint {
     /// A message that must not leave yet.
-    @usableFromInline struct Held {
+    @usableFromInline struct HeldMessage {
         let position: CommitPosition
         let target: Int
         /// nil once the message has left.
@@ -31,36 +31,38 @@ public struct CommitPoint {
     /// `waitsForDisk` ends when this position is synced: never with `--fsync always`.
     private var awaited: CommitPosition = 0
 
-    @usableFromInline var held: [Held] = []
+    @usableFromInline var held: [HeldMessage] = []
     /// The index of the first message that has not left.
     @usableFromInline var firstHeld = 0
 
     /// Whether a reply that reveals this position must wait beyond the end of this turn.
     @inlinable @inline(__always)
-    public func mustDelay(_ position: CommitPosition) -> Bool { waitsForDisk && position > synced }
+    public func mustDelayReply(revealing position: CommitPosition) -> Bool {
+        waitsForDisk && position > synced
+    }
 
     /// Whether a reply that shows this record's current value must wait beyond the end of this
     /// turn.
     @inlinable @inline(__always)
-    public func mustDelay(_ record: Record) -> Bool {
+    public func mustDelayReply(revealing record: Record) -> Bool {
         unsafe waitsForDisk && record.stamp > syncedStamp
     }
 
     /// The journal's file has the writes up to this position, and every record up to the stamp.
-    mutating func wrote(_ position: CommitPosition, _ stamp: Stamp) {
+    mutating func didWrite(upTo position: CommitPosition, stamp: Stamp) {
         writtenStamp = stamp
         if !waitsForDisk { safe = max(safe, position) }
     }
 
     /// The disk has confirmed the writes up to this position, and every record up to the stamp.
-    public mutating func synced(_ position: CommitPosition, _ stamp: Stamp) {
+    public mutating func didSync(upTo position: CommitPosition, stamp: Stamp) {
         synced = max(synced, position)
         safe = max(safe, position)
         syncedStamp = max(syncedStamp, stamp)
         waitsForDisk = awaited > synced
     }
 
-    mutating func waitForDisk(until position: CommitPosition) {
+    mutating func holdRepliesUntilSynced(upTo position: CommitPosition) {
         awaited = max(awaited, position)
         waitsForDisk = awaited > synced
     }
@@ -73,17 +75,17 @@ public struct CommitPoint {
     public mutating func hold(
         _ message: OwnedBytes, until position: CommitPosition, for target: Int
     ) {
-        held.append(Held(position: position, target: target, bytes: message))
+        held.append(HeldMessage(position: position, target: target, bytes: message))
     }
 
     /// The next message whose position the disk has confirmed.
-    public mutating func nextReleased() -> (target: Int, bytes: OwnedBytes)? {
+    public mutating func popReleasedMessage() -> (target: Int, bytes: OwnedBytes)? {
         guard firstHeld < held.count, held[firstHeld].position <= synced else { return nil }
-        return nextHeld()
+        return popHeldMessage()
     }
 
     /// The next message, whether the disk has confirmed its position or not.
-    public mutating func nextHeld() -> (target: Int, bytes: OwnedBytes)? {
+    public mutating func popHeldMessage() -> (target: Int, bytes: OwnedBytes)? {
         guard firstHeld < held.count else { return nil }
         let target = held[firstHeld].target
         guard let bytes = held[firstHeld].bytes.take() else {

@@ -44,22 +44,22 @@ import Safety
         unsafe texts = memory!.bindMemory(to: UnsafeRawBufferPointer.self, capacity: Self.countMax)
         names = Guarded(Names(namesMax: Self.countMax, seed: seed))
         for text in Self.common {
-            _ = number(of: text.bytes)
+            _ = findOrAddNumber(of: text.bytes)
         }
     }
 
     deinit { unsafe free(texts) }
 
     /// nil: the text is too long, or there are too many types.
-    public func number(of text: RawSpan, for caller: Caller = .admin) -> UInt16? {
+    public func findOrAddNumber(of text: RawSpan, for caller: Caller = .admin) -> UInt16? {
         if text.isEmpty { return Self.unknown }
         guard text.count <= Self.bytesMax else { return nil }
         return names.withLock { names in
-            guard names.number(of: text) != nil || allowance.take(for: caller) else {
+            guard names.number(of: text) != nil || allowance.acquire(for: caller) else {
                 return nil
             }
             let before = names.count
-            guard let number = names.number(adding: text) else { return nil }
+            guard let number = names.intern(text) else { return nil }
             if names.count > before {
                 let copy = UnsafeMutableRawBufferPointer.allocate(
                     byteCount: text.count, alignment: 1)
@@ -72,13 +72,13 @@ import Safety
 
     /// The bytes stay valid until the process ends.
     @_lifetime(immortal)
-    public func text(_ number: UInt16) -> RawSpan {
+    public func text(of number: UInt16) -> RawSpan {
         unsafe RawSpan(unsafeBuffer: texts[Int(number)])
     }
 
     /// The content type as journals and snapshots store it; empty if the type is unknown.
     @inline(__always)
-    public func stored(_ record: Record) -> UnsafeRawBufferPointer {
+    public func storedText(of record: Record) -> UnsafeRawBufferPointer {
         let number = unsafe record.contentType
         return unsafe number == Self.unknown
             ? UnsafeRawBufferPointer(start: nil, count: 0) : texts[Int(number)]

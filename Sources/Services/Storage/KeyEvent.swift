@@ -97,8 +97,8 @@ public struct KeyEventClasses: OptionSet, Sendable {
         var text = ""
         let isAll = isSuperset(of: Self.all)
         if isAll { text = "A" }
-        for (place, (letter, one)) in Self.letters.enumerated()
-        where contains(one) && !(isAll && place < 10) {
+        for (index, (letter, one)) in Self.letters.enumerated()
+        where contains(one) && !(isAll && index < 10) {
             text.append(letter)
         }
         return text

@@ -7,14 +7,14 @@ public import Machine
 /// record would cost a wait for memory. Nothing else depends on the seed, so a lost or damaged one
 /// is replaced.
 public enum KeyspaceSeed {
-    public static let file = KeptSecret(
+    public static let file = StoredSecret(
         name: "hash-seed", signature: Array("NTLSEED1".utf8), bytes: 8)
 
-    public static func open(_ directory: String) throws(SystemError) -> UInt64 {
+    public static func loadOrCreate(in directory: String) throws(SystemError) -> UInt64 {
         let bytes: [UInt8]
-        switch try file.open(directory) {
+        switch try file.loadOrCreate(in: directory) {
         case .secret(let kept): bytes = kept
-        case .damaged: bytes = try file.make(directory)
+        case .damaged: bytes = try file.create(in: directory)
         }
         return bytes.reduce(0) { $0 << 8 | UInt64($1) }
     }

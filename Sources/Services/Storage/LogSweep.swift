@@ -4,19 +4,19 @@ import Safety
 
 /// The value of an anchor: u64 space, u8 length of the table's name, that name, the key of the head.
 enum LogAnchor {
-    static func value(_ space: Space, _ table: RawSpan, _ key: RawSpan) -> [UInt8] {
+    static func encode(space: Space, table: RawSpan, key: RawSpan) -> [UInt8] {
         let start = unsafe withUnsafeBytes(of: space.rawValue) { unsafe Array($0) }
         return start + [UInt8(table.count)] + Array(table) + Array(key)
     }
 
     /// The space and the name of the table.
-    static func table(in value: RawSpan) -> [UInt8] {
+    static func spaceAndTableName(in value: RawSpan) -> [UInt8] {
         Array(value.extracting(0..<8)) + Array(value.extracting(9..<9 + Int(value[8])))
     }
 }
 
 /// Work that a log needs although nobody writes to it.
-public struct LogChore {
+public struct LogCleanupTask {
     public let head: RecordName
     /// The head must be trimmed, or deleted. Otherwise only parts must be deleted.
     public let trims: Bool
@@ -28,7 +28,7 @@ public struct LogChore {
     let hasEnded: Bool
 }
 
-/// The place of a scan over all anchors of a shard. The scan finds heads that were overwritten,
+/// The progress of a scan over all anchors of a shard. The scan finds heads that were overwritten,
 /// which costs SET nothing, and entries that have become too old.
 public struct LogSweep {
     /// The key of the last anchor that was examined; empty between two rounds.
@@ -45,8 +45,8 @@ public struct LogSweep {
     static var hasteningPages: Int { 256 }
     public static var slicePauseMs: Int64 { 10 }
     public static var roundPauseMs: Int64 { 1000 }
-    /// A chore is left to the node that wrote the log last, except in one of so many rounds.
-    static var patienceRounds: Int { 8 }
+    /// A task is left to the node that wrote the log last, except in one of so many rounds.
+    static var takeoverRounds: Int { 8 }
 }
 
 extension Store {
@@ -55,45 +55,45 @@ extension Store {
     }
 
     /// Call when the tables' rules may have changed. All logs are then examined again.
-    public mutating func reviewRetention() {
+    public mutating func scheduleRetentionScan() {
         let limited = (0..<TableNumber(tables.count)).filter {
             tables[$0].retention != LogRetention()
         }
-        logs.retentionScan.cover(limited)
+        logs.retentionScan.setTables(limited)
         guard !limited.isEmpty else { return }
         logs.sweep.dueMs = 0
-        scheduleSweep()
+        scheduleLogSweep()
     }
 
     /// Makes sure that a sweep comes. Called when a log gets parts.
-    public mutating func scheduleSweep() {
+    public mutating func scheduleLogSweep() {
         keyspace.sweepDueMs = min(keyspace.sweepDueMs, wallMs + LogSweep.roundPauseMs)
     }
 
     /// Makes the sweep keep up with a writer that overwrites a log and fills it again.
-    mutating func hastenSweep(afterPages count: Int) {
+    mutating func speedUpLogSweep(afterPages count: Int) {
         logs.sweep.pageCount += count
         guard logs.sweep.pageCount >= LogSweep.hasteningPages else { return }
         logs.sweep.pageCount = 0
         keyspace.sweepDueMs = min(keyspace.sweepDueMs, wallMs)
     }
 
-    /// The chores of the next slice of the sweep. Schedules the slice after it.
-    public mutating func findLogChores() -> [LogChore] {
-        var chores: [LogChore] = []
+    /// The tasks of the next slice of the sweep. Schedules the slice after it.
+    public mutating func findLogCleanupTasks() -> [LogCleanupTask] {
+        var tasks: [LogCleanupTask] = []
         for _ in 0..<LogSweep.anchorsPerSlice {
-            guard let parts = keyspace.nextEndedLog() else {
-                return chores + scanAnchors() + scanHeads()
+            guard let parts = keyspace.popEndedLog() else {
+                return tasks + scanLogAnchors() + scanLogHeads()
             }
-            if let chore = chore(for: parts, hasEnded: true) { chores.append(chore) }
+            if let task = cleanupTask(for: parts, hasEnded: true) { tasks.append(task) }
         }
         keyspace.sweepDueMs = wallMs
-        return chores
+        return tasks
     }
 
-    private mutating func scanAnchors() -> [LogChore] {
+    private mutating func scanLogAnchors() -> [LogCleanupTask] {
         keyspace.sweepDueMs =
-            keyspace.count(of: LogParts.table) == 0 ? .max : wallMs + LogSweep.roundPauseMs
+            keyspace.recordCount(of: LogParts.table) == 0 ? .max : wallMs + LogSweep.roundPauseMs
         if logs.sweep.after.isEmpty {
             guard keyspace.position != logs.sweep.position || logs.sweep.dueMs <= wallMs else {
                 return []
@@ -105,30 +105,30 @@ extension Store {
         var found: [LogParts] = []
         let after = logs.sweep.after
         let prefix = [LogParts.Kind.anchor.rawValue]
-        var page = keyspace.list(
+        var page = keyspace.beginListing(
             LogParts.table, prefix: prefix.bytes, after: after.bytes,
             steps: LogSweep.anchorsPerSlice)
-        while let anchor = unsafe keyspace.next(&page, at: wallMs) {
+        while let anchor = unsafe keyspace.nextRecord(&page, at: wallMs) {
             unsafe found.append(LogParts(ofKey: anchor.key.bytes))
         }
         logs.sweep.after = unsafe page.isAtEnd ? [] : page.last.map { unsafe Array($0.key) } ?? []
         if !logs.sweep.after.isEmpty { keyspace.sweepDueMs = wallMs + LogSweep.slicePauseMs }
-        return found.compactMap { chore(for: $0, hasEnded: false) }
+        return found.compactMap { cleanupTask(for: $0, hasEnded: false) }
     }
 
-    private mutating func scanHeads() -> [LogChore] {
+    private mutating func scanLogHeads() -> [LogCleanupTask] {
         var scan = logs.retentionScan
-        let heads = scan.advance(in: &self)
+        let heads = scan.scanNextSlice(in: &self)
         logs.retentionScan = scan
         keyspace.sweepDueMs = min(keyspace.sweepDueMs, scan.dueMs)
         return heads.map {
-            LogChore(head: $0, trims: true, needsMajority: true, parts: nil, hasEnded: false)
+            LogCleanupTask(head: $0, trims: true, needsMajority: true, parts: nil, hasEnded: false)
         }
     }
 
     /// When a log has to be trimmed or deleted, even if nobody writes to it.
     mutating func retentionDueMs(of log: Log, in table: TableNumber) -> Int64 {
-        let trimMs = unsafe keyspace.trimDueMs(of: log, tableRetention: retention(of: table))
+        let trimMs = unsafe keyspace.nextTrimTimeMs(of: log, tableRetention: retention(of: table))
         return unsafe min(trimMs, deletionDueMs(of: log, in: table))
     }
 
@@ -142,22 +142,26 @@ extension Store {
         return unsafe log.end.stamp.milliseconds + ageMs
     }
 
-    private mutating func chore(for parts: LogParts, hasEnded: Bool) -> LogChore? {
+    private mutating func cleanupTask(for parts: LogParts, hasEnded: Bool) -> LogCleanupTask? {
         guard let anchor = unsafe keyspace.firstPart(.anchor, of: parts) else { return nil }
         let value = unsafe RawSpan(unsafeBuffer: anchor.value)
         let keyAt = 9 + Int(value[8])
         let space = Space(rawValue: value.integer(at: 0))
-        guard let table = table(space, value.extracting(9..<keyAt)) else { return nil }
-        let key = unsafe Key(table, value.extracting(keyAt...).unsafeBuffer, keyspace.hashing)
+        guard let table = findOrAddTable(in: space, named: value.extracting(9..<keyAt)) else {
+            return nil
+        }
+        let key = unsafe Key(
+            table, value.extracting(keyAt...).unsafeBuffer, hasher: keyspace.hasher)
         // A node that does not serve the log may have its parts and lack its head.
-        guard unsafe place(of: key.bytes.bytes, in: table) == .here else { return nil }
-        let last = unsafe keyspace.lastVersion(of: key)
+        guard unsafe location(of: key.bytes.bytes, in: table) == .here else { return nil }
+        let last = unsafe keyspace.recordOrTombstone(for: key)
         var trims = false
-        if let last = unsafe last, let log = unsafe log(last, with: parts) {
+        if let last = unsafe last, let log = unsafe matchingLog(last, with: parts) {
             let dueMs = unsafe retentionDueMs(of: log, in: table)
             logs.sweep.dueMs = min(logs.sweep.dueMs, dueMs)
             trims = dueMs <= wallMs
-            guard unsafe trims || keyspace.needlessPart(of: parts, before: log.firstPage) != nil
+            guard
+                unsafe trims || keyspace.oldestObsoletePart(of: parts, before: log.firstPage) != nil
             else {
                 return nil
             }
@@ -166,69 +170,71 @@ extension Store {
         let isMine =
             unsafe !isInCluster
             || last.map { unsafe $0.stamp.origin == pendingChanges.origin } ?? hasEnded
-        guard isMine || logs.sweep.round % LogSweep.patienceRounds == 0 else { return nil }
+        guard isMine || logs.sweep.round % LogSweep.takeoverRounds == 0 else { return nil }
         let name = unsafe RecordName(table: table, key: Array(key.bytes))
         let mayHaveExpired = unsafe last.map { unsafe $0.expiry != nil } ?? true
-        let chore = LogChore(
+        let task = LogCleanupTask(
             head: name, trims: trims, needsMajority: trims || mayHaveExpired, parts: parts,
             hasEnded: hasEnded)
-        return unsafe last.flatMap { unsafe log($0, with: parts) } != nil || isOver(chore, last)
-            ? chore : nil
+        return unsafe last.flatMap { unsafe matchingLog($0, with: parts) } != nil
+            || hasLogEnded(task, lastVersion: last)
+            ? task : nil
     }
 
-    private func log(_ record: Record, with parts: LogParts) -> Log? {
+    private func matchingLog(_ record: Record, with parts: LogParts) -> Log? {
         unsafe record.kind == .log && Log(record).parts == parts ? Log(record) : nil
     }
 
     /// Whether a log whose head is not there has ended. In a cluster the head may be on its way.
-    private mutating func isOver(_ chore: LogChore, _ last: Record?) -> Bool {
-        guard isInCluster, !chore.hasEnded, let parts = chore.parts else { return true }
-        if keyspace.isSettled(parts.id) { return true }
+    private mutating func hasLogEnded(_ task: LogCleanupTask, lastVersion last: Record?) -> Bool {
+        guard isInCluster, !task.hasEnded, let parts = task.parts else { return true }
+        if keyspace.hasAllWrites(upTo: parts.id) { return true }
         // A later write may still lose to a strong log. See `LogConflicts`.
-        guard !hasStrongLogs(chore.head.table) else { return false }
+        guard !hasStrongLogs(task.head.table) else { return false }
         return unsafe last.map { unsafe $0.stamp >= parts.id } == true
     }
 
     /// Applies the retention of the log and of its table. False: more entries must go.
-    public mutating func trim(for chore: LogChore) -> Bool {
-        let name = chore.head.key
-        let table = chore.head.table
-        let key = unsafe Key(table, name.bytes.unsafeBuffer, keyspace.hashing)
+    public mutating func trimLog(for task: LogCleanupTask) -> Bool {
+        let name = task.head.key
+        let table = task.head.table
+        let key = unsafe Key(table, name.bytes.unsafeBuffer, hasher: keyspace.hasher)
         defer { extendLifetime(name) }
-        var write = unsafe LogWrite(key, by: .system, reach: .all)
+        var write = unsafe LogWrite(key, by: .system, writableOwners: .all)
         write.creates = false
         write.renews = false
         let reply = unsafe writeLog(write)
         if reply.status == .done, let head = unsafe reply.record,
             unsafe deletionDueMs(of: Log(head), in: table) <= wallMs
         {
-            _ = unsafe change(Command(.delete, key, by: .system, reach: .all))
+            _ = unsafe execute(Command(.delete, key, by: .system, writableOwners: .all))
         }
         return !reply.isTrimUnfinished
     }
 
     /// Deletes the parts that the log does not need now. False: `budget` did not suffice.
-    public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
-        let table = chore.head.table
-        guard let parts = chore.parts, place(of: chore.head.key.bytes, in: table) == .here else {
+    public mutating func dropLogParts(for task: LogCleanupTask, budget: inout Int) -> Bool {
+        let table = task.head.table
+        guard let parts = task.parts, location(of: task.head.key.bytes, in: table) == .here else {
             return true
         }
-        let last = unsafe lastVersion(of: chore.head)
-        let log = unsafe last.flatMap { unsafe self.log($0, with: parts) }
-        guard unsafe log != nil || isOver(chore, last) else { return true }
-        return unsafe dropParts(parts, before: log?.firstPage, budget: &budget)
+        let last = unsafe lastVersion(of: task.head)
+        let log = unsafe last.flatMap { unsafe self.matchingLog($0, with: parts) }
+        guard unsafe log != nil || hasLogEnded(task, lastVersion: last) else { return true }
+        return unsafe dropLogParts(parts, before: log?.firstPage, budget: &budget)
     }
 
-    mutating func dropParts(_ parts: LogParts, before page: UInt64?, budget: inout Int) -> Bool {
-        while let part = unsafe keyspace.needlessPart(of: parts, before: page) {
+    mutating func dropLogParts(_ parts: LogParts, before page: UInt64?, budget: inout Int) -> Bool {
+        while let part = unsafe keyspace.oldestObsoletePart(of: parts, before: page) {
             guard budget > 0 else { return false }
             budget -= 1
             let status = unsafe withUnsafeTemporaryAllocation(
                 byteCount: part.keyCount, alignment: 1
             ) {
                 unsafe $0.copyMemory(from: part.key)
-                let key = unsafe Key(LogParts.table, .init($0), keyspace.hashing)
-                return unsafe change(Command(.delete, key, by: .system, reach: .all)).status
+                let key = unsafe Key(LogParts.table, .init($0), hasher: keyspace.hasher)
+                return unsafe execute(Command(.delete, key, by: .system, writableOwners: .all))
+                    .status
             }
             // On a full disk the next round tries again.
             guard status == .deleted else { break }

@@ -39,13 +39,13 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
         /// How many users are complete. Written after a user was stored, and read before any user
         /// is.
         let published = Atomic<Int>(0)
-        let adding: Guarded<Adding>
+        let locked: Guarded<LockedState>
     }
 
     /// Used only under the lock.
     ///
     /// It is safe because it only stores the pointer, and each use of that is marked.
-    @safe private struct Adding: ~Copyable, @unchecked Sendable {
+    @safe private struct LockedState: ~Copyable, @unchecked Sendable {
         var arena: UnsafeMutableRawPointer?
         var arenaLeft = 0
         /// A hash table with open addressing, at most three quarters full. A slot is zero, or the
@@ -63,7 +63,7 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
         let chunks = unsafe ImmortalArray<UnsafeMutablePointer<UnsafeRawPointer>?>(
             count: chunkCount
         ) { _ in nil }
-        let state = unsafe State(chunks: chunks, namesMax: namesMax, adding: Guarded(Adding()))
+        let state = unsafe State(chunks: chunks, namesMax: namesMax, locked: Guarded(LockedState()))
         return OwnerNumbers(state: Immortal(state))
     }
 
@@ -75,14 +75,14 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
     /// The name of a record's owner. The bytes stay valid to the end of the process.
     @_lifetime(immortal)
     public func name(of number: UInt32) -> RawSpan {
-        let place = Int(number) - Int(Principal.firstNamed)
-        guard place >= 0, !Principal(rawValue: number).isHidden else {
+        let index = Int(number) - Int(Principal.firstNamed)
+        guard index >= 0, !Principal(rawValue: number).isHidden else {
             return Self.builtInName(of: Principal(rawValue: number))
         }
         let published = state.value.published.load(ordering: .acquiring)
-        invariant(place < published, "owner \(number) of \(published)")
-        let chunk = unsafe state.value.chunks[place / Self.chunkNames]!
-        return unsafe RawSpan(unsafeBuffer: Self.bytes(chunk[place % Self.chunkNames]))
+        invariant(index < published, "owner \(number) of \(published)")
+        let chunk = unsafe state.value.chunks[index / Self.chunkNames]!
+        return unsafe RawSpan(unsafeBuffer: Self.nameBytes(at: chunk[index % Self.chunkNames]))
     }
 
     /// The identifier of a record's owner.
@@ -90,15 +90,15 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
         if Principal(rawValue: number).isHidden {
             return Identifier(high: 0, low: Self.hiddenSum - UInt64(number))
         }
-        let place = Int(number) - Int(Principal.firstNamed)
-        guard place >= 0 else {
+        let index = Int(number) - Int(Principal.firstNamed)
+        guard index >= 0 else {
             return number == Principal.system.rawValue ? .admin : Self.nobody
         }
         let published = state.value.published.load(ordering: .acquiring)
-        invariant(place < published, "owner \(number) of \(published)")
+        invariant(index < published, "owner \(number) of \(published)")
         return unsafe Self.identifier(
-            state.value.chunks[place / Self.chunkNames]![
-                place % Self.chunkNames])
+            at: state.value.chunks[index / Self.chunkNames]![
+                index % Self.chunkNames])
     }
 
     /// Stands for `Principal.anonymous` where a record leaves the process.
@@ -118,13 +118,13 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
     }
 
     /// Whether this node has seen the user.
-    public func has(_ id: Identifier) -> Bool {
+    public func contains(_ id: Identifier) -> Bool {
         number(of: id, name: RawSpan(), adds: false)
             != nil
     }
 
     /// The name of a user for the log, or the identifier of one whom this node has not seen.
-    public func label(of id: Identifier) -> String {
+    public func displayName(of id: Identifier) -> String {
         guard let number = number(of: id, name: RawSpan(), adds: false) else {
             return id.text
         }
@@ -139,67 +139,67 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
         var hasher = Hasher()
         hasher.combine(id)
         let tag = UInt64(UInt(bitPattern: hasher.finalize())) >> 32
-        let place: Int? = state.value.adding.withLock { adding in
-            var slot = Int(tag) & adding.slotMask
-            while adding.slots[slot] != 0 {
-                let found = adding.slots[slot]
-                let place = Int(found & 0xffff_ffff) - 1
-                let chunk = unsafe state.value.chunks[place / Self.chunkNames]!
-                let kept = unsafe chunk + place % Self.chunkNames
-                if found >> 32 == tag, unsafe Self.identifier(kept.pointee) == id {
-                    if name.count > 0, unsafe Self.bytes(kept.pointee).isEmpty {
-                        unsafe kept.pointee = Self.keep(id, name, &adding)
+        let index: Int? = state.value.locked.withLock { locked in
+            var slot = Int(tag) & locked.slotMask
+            while locked.slots[slot] != 0 {
+                let found = locked.slots[slot]
+                let index = Int(found & 0xffff_ffff) - 1
+                let chunk = unsafe state.value.chunks[index / Self.chunkNames]!
+                let entry = unsafe chunk + index % Self.chunkNames
+                if found >> 32 == tag, unsafe Self.identifier(at: entry.pointee) == id {
+                    if name.count > 0, unsafe Self.nameBytes(at: entry.pointee).isEmpty {
+                        unsafe entry.pointee = Self.storeUser(id, name: name, in: &locked)
                     }
-                    return place
+                    return index
                 }
-                slot = (slot + 1) & adding.slotMask
+                slot = (slot + 1) & locked.slotMask
             }
-            let place = state.value.published.load(ordering: .relaxed)
-            guard adds, place < state.value.namesMax else { return nil }
-            let chunkNumber = place / Self.chunkNames
+            let index = state.value.published.load(ordering: .relaxed)
+            guard adds, index < state.value.namesMax else { return nil }
+            let chunkNumber = index / Self.chunkNames
             if unsafe state.value.chunks[chunkNumber] == nil {
                 unsafe state.value.chunks[chunkNumber] = .allocate(capacity: Self.chunkNames)
             }
-            unsafe (state.value.chunks[chunkNumber]! + place % Self.chunkNames)
-                .initialize(to: Self.keep(id, name, &adding))
-            adding.slots[slot] = tag << 32 | UInt64(place + 1)
-            state.value.published.store(place + 1, ordering: .releasing)
-            if (place + 1) * 4 > (adding.slotMask + 1) * 3 { Self.grow(&adding) }
-            return place
+            unsafe (state.value.chunks[chunkNumber]! + index % Self.chunkNames)
+                .initialize(to: Self.storeUser(id, name: name, in: &locked))
+            locked.slots[slot] = tag << 32 | UInt64(index + 1)
+            state.value.published.store(index + 1, ordering: .releasing)
+            if (index + 1) * 4 > (locked.slotMask + 1) * 3 { Self.growSlots(&locked) }
+            return index
         }
-        return place.map { UInt32($0) + Principal.firstNamed }
+        return index.map { UInt32($0) + Principal.firstNamed }
     }
 
     // MARK: Under the lock
 
-    private static func keep(
-        _ id: Identifier, _ name: RawSpan, _ adding: inout Adding
+    private static func storeUser(
+        _ id: Identifier, name: RawSpan, in locked: inout LockedState
     ) -> UnsafeRawPointer {
         let bytes = nameOffset + name.count
-        if adding.arenaLeft < bytes {
-            unsafe adding.arena = .allocate(byteCount: arenaBytes, alignment: 8)
-            adding.arenaLeft = arenaBytes
+        if locked.arenaLeft < bytes {
+            unsafe locked.arena = .allocate(byteCount: arenaBytes, alignment: 8)
+            locked.arenaLeft = arenaBytes
         }
-        let start = unsafe adding.arena!
+        let start = unsafe locked.arena!
         unsafe start.storeBytes(of: id, as: Identifier.self)
         unsafe start.storeBytes(of: UInt8(name.count), toByteOffset: lengthOffset, as: UInt8.self)
         if let from = unsafe name.unsafeBuffer.baseAddress {
             unsafe (start + nameOffset).copyMemory(from: from, byteCount: name.count)
         }
-        unsafe adding.arena = start + bytes
-        adding.arenaLeft -= bytes
+        unsafe locked.arena = start + bytes
+        locked.arenaLeft -= bytes
         return UnsafeRawPointer(start)
     }
 
-    private static func grow(_ adding: inout Adding) {
-        let slotCount = (adding.slotMask + 1) * 2
+    private static func growSlots(_ locked: inout LockedState) {
+        let slotCount = (locked.slotMask + 1) * 2
         var slots = [UInt64](repeating: 0, count: slotCount)
-        for entry in adding.slots where entry != 0 {
+        for entry in locked.slots where entry != 0 {
             var slot = Int(entry >> 32) & (slotCount - 1)
             while slots[slot] != 0 { slot = (slot + 1) & (slotCount - 1) }
             slots[slot] = entry
         }
-        adding.slots = slots
+        locked.slots = slots
     }
 
     // MARK: Names
@@ -207,13 +207,13 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
     private static var lengthOffset: Int { MemoryLayout<Identifier>.size }
     private static var nameOffset: Int { lengthOffset + 1 }
 
-    private static func identifier(_ kept: UnsafeRawPointer) -> Identifier {
-        unsafe kept.loadUnaligned(as: Identifier.self)
+    private static func identifier(at entry: UnsafeRawPointer) -> Identifier {
+        unsafe entry.loadUnaligned(as: Identifier.self)
     }
 
-    private static func bytes(_ kept: UnsafeRawPointer) -> UnsafeRawBufferPointer {
-        let count = unsafe Int(kept.load(fromByteOffset: lengthOffset, as: UInt8.self))
-        return unsafe UnsafeRawBufferPointer(start: kept + nameOffset, count: count)
+    private static func nameBytes(at entry: UnsafeRawPointer) -> UnsafeRawBufferPointer {
+        let count = unsafe Int(entry.load(fromByteOffset: lengthOffset, as: UInt8.self))
+        return unsafe UnsafeRawBufferPointer(start: entry + nameOffset, count: count)
     }
 
     @_lifetime(immortal)
@@ -231,7 +231,7 @@ public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
 
 extension OwnerNumbers {
     /// Lets the records of an account show its name.
-    public func name(_ account: Account) {
+    public func registerName(of account: Account) {
         var name: [UInt8] = []
         account.name.append(to: &name)
         _ = number(adding: account.id, name: name.bytes)

@@ -9,9 +9,9 @@ public import Synchronization
 /// and a long one as a splice (a partial update) where possible.
 public struct PendingChanges {
     /// A record of this size or more is replicated as splices (partial updates), or whole at most
-    /// once every `lateMs`.
+    /// once every `deferredIntervalMs`.
     @inlinable public static var longBytesMin: Int { 4096 }
-    @inlinable public static var lateMs: UInt64 { 100 }
+    @inlinable public static var deferredIntervalMs: UInt64 { 100 }
     /// From this size on, an append to a log goes as a splice.
     static var shortLogBytesMax: Int { 1024 }
     /// A page of a log is written once. Up to this size it goes at once, before the head that names it.
@@ -35,8 +35,8 @@ public struct PendingChanges {
     /// The bytes of earlier changes that wait for the commit point.
     public var unsafeBytes = 0
     /// Records that are due to be sent whole, by the hash of their key.
-    public var late: [UInt64: RecordName] = [:]
-    public var lateDueMs: UInt64 = 0
+    public var deferred: [UInt64: RecordName] = [:]
+    public var deferredDueMs: UInt64 = 0
     /// Records that were sent as splices since the last flush.
     public var spliced: [UInt64: RecordName] = [:]
     /// When each table was last flushed here, until all members have passed that stamp.
@@ -60,41 +60,43 @@ extension Store {
     public var isInCluster: Bool { pendingChanges.isReplicating }
 
     /// Table clears and users' request counts are local and are not replicated.
-    public static func isForThisNode(_ table: TableNumber) -> Bool {
+    public static func isLocalTable(_ table: TableNumber) -> Bool {
         table == ReservedTable.cleared || table == ReservedTable.usage
     }
 
     /// Queues a local change for replication. Expiries are skipped: each node detects them itself.
-    @unsafe public mutating func share(_ change: Change) {
-        // An eviction that makes room for a merged record is a local change.
+    @unsafe public mutating func replicate(_ change: Change) {
+        // An eviction that frees memory for a merged record is a local change.
         if pendingChanges.isMerging, change.kind != .evicted { return }
-        guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
+        guard change.position > 0, change.kind != .expired, !Self.isLocalTable(change.table)
         else { return }
         if change.stamp.origin == pendingChanges.origin {
             pendingChanges.newestStamp.value.max(change.stamp.rawValue, ordering: .relaxed)
         }
         // A deletion is never delayed, because its tombstone may be gone before a later transfer.
-        if change.kind == .updated, pendingChanges.isBacklogged { return unsafe shareLate(change) }
+        if change.kind == .updated, pendingChanges.isBacklogged {
+            return unsafe deferReplication(of: change)
+        }
         if change.kind == .updated,
             unsafe change.record.valueCount >= PendingChanges.shortLogBytesMax,
-            unsafe isLong(change)
+            unsafe isLongChange(change)
         {
-            return unsafe shareLong(change)
+            return unsafe replicateLongChange(change)
         }
-        if !pendingChanges.late.isEmpty || !pendingChanges.spliced.isEmpty {
-            let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
-            pendingChanges.late[hash] = nil
+        if !pendingChanges.deferred.isEmpty || !pendingChanges.spliced.isEmpty {
+            let hash = unsafe keyspace.hasher.hash(change.table, change.record.key.bytes)
+            pendingChanges.deferred[hash] = nil
             pendingChanges.spliced[hash] = nil
         }
         let record = unsafe journalRecord(of: change)
-        let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
+        let head = unsafe spaceAndTableOfLog(owning: change.record.key.bytes, in: change.table)
         unsafe pendingChanges.changes.append(
             Entry(
-                key: head, value: record.travelling, stamp: change.stamp,
+                key: head, value: record.encoded, stamp: change.stamp,
                 isTombstone: change.kind != .updated))
     }
 
-    @unsafe private mutating func isLong(_ change: Change) -> Bool {
+    @unsafe private mutating func isLongChange(_ change: Change) -> Bool {
         let count = unsafe change.record.valueCount
         guard count < PendingChanges.longBytesMin else {
             return unsafe change.table != ReservedTable.logs || !change.isCreation
@@ -104,72 +106,75 @@ extension Store {
             && pendingChanges.spliced.count < PendingChanges.splicedMax
     }
 
-    @unsafe private mutating func shareLong(_ change: Change) {
-        let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
+    @unsafe private mutating func replicateLongChange(_ change: Change) {
+        let hash = unsafe keyspace.hasher.hash(change.table, change.record.key.bytes)
         let isSplice = change.position == keyspace.spliced.position
         let splice = keyspace.spliced.splice
         // A member of an earlier version misreads a splice that only changes a string's expiry.
         if unsafe change.record.kind.isString, unsafe splice.inserted.isEmpty {
-            return unsafe shareLate(change)
+            return unsafe deferReplication(of: change)
         }
-        // A record in `late` cannot be sent as a splice, because the members lack its previous
+        // A record in `deferred` cannot be sent as a splice, because the members lack its previous
         // version.
-        guard isSplice, pendingChanges.late[hash] == nil, unsafe !change.record.hasExpiringFields,
+        guard isSplice, pendingChanges.deferred[hash] == nil,
+            unsafe !change.record.hasExpiringFields,
             unsafe splice.inserted.count < change.record.valueCount,
             pendingChanges.spliced.count < PendingChanges.splicedMax
                 || pendingChanges.spliced[hash] != nil
-        else { return unsafe shareLate(change) }
+        else { return unsafe deferReplication(of: change) }
         var record = unsafe journalRecord(of: change)
-        unsafe record.narrow(to: keyspace.spliced)
-        let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
-        var entry = unsafe Entry(key: head, value: record.travelling, stamp: change.stamp)
+        unsafe record.replaceValue(with: keyspace.spliced)
+        let head = unsafe spaceAndTableOfLog(owning: change.record.key.bytes, in: change.table)
+        var entry = unsafe Entry(key: head, value: record.encoded, stamp: change.stamp)
         entry.isSplice = true
         pendingChanges.changes.append(entry)
         pendingChanges.spliced[hash] = unsafe RecordName(of: change)
     }
 
-    /// Notes the record's name. A later transfer sends the state that the record has then.
-    @unsafe private mutating func shareLate(_ change: Change) {
-        let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
-        if pendingChanges.late.isEmpty, pendingChanges.lateDueMs < nowMs {
-            pendingChanges.lateDueMs = nowMs
+    /// Stores only the record's name. A later transfer sends the state that the record has then.
+    @unsafe private mutating func deferReplication(of change: Change) {
+        let hash = unsafe keyspace.hasher.hash(change.table, change.record.key.bytes)
+        if pendingChanges.deferred.isEmpty, pendingChanges.deferredDueMs < nowMs {
+            pendingChanges.deferredDueMs = nowMs
         }
-        pendingChanges.late[hash] = unsafe RecordName(of: change)
+        pendingChanges.deferred[hash] = unsafe RecordName(of: change)
         pendingChanges.spliced[hash] = nil
     }
 
     /// Encodes a record's current state for replication.
-    public static func entry(
-        of record: Record, _ tables: borrowing Tables, _ owners: OwnerNumbers,
-        _ types: ContentTypes, withValue: Bool = true
+    public static func replicationEntry(
+        of record: Record, tables: borrowing Tables, owners: OwnerNumbers,
+        contentTypes types: ContentTypes, withValue: Bool = true
     ) -> Entry {
         let info = unsafe tables[record.table]
         let owner = unsafe owners.identifier(of: record.owner.rawValue)
-        let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var journaled = unsafe JournalRecord(
-            walked: record, slot: Slot.of(record.key.bytes, offset: info.slotOffset),
+            walked: record, slot: Slot.forKey(record.key.bytes, offset: info.slotOffset),
             owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
-            table: tables.name(record.table) ?? nobody, contentType: types.stored(record))
-        if !withValue { unsafe journaled.value = nobody }
+            table: tables.name(of: record.table) ?? empty, contentType: types.storedText(of: record)
+        )
+        if !withValue { unsafe journaled.value = empty }
         return unsafe Entry(
-            key: [], value: journaled.travelling, stamp: record.stamp,
+            key: [], value: journaled.encoded, stamp: record.stamp,
             isTombstone: record.isTombstone)
     }
 
     public mutating func lastVersion(of name: RecordName) -> Record? {
         unsafe name.key.withUnsafeBytes { bytes in
-            unsafe keyspace.lastVersion(of: Key(name.table, bytes, keyspace.hashing))
+            unsafe keyspace.recordOrTombstone(for: Key(name.table, bytes, hasher: keyspace.hasher))
         }
     }
 
     /// Encodes a record for replication, even if it has expired. Otherwise its former value would
     /// stay on the other nodes.
-    public mutating func entry(of name: RecordName, withValue: Bool = true) -> Entry? {
+    public mutating func replicationEntry(of name: RecordName, withValue: Bool = true) -> Entry? {
         guard let record = unsafe lastVersion(of: name) else { return nil }
-        unsafe learn(record.table)
-        var entry = unsafe Self.entry(
-            of: record, tables, owners, contentTypes, withValue: withValue)
-        entry.key = unsafe headTable(of: record.key.bytes, in: record.table)
+        unsafe ensureTableIsKnown(record.table)
+        var entry = unsafe Self.replicationEntry(
+            of: record, tables: tables, owners: owners, contentTypes: contentTypes,
+            withValue: withValue)
+        entry.key = unsafe spaceAndTableOfLog(owning: record.key.bytes, in: record.table)
         return entry
     }
 }

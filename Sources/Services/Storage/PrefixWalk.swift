@@ -1,7 +1,7 @@
 public import Keyspace
 import Safety
 
-/// A place among one shard's records of a table that have a prefix. It stays valid while records
+/// A cursor over one shard's records of a table that have a prefix. It stays valid while records
 /// change: a record that is there the whole time is visited once.
 public struct PrefixWalk: Sendable {
     public let table: TableNumber
@@ -17,9 +17,9 @@ public struct PrefixWalk: Sendable {
     /// Examines the next `steps` records, and visits those that have not expired. `visit` must not
     /// change the keyspace.
     public mutating func advance(in store: inout Store, steps: Int, _ visit: (Record) -> Void) {
-        var page = store.keyspace.list(
+        var page = store.keyspace.beginListing(
             table, prefix: prefix.bytes, after: after.bytes, steps: steps)
-        while let record = unsafe store.keyspace.next(&page, at: store.wallMs) {
+        while let record = unsafe store.keyspace.nextRecord(&page, at: store.wallMs) {
             unsafe visit(record)
         }
         if let last = unsafe page.last { after = unsafe Array(last.key) }
@@ -34,7 +34,7 @@ extension Store {
     /// A table's records on this shard, and the bytes of their keys and values. For a large table
     /// the bytes are estimated from its first records: a counter would slow down every write.
     public mutating func size(of table: TableNumber) -> (keys: Int, bytes: Int) {
-        let keys = keyspace.count(of: table)
+        let keys = keyspace.recordCount(of: table)
         var walk = PrefixWalk(table)
         var seen = 0
         var bytes = 0
@@ -47,10 +47,10 @@ extension Store {
     }
 
     /// Whether a reply may reveal the write at this position. If that takes a sync, asks for it.
-    public mutating func makeSafe(_ position: CommitPosition) -> Bool {
+    public mutating func ensureDurable(upTo position: CommitPosition) -> Bool {
         if position <= commitPoint.safe { return true }
         if commitPoint.waitsForDisk {
-            unsafe journal?.unsafeValue.wantSync(upTo: position, from: 0)
+            unsafe journal?.unsafeValue.requestSync(upTo: position, from: 0)
         }
         return false
     }

@@ -6,19 +6,20 @@ public enum RESPDatabases {
     /// The default number of databases in Redis.
     @inlinable public static var count: Int { 16 }
 
-    /// A word without a letter is meant as a number, so a table named `3` is never mistaken for
-    /// `db3`.
-    public static func isName(_ word: RawSpan) -> Bool {
-        word.extracting(first: Tables.nameBytesMax).contains { ($0 | 0x20) &- 0x61 < 26 }
+    /// An argument without a letter is meant as a number, so a table named `3` is never mistaken
+    /// for `db3`.
+    public static func isTableName(_ argument: RawSpan) -> Bool {
+        argument.extracting(first: Tables.nameBytesMax).contains { ($0 | 0x20) &- 0x61 < 26 }
     }
 }
 
 extension Store {
-    /// The word that selects a table: its database's number, or else its name. nil: there is none.
+    /// The argument that selects a table: its database's number, or else its name. nil: there is
+    /// none.
     public mutating func selectArgument(of table: TableNumber) -> String? {
-        learn(table)
-        guard table >= ReservedTable.count, let name = unsafe tables.name(table),
-            unsafe RESPDatabases.isName(name.bytes)
+        ensureTableIsKnown(table)
+        guard table >= ReservedTable.count, let name = unsafe tables.name(of: table),
+            unsafe RESPDatabases.isTableName(name.bytes)
         else { return nil }
         let bytes = unsafe Array(name)
         return DumpNames.database(of: bytes).map { "\($0)" }

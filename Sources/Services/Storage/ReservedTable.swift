@@ -40,13 +40,13 @@ public enum ReservedTable {
         "_usage", "_logs", "_holds", "_hooks",
     ]
 
-    public static func name(_ table: TableNumber) -> [UInt8] { Array("\(names[Int(table)])".utf8) }
+    public static func name(of table: TableNumber) -> [UInt8] { Array("\(names[Int(table)])".utf8) }
 
     /// Gives the reserved tables their numbers. Called before any other table gets one.
-    public static func open(in tables: inout Tables) {
-        for (place, name) in names.enumerated() {
-            let number = tables.number(adding: name.bytes, in: .shared)
-            invariant(number == TableNumber(place), "a reserved table has another's number")
+    public static func register(in tables: inout Tables) {
+        for (index, name) in names.enumerated() {
+            let number = tables.findOrCreate(name.bytes, in: .shared)
+            invariant(number == TableNumber(index), "a reserved table has another's number")
         }
     }
 }

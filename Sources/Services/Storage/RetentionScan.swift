@@ -9,7 +9,7 @@ import Safety
 struct RetentionScan {
     /// With `LogSweep.slicePauseMs`, a shard examines about 25,000 records a second.
     private static var recordsPerSlice: Int { 256 }
-    /// A log that another node has written last waits for up to `LogSweep.patienceRounds` rounds.
+    /// A log that another node has written last waits for up to `LogSweep.takeoverRounds` rounds.
     /// They must fit into the ten minutes within which a rule reaches every log.
     private static var pauseMsMax: Int64 { 30_000 }
 
@@ -26,19 +26,19 @@ struct RetentionScan {
 
     /// Examines these tables from now on. A running round ends first, so that no stream of changes
     /// to the rules can keep the scan from a table's last records.
-    mutating func cover(_ tables: [TableNumber]) {
+    mutating func setTables(_ tables: [TableNumber]) {
         self.tables = tables
         nextRoundMs = tables.isEmpty ? .max : 0
     }
 
     /// Examines the next slice, and returns the logs in it that this node has to trim.
-    mutating func advance(in store: inout Store) -> [RecordName] {
+    mutating func scanNextSlice(in store: inout Store) -> [RecordName] {
         if !isRunning, nextRoundMs <= store.wallMs { beginRound(in: &store) }
         var due: [RecordName] = []
         var stepsLeft = Self.recordsPerSlice
         while stepsLeft > 0, var walk = walks.popLast() {
-            let steps = min(stepsLeft, store.keyspace.count(of: walk.table) + 1)
-            due += examine(&walk, steps: steps, in: &store)
+            let steps = min(stepsLeft, store.keyspace.recordCount(of: walk.table) + 1)
+            due += findLogsToTrim(&walk, steps: steps, in: &store)
             stepsLeft -= steps
             if !walk.isAtEnd { walks.append(walk) }
         }
@@ -55,7 +55,7 @@ struct RetentionScan {
         nextRoundMs = store.wallMs + max(pauseMs, LogSweep.roundPauseMs)
     }
 
-    private func examine(_ walk: inout PrefixWalk, steps: Int, in store: inout Store)
+    private func findLogsToTrim(_ walk: inout PrefixWalk, steps: Int, in store: inout Store)
         -> [RecordName]
     {
         let table = walk.table
@@ -63,11 +63,11 @@ struct RetentionScan {
         unsafe walk.advance(in: &store, steps: steps) { record in
             if unsafe record.kind == .log && !Log(record).hasParts { unsafe heads.append(record) }
         }
-        let takesAll = !store.isInCluster || round.isMultiple(of: LogSweep.patienceRounds)
+        let includesAll = !store.isInCluster || round.isMultiple(of: LogSweep.takeoverRounds)
         return unsafe heads.compactMap { head in
-            guard unsafe takesAll || head.stamp.origin == store.pendingChanges.origin,
+            guard unsafe includesAll || head.stamp.origin == store.pendingChanges.origin,
                 unsafe store.retentionDueMs(of: Log(head), in: table) <= store.wallMs,
-                unsafe store.place(of: head.key.bytes, in: table) == .here
+                unsafe store.location(of: head.key.bytes, in: table) == .here
             else { return nil }
             return unsafe RecordName(table: table, key: Array(head.key))
         }

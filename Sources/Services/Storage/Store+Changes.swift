@@ -9,32 +9,36 @@ extension Store {
     /// The only way to run a command that may change the keyspace. Its changes are journaled before
     /// anything else can use the keyspace.
     ///
-    /// If the journal has no room for a write, the write is refused before it is carried out.
+    /// If the journal has no space for a write, the write is refused before it is executed.
     @unsafe @inlinable
-    public mutating func change(_ command: borrowing Command) -> Reply {
-        guard unsafe hasJournalRoom(for: command) else { return .unwritable }
-        if agreesOnLogs, unsafe bypassesAgreement(command) { return unsafe Reply(.strongLog) }
-        let reply = unsafe keyspace.run(command, at: wallMs)
-        if keyspace.changeCount > 0 { recordChanges() }
+    public mutating func execute(_ command: borrowing Command) -> Reply {
+        guard unsafe hasJournalCapacity(for: command) else { return .unwritable }
+        if usesConsensusForLogs, unsafe bypassesConsensus(command) {
+            return unsafe Reply(.strongLog)
+        }
+        let reply = unsafe keyspace.execute(command, at: wallMs)
+        if keyspace.changeCount > 0 { dispatchChanges() }
         if isJournalBehind || reply.status == .outOfMemory || reply.status == .overQuota {
-            unsafe countPressure(command, reply.status, hasWritten: reply.position > 0)
+            unsafe recordOverloadAndRefusals(
+                from: command, status: reply.status, hasWritten: reply.position > 0)
         }
         return reply
     }
 
-    /// Runs a command whose room in the journal was reserved before, so that nothing can refuse it.
-    @unsafe public mutating func changeInReservedRoom(_ command: borrowing Command) -> Reply {
-        let reply = unsafe keyspace.run(command, at: wallMs)
-        if keyspace.changeCount > 0 { recordChanges() }
+    /// Runs a command whose space in the journal was reserved before, so that nothing can refuse
+    /// it.
+    @unsafe public mutating func executeInReservedSpace(_ command: borrowing Command) -> Reply {
+        let reply = unsafe keyspace.execute(command, at: wallMs)
+        if keyspace.changeCount > 0 { dispatchChanges() }
         return reply
     }
 
-    /// Kept apart, so that `change` is small enough to be inlined.
+    /// Kept apart, so that `execute` is small enough to be inlined.
     @unsafe @inline(never)
-    @usableFromInline mutating func countPressure(
-        _ command: borrowing Command, _ status: Reply.Status, hasWritten: Bool
+    @usableFromInline mutating func recordOverloadAndRefusals(
+        from command: borrowing Command, status: Reply.Status, hasWritten: Bool
     ) {
-        if isJournalBehind, hasWritten { unsafe countLateWrite(command) }
+        if isJournalBehind, hasWritten { unsafe countWriteWhileJournalIsBehind(command) }
         if status == .overQuota {
             let writer = command.principal
             let owner = unsafe keyspace.get(command.key, at: wallMs)?.owner
@@ -42,30 +46,30 @@ extension Store {
         }
         guard status == .outOfMemory else { return }
         counts.refusedForMemory &+= 1
-        unsafe reachMemoryLimit(for: command.value.bytes.count)
+        unsafe reportMemoryLimit(neededBytes: command.value.bytes.count)
     }
 
     /// Passes each change of the last keyspace call to all its consumers, in the order below. Must
     /// be called after every call that can change the keyspace, before the next one.
-    public mutating func recordChanges() {
+    public mutating func dispatchChanges() {
         if isDrafting { return }
-        for place in 0..<keyspace.changeCount {
-            let change = keyspace.change(place)
+        for index in 0..<keyspace.changeCount {
+            let change = keyspace.change(at: index)
             if unsafe change.kind != .updated || change.isCreation {
-                countOwnSpace(change)
+                updatePrivateKeyCount(after: change)
             }
-            if isWatched { unsafe queue(change) }
+            if isWatched { unsafe enqueueForWatchers(change) }
             unsafe appendToJournal(change)
-            if hasStrongTables, change.position > 0 { syncIfStrong(change.table) }
-            if pendingChanges.isReplicating { unsafe share(change) }
-            if events.hasSubscribers { unsafe record(change) }
+            if hasStrongTables, change.position > 0 { holdRepliesIfStrong(change.table) }
+            if pendingChanges.isReplicating { unsafe replicate(change) }
+            if events.hasSubscribers { unsafe recordEvent(for: change) }
         }
     }
 
     /// Updates `ownSpaceKeys` after a record was added or removed.
     @inline(never)
-    mutating func countOwnSpace(_ change: Change) {
-        learn(change.table)
+    mutating func updatePrivateKeyCount(after change: Change) {
+        ensureTableIsKnown(change.table)
         guard tables[change.table].space != .shared else { return }
         ownSpaceKeys = max(0, ownSpaceKeys + (change.kind == .updated ? 1 : -1))
     }
@@ -79,13 +83,13 @@ extension Store {
         }
         if change.kind == .evicted {
             counts.evicted &+= 1
-            if !pendingChanges.isMergingEviction { reachMemoryLimit(for: 0) }
+            if !pendingChanges.isMergingEviction { reportMemoryLimit(neededBytes: 0) }
         }
         var record = unsafe journalRecord(of: change)
         if change.position == keyspace.spliced.position {
-            unsafe record.narrow(to: keyspace.spliced)
+            unsafe record.replaceValue(with: keyspace.spliced)
         }
-        // Evictions that made room do not belong to the transaction.
+        // Evictions that freed memory do not belong to the transaction.
         if journalRange.transaction != 0, change.kind != .evicted {
             record.transaction = journalRange.transaction
             if journalRange.last == 0 { journalRange.first = change.position }
@@ -97,18 +101,20 @@ extension Store {
     /// Converts a change to a journal record, replacing the keyspace's numbers with names.
     @unsafe @inline(__always)
     mutating func journalRecord(of change: Change) -> JournalRecord {
-        learn(change.table)
+        ensureTableIsKnown(change.table)
         let info = tables[change.table]
         let owner = unsafe owners.identifier(of: change.record.owner.rawValue)
-        let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         return unsafe JournalRecord(
-            change, slot: Slot.of(change.record.key.bytes, offset: info.slotOffset),
+            change, slot: Slot.forKey(change.record.key.bytes, offset: info.slotOffset),
             owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
-            table: tables.name(change.table) ?? nobody,
-            contentType: contentTypes.stored(change.record))
+            table: tables.name(of: change.table) ?? empty,
+            contentType: contentTypes.storedText(of: change.record))
     }
 
-    @unsafe @usableFromInline mutating func hasJournalRoom(for command: borrowing Command) -> Bool {
+    @unsafe @usableFromInline mutating func hasJournalCapacity(for command: borrowing Command)
+        -> Bool
+    {
         var bytes = unsafe command.key.bytes.count + command.value.bytes.count
         switch command.kind {
         case .get, .touch, .count: return true
@@ -116,26 +122,29 @@ extension Store {
         case .delete: break
         case .expire: unsafe bytes += keyspace.get(command.key, at: wallMs)?.valueCount ?? 0
         case .splice:
-            // A new list is journaled as a whole, with its spare room, and a new collection with
-            // its pages.
+            // A new list is journaled as a whole, with its spare capacity, and a new collection
+            // with its pages.
             let inserted = unsafe command.splice.inserted.count
             unsafe bytes +=
                 command.value.kind.hasMembers && inserted > MemberBuffer.flatBytesMin
-                ? inserted * 6 + MemberBuffer.pagedBytesMin : inserted * 2 + ListForm.roomBytesMin
+                ? inserted * 6 + MemberBuffer.pagedBytesMin
+                : inserted * 2 + ListEncoding.overheadBytesMax
         }
         guard let journal else { return false }
-        return unsafe journal.unsafeValue.hasRoom(bytes + JournalRecord.overheadBytesMax)
+        return unsafe journal.unsafeValue.hasCapacity(for: bytes + JournalRecord.overheadBytesMax)
     }
 
-    /// Whether the journal has room for `count` changes together, with `valueBytes` bytes of values.
-    public mutating func hasJournalRoom(changes count: Int, valueBytes: Int = 0) -> Bool {
+    /// Whether the journal has space for `count` changes together, with `valueBytes` bytes of
+    /// values.
+    public mutating func hasJournalCapacity(changes count: Int, valueBytes: Int = 0) -> Bool {
         guard let journal else { return false }
-        return unsafe journal.unsafeValue.hasRoom(Self.journalBytes(changes: count) + valueBytes)
+        return unsafe journal.unsafeValue.hasCapacity(
+            for: Self.journalBytesMax(changes: count) + valueBytes)
     }
 
     /// The most journal space that changes take, besides the values that they write.
-    public static func journalBytes(changes count: Int) -> Int {
-        count * (Key.bytesMax + JournalRecord.overheadBytesMax + ListForm.roomBytesMin)
+    public static func journalBytesMax(changes count: Int) -> Int {
+        count * (Key.bytesMax + JournalRecord.overheadBytesMax + ListEncoding.overheadBytesMax)
     }
 
     /// The most records that expiry, eviction and cleanup remove in one turn: a fraction of a
@@ -147,7 +156,7 @@ extension Store {
     public mutating func runUpkeep() -> Bool {
         let hadUpkeep = hasUpkeep
         hasUpkeep = keyspace.runUpkeep(at: wallMs, budget: Self.upkeepBudget)
-        if keyspace.changeCount > 0 { recordChanges() }
+        if keyspace.changeCount > 0 { dispatchChanges() }
         // Only writes and upkeep change these metrics. Tombstones that expire are noticed once a
         // second.
         if isMeasured, keyspace.position == measuredPosition,

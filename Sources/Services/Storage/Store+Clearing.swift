@@ -46,7 +46,7 @@ public struct ClearingRecord: Sendable {
 /// at once, and they are deleted in slices between other requests.
 extension Store {
     private static var clearedAtOnceMax: Int { 1024 }
-    /// Records deleted in one step. The journal must have room for all of them first.
+    /// Records deleted in one step. The journal must have space for all of them first.
     private static var clearBudget: Int { 64 }
     private static var clearingNs: UInt64 { 500_000 }
     /// How soon to try again while the disk is full, or has not yet confirmed that the table was
@@ -54,29 +54,29 @@ extension Store {
     private static var clearingRetryMs: UInt64 { 5 }
 
     /// Remembers a flush for the keys that only an absent member has. nil: FLUSHALL.
-    public mutating func noteFlush(of table: TableNumber?) {
+    public mutating func recordFlush(of table: TableNumber?) {
         guard isInCluster else { return }
         pendingChanges.flushes[table] = Stamp(
             milliseconds: wallMs - 1, counter: 0, origin: pendingChanges.origin)
     }
 
-    public mutating func clear(_ table: TableNumber) {
-        noteFlush(of: table)
-        if keyspace.count(of: table) > Self.clearedAtOnceMax, clearByMarker(table) { return }
-        var left = keyspace.count(of: table)
+    public mutating func clearTable(_ table: TableNumber) {
+        recordFlush(of: table)
+        if keyspace.recordCount(of: table) > Self.clearedAtOnceMax, clearByMarker(table) { return }
+        var left = keyspace.recordCount(of: table)
         while left > 0 {
-            guard hasJournalRoom(changes: Self.clearBudget) else { return }
-            left = keyspace.clear(table, budget: Self.clearBudget, at: wallMs)
-            recordChanges()
+            guard hasJournalCapacity(changes: Self.clearBudget) else { return }
+            left = keyspace.deleteRecords(in: table, budget: Self.clearBudget, at: wallMs)
+            dispatchChanges()
             revealedWrite = keyspace.position
         }
     }
 
-    /// Hides all records of a table by journaling a marker. False: there is no room for it.
+    /// Hides all records of a table by journaling a marker. False: there is no space for it.
     private mutating func clearByMarker(_ table: TableNumber) -> Bool {
         // A marker does not name the table's space. For a private table, recovery would clear the
         // shared table of the same name.
-        guard tables[table].space == .shared, let name = unsafe tables.name(table)
+        guard tables[table].space == .shared, let name = unsafe tables.name(of: table)
         else { return false }
         let shards = shardCount
         var tag = 0
@@ -87,19 +87,19 @@ extension Store {
         } while self.shard(of: marker.bytes, in: ReservedTable.cleared) != shard
         let value: StaticString = "true"
         let reply = unsafe marker.withUnsafeBytes { key in
-            unsafe change(
+            unsafe execute(
                 Command(
-                    .put, Key(ReservedTable.cleared, key, keyspace.hashing), by: .system,
+                    .put, Key(ReservedTable.cleared, key, hasher: keyspace.hasher), by: .system,
                     value: Value(
                         .json,
                         UnsafeRawBufferPointer(
                             start: value.utf8Start, count: value.utf8CodeUnitCount))))
         }
         guard reply.status == .created || reply.status == .updated else { return false }
-        keyspace.clear(table, upTo: keyspace.clock.last)
+        keyspace.clearTable(table, upTo: keyspace.clock.last)
         clearings.append(TableClearing(table: table, marker: marker, position: reply.position))
         clearingDueMs = nowMs
-        syncIfStrong(table)
+        holdRepliesIfStrong(table)
         revealedWrite = reply.position
         return true
     }
@@ -116,11 +116,11 @@ extension Store {
         guard first.position <= deliverable else { return }
         let startNs = Clock.monotonicNs()
         repeat {
-            guard hasJournalRoom(changes: Self.clearBudget) else { return }
-            let isDone = keyspace.takeOutCleared(budget: Self.clearBudget, at: wallMs)
-            recordChanges()
+            guard hasJournalCapacity(changes: Self.clearBudget) else { return }
+            let isDone = keyspace.removeClearedRecords(budget: Self.clearBudget, at: wallMs)
+            dispatchChanges()
             if isDone {
-                forgetClearing()
+                finishClearing()
                 break
             }
         } while Clock.monotonicNs() &- startNs < Self.clearingNs
@@ -129,13 +129,13 @@ extension Store {
 
     /// The table that was cleared first is empty now. Deletes its marker, unless the table was
     /// cleared again since.
-    private mutating func forgetClearing() {
+    private mutating func finishClearing() {
         let done = clearings.removeFirst()
         guard !clearings.contains(where: { $0.table == done.table }) else { return }
         unsafe done.marker.withUnsafeBytes { key in
-            _ = unsafe change(
+            _ = unsafe execute(
                 Command(
-                    .delete, Key(ReservedTable.cleared, key, keyspace.hashing), by: .system))
+                    .delete, Key(ReservedTable.cleared, key, hasher: keyspace.hasher), by: .system))
         }
     }
 }

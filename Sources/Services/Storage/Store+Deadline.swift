@@ -3,8 +3,8 @@ import Machine
 import Safety
 
 extension Store {
-    /// When the store next has work, if no request comes before: an expiry, a late event, a clearing,
-    /// the journal or a snapshot.
+    /// When the store next has work, if no request comes before: an expiry, a deferred event, a
+    /// clearing, the journal or a snapshot.
     public var nextDueMs: UInt64? {
         mutating get {
             var due = clearingDueMs
@@ -15,7 +15,9 @@ extension Store {
                 due = earlier(due, monotonicMs(atWallMs: keyspace.nextTaskMs))
             }
             if events.hasSubscribers {
-                if !events.late.isEmpty { due = earlier(due, events.late.dueNs / 1_000_000 + 1) }
+                if !events.deferred.isEmpty {
+                    due = earlier(due, events.deferred.dueNs / 1_000_000 + 1)
+                }
                 due = earlier(due, events.feedsDueMs)
                 if !events.presences.isEmpty, let presenceMs = events.presences.dueMs {
                     due = earlier(due, monotonicMs(atWallMs: presenceMs))

@@ -11,29 +11,30 @@ extension Store {
     /// Removes one batch of a hash's expired fields. This invalidates `record`.
     public mutating func expireFields(of record: Record) -> ExpiredFields {
         var fields: [UnsafeRawBufferPointer] = unsafe []
-        unsafe Members(record.value).eachExpired(at: wallMs) {
+        unsafe Members(record.value).forEachExpired(at: wallMs) {
             unsafe fields.append($0.name.unsafeBuffer)
             return unsafe fields.count < Self.expiredFieldsMax
         }
-        guard unsafe expire(fields, of: record) else { return .refused }
+        guard unsafe expireFields(fields, of: record) else { return .refused }
         return unsafe fields.count < Self.expiredFieldsMax ? .gone : .more
     }
 
     /// Removes the fields of these names, which are all different. False: there was no memory for it.
-    public mutating func expire(_ fields: [UnsafeRawBufferPointer], of record: Record) -> Bool {
+    public mutating func expireFields(_ fields: [UnsafeRawBufferPointer], of record: Record) -> Bool
+    {
         guard unsafe !fields.isEmpty else { return true }
         let bytes = unsafe fields.reduce(0) { $0 + MemberEdits.bytesMax(name: $1.count) }
-        let room = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes, alignment: 8)
-        defer { unsafe room.deallocate() }
-        var removals = unsafe MemberEdits(in: room)
-        for place in unsafe fields.indices { unsafe removals.remove(fields[place].bytes) }
+        let buffer = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes, alignment: 8)
+        defer { unsafe buffer.deallocate() }
+        var removals = unsafe MemberEdits(in: buffer)
+        for index in unsafe fields.indices { unsafe removals.remove(fields[index].bytes) }
         let table = unsafe record.table
         let isDone = unsafe Array(record.key).withUnsafeBytes { name in
-            let key = unsafe Key(table, name, keyspace.hashing)
-            return unsafe keyspace.expireFields(key, removals, at: wallMs)
+            let key = unsafe Key(table, name, hasher: keyspace.hasher)
+            return unsafe keyspace.expireFields(of: key, removals: removals, at: wallMs)
         }
         expiresFields = true
-        recordChanges()
+        dispatchChanges()
         expiresFields = false
         isMeasured = false
         return isDone

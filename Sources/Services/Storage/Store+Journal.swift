@@ -8,26 +8,26 @@ import Synchronization
 /// The store's side of the journal: from loading to the last sync.
 extension Store {
     /// Takes over the records and the journal that loading has made for this shard.
-    public mutating func open(
+    public mutating func takeOverLoadedData(
         _ loaded: consuming Keyspace, _ writer: consuming JournalWriter, waker: Waker, evicts: Bool
     ) {
         invariant(journal == nil, "a store was opened twice")
         keyspace = loaded
-        if durability.policy == .always { commitPoint.waitForDisk(until: .max) }
+        if durability.policy == .always { commitPoint.holdRepliesUntilSynced(upTo: .max) }
         // Everything that was read is durable: it was synced before this run began.
-        commitPoint.synced(0, keyspace.clock.last)
+        commitPoint.didSync(upTo: 0, stamp: keyspace.clock.last)
         journal = Immortal(
             ShardJournal(
                 writer, durability.runFiles, disk: durability.disk, policy: durability.policy,
                 workers: durability.workers, waker: waker))
-        registry.update(&tables)
-        noteStrongTables(evicts: evicts)
-        reviewRetention()
+        registry.refreshCopy(&tables)
+        updateStrongTables(evicts: evicts)
+        scheduleRetentionScan()
         for table in ReservedTable.count..<TableNumber(tables.count)
         where tables[table].space != .shared {
-            ownSpaceKeys += keyspace.count(of: table)
+            ownSpaceKeys += keyspace.recordCount(of: table)
         }
-        if keyspace.count(of: ReservedTable.logs) > 0 { scheduleSweep() }
+        if keyspace.recordCount(of: ReservedTable.logs) > 0 { scheduleLogSweep() }
         snapshot.nextMs = nowMs + durability.snapshotEveryMs
         // This number belongs to an earlier run's snapshot. The shard must not take part in it.
         snapshot.number = durability.signals.number.load(ordering: .relaxed)
@@ -36,25 +36,25 @@ extension Store {
     /// Writes this turn's records. False: the disk refused, and no reply may reveal them.
     public mutating func writeJournal() -> Bool {
         guard let journal else { return true }
-        guard unsafe journal.unsafeValue.write(at: nowMs) else { return false }
-        commitPoint.wrote(journal.value.writer.written, keyspace.clock.last)
+        guard unsafe journal.unsafeValue.writePending(at: nowMs) else { return false }
+        commitPoint.didWrite(upTo: journal.value.writer.written, stamp: keyspace.clock.last)
         return true
     }
 
     /// Collects the work that the disk's workers have finished.
-    public mutating func readDiskWork() {
+    public mutating func collectDiskJobs() {
         guard let journal, journal.value.hasFinishedWork else {
             return
         }
-        if let (position, stamp) = unsafe journal.unsafeValue.takeFinished() {
-            commitPoint.synced(position, stamp)
+        if let (position, stamp) = unsafe journal.unsafeValue.collectFinishedJobs() {
+            commitPoint.didSync(upTo: position, stamp: stamp)
         }
     }
 
     /// Called between two parts of a turn: starts the next sync as soon as the last one has ended.
     /// With many clients a turn takes as long as a sync.
     @inlinable @inline(__always)
-    public mutating func continueSync() {
+    public mutating func startNextSyncIfNeeded() {
         if isSyncing { startNextSync() }
     }
 
@@ -63,15 +63,15 @@ extension Store {
         guard let journal, journal.value.hasFinishedWork else {
             return
         }
-        readDiskWork()
-        unsafe journal.unsafeValue.syncNext(at: nowMs, stamp: commitPoint.writtenStamp)
+        collectDiskJobs()
+        unsafe journal.unsafeValue.startNextSync(at: nowMs, stamp: commitPoint.writtenStamp)
     }
 
     /// Writes and closes the journal. This is the last step before the shard's thread ends.
     public mutating func finishJournal() {
         guard let journal else { return }
         if let end = unsafe journal.unsafeValue.finish(at: nowMs) {
-            durability.snapshotter?.finished(shard, end)
+            durability.snapshotter?.shardDidCloseJournal(shard, at: end)
         }
         self.journal = nil
     }
@@ -81,12 +81,12 @@ extension Store {
     /// What each user may still journal once the journal is this far beyond twice its bound.
     static var lateBytesMax: Int { 32 << 20 }
 
-    public static var heldBack: StaticString {
+    public static var throttledError: StaticString {
         "TRYAGAIN writes arrive faster than snapshots can compact the journal: try again after this snapshot"
     }
 
     @unsafe @inline(never)
-    mutating func countLateWrite(_ command: borrowing Command) {
+    mutating func countWriteWhileJournalIsBehind(_ command: borrowing Command) {
         let user = command.principal
         guard user.rawValue >= Principal.firstNamed, !user.isHidden else { return }
         let bytes =
@@ -99,19 +99,19 @@ extension Store {
     /// Whether a user's writes are refused until the running snapshot has ended. A transaction that
     /// `isMidway` may go on for as much as its effort allowed it to journal.
     @inlinable @inline(__always)
-    public mutating func isHeldBack(_ caller: Caller, isMidway: Bool = false) -> Bool {
+    public mutating func isThrottled(_ caller: Caller, isMidway: Bool = false) -> Bool {
         isJournalBehind && caller.isOrdinaryUser && !caller.isBackend
-            && hasWrittenTooMuch(caller, isMidway)
+            && hasWrittenTooMuch(caller, isMidway: isMidway)
     }
 
     @inline(never)
-    @usableFromInline mutating func hasWrittenTooMuch(_ caller: Caller, _ isMidway: Bool) -> Bool {
+    @usableFromInline mutating func hasWrittenTooMuch(_ caller: Caller, isMidway: Bool) -> Bool {
         let bytes = durability.snapshotter?.lateBytes.withLock { $0[caller.principal] }
         return bytes ?? 0 > Self.lateBytesMax + (isMidway ? 256 * StoreLimits.effortUsMax : 0)
     }
 
     public mutating func requestSnapshot() {
         guard !durability.signals.isRunning else { return }
-        durability.snapshotter?.request(at: nowMs)
+        durability.snapshotter?.requestSnapshot(at: nowMs)
     }
 }

@@ -10,41 +10,45 @@ extension Store {
     private static var eventEntryBytesMax: Int { 1536 }
 
     @unsafe @inline(never)
-    mutating func recordEntries(
-        of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
+    mutating func recordLogEvents(
+        for change: Change, hash: UInt64, interest: InterestIndex.Interest
     ) {
-        learn(change.table)
+        ensureTableIsKnown(change.table)
         let table = unsafe tableName(change.table)
         let key = unsafe change.record.key
-        if !events.late.isEmpty { _ = unsafe events.late.take(hash, key.bytes) }
+        if !events.deferred.isEmpty {
+            _ = unsafe events.deferred.remove(hash: hash, key: key.bytes)
+        }
         let log = unsafe Log(change.record)
-        let before = unsafe keyspace.log(before: change)
+        let before = unsafe keyspace.logState(before: change)
         let closes = unsafe log.isClosed && !before.wasClosed
         var offset = before.end
-        if unsafe offset != log.end, events.recent.bytes <= LateEvents.backlogBytesMax {
-            var cursor = unsafe seek(log, .after(offset))
+        if unsafe offset != log.end, events.recent.bytes <= DeferredEvents.backlogBytesMax {
+            var cursor = unsafe seek(log, to: .after(offset))
             for _ in 0..<Self.eventsPerChangeMax {
-                guard let entry = unsafe next(&cursor),
+                guard let entry = unsafe nextEntry(&cursor),
                     unsafe entry.bytes.count <= Self.eventEntryBytesMax
                 else { break }
                 let text = unsafe LogEventText(
                     LogEventHead(.appended, before: offset, after: entry.offset), table: table,
                     key: key,
                     entry: entry, isJSON: log.holdsJSON)
-                unsafe record(text, of: change, hash, interest)
+                unsafe recordLogEvent(text, of: change, hash: hash, interest: interest)
                 offset = entry.offset
             }
         }
         guard unsafe offset != log.end || closes else { return }
         let logHead = unsafe LogEventHead(offset == log.end ? .closed : .wake, at: offset)
-        unsafe record(
-            unsafe LogEventText(logHead, table: table, key: key), of: change, hash, interest)
+        unsafe recordLogEvent(
+            unsafe LogEventText(logHead, table: table, key: key), of: change, hash: hash,
+            interest: interest)
         guard logHead.kind == .wake else { return }
-        unsafe events.interest.passOver(change.table, hash, key.bytes, events.recent.lastSeq)
+        unsafe events.interest.markUnrecorded(
+            in: change.table, hash: hash, key: key.bytes, seq: events.recent.lastSeq)
     }
 
-    @unsafe private mutating func record(
-        _ text: LogEventText, of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
+    @unsafe private mutating func recordLogEvent(
+        _ text: LogEventText, of change: Change, hash: UInt64, interest: InterestIndex.Interest
     ) {
         let key = unsafe change.record.key
         let textCount = unsafe LogEventHead.byteCount + text.byteCount

@@ -21,8 +21,8 @@ struct LogWork: ~Copyable {
     var draftedEdits: [RecordName: DraftedEdit] = [:]
     /// The logs that a draft has trimmed past some of their pages.
     var trimmedInDraft: Set<RecordName> = []
-    /// Where the changes since `beginLogWrites` begin in the outbox.
-    var sharedFrom: Int?
+    /// Where the changes since `beginLogTransaction` begin in the outbox.
+    var firstChangeIndex: Int?
 }
 
 /// Reading and writing logs. The keyspace plans a write, and the store carries it out as ordinary
@@ -36,36 +36,37 @@ extension Store {
 
     // MARK: Reading
 
-    public mutating func seek(_ log: Log, _ place: LogPlace) -> LogCursor {
-        unsafe keyspace.seek(log, place)
+    public mutating func seek(_ log: Log, to position: LogSeekTarget) -> LogCursor {
+        unsafe keyspace.seek(log, to: position)
     }
 
-    @unsafe public mutating func next(_ cursor: inout LogCursor) -> LogEntry? {
-        unsafe keyspace.next(&cursor)
+    @unsafe public mutating func nextEntry(_ cursor: inout LogCursor) -> LogEntry? {
+        unsafe keyspace.nextEntry(&cursor)
     }
 
-    @unsafe public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
-        unsafe keyspace.previous(&cursor)
+    @unsafe public mutating func previousEntry(_ cursor: inout LogCursor) -> LogEntry? {
+        unsafe keyspace.previousEntry(&cursor)
     }
 
     @unsafe public mutating func copyLog(
         _ cursor: inout LogCursor, through last: LogOffset, bytesMax: Int
     ) -> [UInt8] {
-        unsafe keyspace.copyLog(&cursor, through: last, bytesMax: bytesMax)
+        unsafe keyspace.copyEncodedEntries(&cursor, through: last, bytesMax: bytesMax)
     }
 
     // MARK: Writing
 
     /// Every write to a log reads first. In a cluster it must run at the leader, or in a draft.
-    @unsafe public mutating func writeLog(_ write: LogWrite, _ entries: [NewLogEntry] = [])
+    @unsafe public mutating func writeLog(_ write: LogWrite, _ entries: [UnwrittenLogEntry] = [])
         -> LogReply
     {
-        unsafe entries.withUnsafeBufferPointer { unsafe carryOut(write, $0) }
+        unsafe entries.withUnsafeBufferPointer { unsafe executeLogWrite(write, entries: $0) }
     }
 
-    @unsafe public mutating func writeLog(_ write: LogWrite, _ entry: NewLogEntry) -> LogReply {
+    @unsafe public mutating func writeLog(_ write: LogWrite, _ entry: UnwrittenLogEntry) -> LogReply
+    {
         unsafe withUnsafePointer(to: entry) {
-            unsafe carryOut(write, UnsafeBufferPointer(start: $0, count: 1))
+            unsafe executeLogWrite(write, entries: UnsafeBufferPointer(start: $0, count: 1))
         }
     }
 
@@ -77,9 +78,10 @@ extension Store {
     }
 
     /// Runs a command on a side record of the log at `key`. The caller has checked the access.
-    /// With `chargesGuest`, a new record belongs to the user who writes, and not to the log's owner.
-    public mutating func changeSide(
-        _ name: RawSpan, of key: Key, _ command: Command, chargesGuest: Bool = false
+    /// With `chargesWriter`, a new record belongs to the user who writes, and not to the log's
+    /// owner.
+    public mutating func changeSideRecord(
+        _ name: RawSpan, of key: Key, with command: Command, chargesWriter: Bool = false
     ) -> Reply {
         guard name.count <= LogParts.sideNameBytesMax else { return unsafe Reply(.tooLarge) }
         if !isDrafting, hasStrongLogs(key.table) { return unsafe Reply(.strongLog) }
@@ -87,7 +89,7 @@ extension Store {
             unsafe Log(head).hasParts || command.kind != .delete
         else { return unsafe Reply(.missing) }
         if unsafe !Log(head).hasParts {
-            var write = unsafe LogWrite(key, by: .system, reach: .all)
+            var write = unsafe LogWrite(key, by: .system, writableOwners: .all)
             write.needsParts = true
             let reply = unsafe writeLog(write)
             if case .refused(let status) = reply.status { return unsafe Reply(status) }
@@ -95,42 +97,43 @@ extension Store {
         }
         var command = command
         command.principal = unsafe head.owner
-        command.reach = .all
+        command.writableOwners = .all
         let writer = keyspace.writer
-        if chargesGuest, writer.isSignedIn, !writer.isPrivileged {
+        if chargesWriter, writer.isSignedIn, !writer.isPrivileged {
             command.principal = writer.principal
         }
-        let sharedCount = pendingChanges.changes.count
-        let reply = unsafe Log(head).parts?.withKey(.side, name) { side in
-            unsafe command.key = Key(LogParts.table, side.unsafeBuffer, keyspace.hashing)
-            return unsafe changePart(command)
+        let changeCount = pendingChanges.changes.count
+        let reply = unsafe Log(head).parts?.withKey(.side, suffix: name) { side in
+            unsafe command.key = Key(LogParts.table, side.unsafeBuffer, hasher: keyspace.hasher)
+            return unsafe changeLogPart(command)
         }
-        shareFirst(changeAfter: sharedCount)
-        if hasStrongTables, !isDrafting { syncIfStrong(key.table) }
+        replicateLastChangeFirst(ifCountExceeds: changeCount)
+        if hasStrongTables, !isDrafting { holdRepliesIfStrong(key.table) }
         return unsafe reply ?? Reply(.missing)
     }
 
     /// No node may have an append without the record that remembers it, or a retry would double it.
-    mutating func shareFirst(changeAfter sharedCount: Int) {
-        guard let first = logs.sharedFrom, pendingChanges.changes.count > sharedCount else {
+    mutating func replicateLastChangeFirst(ifCountExceeds changeCount: Int) {
+        guard let first = logs.firstChangeIndex, pendingChanges.changes.count > changeCount else {
             return
         }
         pendingChanges.changes.insert(pendingChanges.changes.removeLast(), at: first)
-        logs.sharedFrom = first + 1
+        logs.firstChangeIndex = first + 1
     }
 
-    /// Makes the writes up to `endLogWrites` one transaction, unless they are part of one already.
-    public mutating func beginLogWrites() -> Bool {
+    /// Makes the writes up to `endLogTransaction` one transaction, unless they are part of one
+    /// already.
+    public mutating func beginLogTransaction() -> Bool {
         guard journalRange.transaction == 0, !isDrafting else { return false }
         beginAtomicWrites()
-        logs.sharedFrom = pendingChanges.changes.count
+        logs.firstChangeIndex = pendingChanges.changes.count
         return true
     }
 
-    public mutating func endLogWrites(_ hasBegun: Bool) {
+    public mutating func endLogTransaction(hasBegun: Bool) {
         guard hasBegun else { return }
         endAtomicWrites()
-        logs.sharedFrom = nil
+        logs.firstChangeIndex = nil
     }
 
     /// The parts of logs that were changed in the draft since the last call.
@@ -151,42 +154,44 @@ extension Store {
             guard let head = unsafe lastVersion(of: name), unsafe head.kind == .log,
                 let parts = unsafe Log(head).parts
             else { continue }
-            _ = unsafe dropParts(parts, before: Log(head).firstPage, budget: &budget)
+            _ = unsafe dropLogParts(parts, before: Log(head).firstPage, budget: &budget)
         }
     }
 
     /// Call right after the head has changed.
     @inline(never)
-    private mutating func noteDraftedEdit(formerExpiry: Int64) {
-        let change = keyspace.change(keyspace.changeCount - 1)
+    private mutating func recordDraftedEdit(formerExpiry: Int64) {
+        let change = keyspace.change(at: keyspace.changeCount - 1)
         if logs.plan.freesPages { unsafe logs.trimmedInDraft.insert(RecordName(of: change)) }
         guard change.position == keyspace.spliced.position else { return }
         // A member that reads the renewal late would have dropped the head that it applies to.
         let isRenewal = unsafe formerExpiry != 0 && formerExpiry != change.record.expiresAt
         if isRenewal, formerExpiry < wallMs + Self.replayMsMax { return }
         var record = unsafe journalRecord(of: change)
-        unsafe record.narrow(to: keyspace.spliced)
-        var entry = unsafe Entry(key: [], value: record.travelling, stamp: change.stamp)
+        unsafe record.replaceValue(with: keyspace.spliced)
+        var entry = unsafe Entry(key: [], value: record.encoded, stamp: change.stamp)
         entry.isSplice = true
         unsafe logs.draftedEdits[RecordName(of: change)] = DraftedEdit(
             base: record.base, entry: entry)
     }
 
     @inline(never)
-    private mutating func carryOut(
-        _ write: LogWrite, _ entries: UnsafeBufferPointer<NewLogEntry>
+    private mutating func executeLogWrite(
+        _ write: LogWrite, entries: UnsafeBufferPointer<UnwrittenLogEntry>
     ) -> LogReply {
         let key = unsafe write.key
-        if agreesOnLogs, !isDrafting, hasStrongLogs(key.table) {
+        if usesConsensusForLogs, !isDrafting, hasStrongLogs(key.table) {
             return unsafe LogReply(.refused(.strongLog))
         }
         var write = write
         write.tableRetention = retention(of: key.table)
         let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
-        var reply = unsafe keyspace.plan(write, entries, into: &logs.plan, at: wallMs) {
-            unsafe Slot.of(key.bytes.bytes, offset: offset)
+        var reply = unsafe keyspace.planLogWrite(
+            write, entries: entries, into: &logs.plan, at: wallMs
+        ) {
+            unsafe Slot.forKey(key.bytes.bytes, offset: offset)
         }
-        defer { logs.plan.end() }
+        defer { logs.plan.resetBuffers() }
         guard reply.status == .done, let head = logs.plan.head else { return reply }
         // Only the copy adds to an unfinished fork. It would fail, and delete the other's entry.
         if write.status == nil, entries.count > 0, let live = unsafe reply.record,
@@ -195,72 +200,78 @@ extension Store {
             return unsafe LogReply(.missingPage, live)
         }
         let formerExpiry = unsafe isDrafting ? reply.record?.expiresAt ?? 0 : 0
-        if let status = unsafe refusal(isCreation: reply.isCreated) ?? writeParts(of: key) {
+        if let status = unsafe refusalOfLogPlan(isCreation: reply.isCreated)
+            ?? writeLogParts(of: key)
+        {
             return unsafe LogReply(.refused(status), keyspace.get(key, at: wallMs))
         }
-        let result = unsafe change(head)
+        let result = unsafe execute(head)
         guard result.status == .created || result.status == .updated,
             let record = unsafe result.record
         else {
-            undoPages(logs.plan.pageCount)
+            undoLogPages(logs.plan.pageCount)
             return unsafe LogReply(.refused(result.status), keyspace.get(key, at: wallMs))
         }
         unsafe reply.record = record
         reply.position = result.position
-        if isDrafting { noteDraftedEdit(formerExpiry: formerExpiry) }
-        if logs.plan.pageCount > 0, !isDrafting { hastenSweep(afterPages: logs.plan.pageCount) }
+        if isDrafting { recordDraftedEdit(formerExpiry: formerExpiry) }
+        if logs.plan.pageCount > 0, !isDrafting { speedUpLogSweep(afterPages: logs.plan.pageCount) }
         if logs.plan.freesPages, !isDrafting, let parts = unsafe Log(record).parts {
             var budget = Self.freedPagesMax
-            _ = unsafe dropParts(parts, before: Log(record).firstPage, budget: &budget)
+            _ = unsafe dropLogParts(parts, before: Log(record).firstPage, budget: &budget)
             unsafe reply.record = keyspace.get(key, at: wallMs)
         }
         return reply
     }
 
-    private mutating func refusal(isCreation: Bool) -> Reply.Status? {
+    private mutating func refusalOfLogPlan(isCreation: Bool) -> Reply.Status? {
         let more = Quota.Amount(keys: isCreation ? 1 : 0, bytes: logs.plan.growthBytes)
         let owner = logs.plan.owner
         let writer = keyspace.writer
         // PostgreSQL has committed its call, which would wait for as long as the log's owner likes.
         if writer.principal != .postgres,
-            limits.quota?.allows(more, for: owner, by: writer) == false
+            limits.quota?.allowsGrowth(more, for: owner, by: writer) == false
         {
             countRefusal(at: .quota, of: owner)
             return .overQuota
         }
-        let guest = logs.plan.pageOwner
-        if guest != owner, limits.quota?.allows(more, for: guest, by: writer) == false {
-            countRefusal(at: .quota, of: guest)
+        let pageOwner = logs.plan.pageOwner
+        if pageOwner != owner, limits.quota?.allowsGrowth(more, for: pageOwner, by: writer) == false
+        {
+            countRefusal(at: .quota, of: pageOwner)
             return .overQuota
         }
         let pages = logs.plan.pageCount
         let bytes = logs.plan.writtenBytes
-        return pages == 0 || hasJournalRoom(changes: 2 * pages + 2, valueBytes: bytes)
+        return pages == 0 || hasJournalCapacity(changes: 2 * pages + 2, valueBytes: bytes)
             ? nil : .unwritable
     }
 
     /// Writes the anchor and the pages of the plan. Returns why that was refused.
-    private mutating func writeParts(of key: Key) -> Reply.Status? {
+    private mutating func writeLogParts(of key: Key) -> Reply.Status? {
         if let parts = logs.plan.newParts {
-            let anchor = unsafe LogAnchor.value(
-                space(of: key.table), tableName(key.table).bytes, key.bytes.bytes)
+            let anchor = unsafe LogAnchor.encode(
+                space: space(of: key.table), table: tableName(key.table).bytes, key: key.bytes.bytes
+            )
             let status = unsafe anchor.withUnsafeBytes { value in
                 parts.withKey(.anchor) { name in
                     var command = unsafe Command(
-                        .put, Key(LogParts.table, name.unsafeBuffer, keyspace.hashing),
+                        .put, Key(LogParts.table, name.unsafeBuffer, hasher: keyspace.hasher),
                         by: logs.plan.owner, value: Value(.bytes, value))
-                    command.isSequel = true
-                    return unsafe changePart(command).status
+                    command.isContinuation = true
+                    return unsafe changeLogPart(command).status
                 }
             }
             guard status == .created else { return status }
-            scheduleSweep()
+            scheduleLogSweep()
         }
-        var place = 0
+        var pageOffset = 0
         for done in 0..<logs.plan.pageCount {
-            let status = unsafe changePart(logs.plan.page(at: &place, keyspace.hashing)).status
+            let status = unsafe changeLogPart(
+                logs.plan.nextPageCommand(at: &pageOffset, hasher: keyspace.hasher)
+            ).status
             guard status == .created || status == .updated else {
-                undoPages(done)
+                undoLogPages(done)
                 return status
             }
         }
@@ -268,24 +279,25 @@ extension Store {
     }
 
     /// Deletes the first new pages of a plan whose head is not written.
-    private mutating func undoPages(_ count: Int) {
-        var place = 0
+    private mutating func undoLogPages(_ count: Int) {
+        var pageOffset = 0
         for _ in 0..<count {
-            let page = unsafe logs.plan.page(at: &place, keyspace.hashing)
+            let page = unsafe logs.plan.nextPageCommand(at: &pageOffset, hasher: keyspace.hasher)
             if page.kind == .put {
-                _ = unsafe changePart(Command(.delete, page.key, by: .system, reach: .all))
+                _ = unsafe changeLogPart(
+                    Command(.delete, page.key, by: .system, writableOwners: .all))
             }
         }
     }
 
-    @unsafe private mutating func changePart(_ command: Command) -> Reply {
-        unsafe draftPart(command.key) ? change(command) : Reply(.tooLarge)
+    @unsafe private mutating func changeLogPart(_ command: Command) -> Reply {
+        unsafe addLogPartToDraft(command.key) ? execute(command) : Reply(.tooLarge)
     }
 
     /// Call before a part is written. False: the draft is full.
-    mutating func draftPart(_ key: Key) -> Bool {
+    mutating func addLogPartToDraft(_ key: Key) -> Bool {
         guard isDrafting else { return true }
-        guard unsafe keyspace.borrowPart(key, at: wallMs) else { return false }
+        guard unsafe keyspace.copyPartIntoDraft(key, at: wallMs) else { return false }
         unsafe logs.drafted.append(RecordName(table: LogParts.table, key: Array(key.bytes)))
         return true
     }

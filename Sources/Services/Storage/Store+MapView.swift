@@ -13,12 +13,12 @@ extension Store {
     public mutating func group(of key: RawSpan, in table: TableNumber) -> Int {
         // No record has a key this long, and hashing megabytes would stall the shard.
         guard key.count <= Key.bytesMax else { return 0 }
-        learn(table)
-        return Slot.group(Slot.of(key, offset: tables[table].slotOffset))
+        ensureTableIsKnown(table)
+        return Slot.group(of: Slot.forKey(key, offset: tables[table].slotOffset))
     }
 
     @inline(never)
-    public mutating func place(of key: RawSpan, in table: TableNumber) -> Place {
+    public mutating func location(of key: RawSpan, in table: TableNumber) -> Place {
         guard let mapView, isSpread(table) else { return .here }
         return mapView.place(of: group(of: key, in: table))
     }
@@ -40,7 +40,7 @@ public struct PrimaryRecords: Sendable {
     fileprivate let groups: GroupSet
     fileprivate let offset: UInt16
 
-    public func has(_ record: Record) -> Bool {
-        unsafe groups.has(slot: Slot.of(record.key.bytes, offset: offset))
+    public func contains(_ record: Record) -> Bool {
+        unsafe groups.has(slot: Slot.forKey(record.key.bytes, offset: offset))
     }
 }

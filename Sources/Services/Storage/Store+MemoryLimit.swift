@@ -4,20 +4,22 @@ import Safety
 import Synchronization
 
 /// Reports the memory limit to operators. One log line says that it is reached, another that there
-/// is room again. In between, `/ready` and the metrics show the state.
+/// is free memory again. In between, `/ready` and the metrics show the state.
 extension Store {
-    /// The merge of an agreed record cannot be refused, so the memory limit is checked here.
+    /// The merge of a committed record cannot be refused, so the memory limit is checked here.
     public mutating func mayGrow(by bytes: Int) -> Bool {
         if keyspace.freeBytes >= (limits.evicts ? 1 : bytes) { return true }
         counts.refusedForMemory &+= 1
-        reachMemoryLimit(for: bytes)
+        reportMemoryLimit(neededBytes: bytes)
         return false
     }
 
     /// Checks the quota for all writes of a command in advance, so that it does not fail halfway.
-    public mutating func fitsQuota(keys: Int, bytes: Int, _ caller: Caller) -> Bool {
+    public mutating func fitsQuota(keys: Int, bytes: Int, caller: Caller) -> Bool {
         let more = Quota.Amount(keys: keys, bytes: bytes)
-        if limits.quota?.allows(more, for: caller.principal, by: caller) ?? true { return true }
+        if limits.quota?.allowsGrowth(more, for: caller.principal, by: caller) ?? true {
+            return true
+        }
         countRefusal(at: .quota, of: caller.principal)
         return false
     }
@@ -31,10 +33,10 @@ extension Store {
         }
     }
 
-    /// A write found no room: it was refused, or records were evicted for it. `bytes` is the room
-    /// that it needed.
+    /// A write found no free memory: it was refused, or records were evicted for it. `bytes` is the
+    /// memory that it needed.
     @inline(never)
-    mutating func reachMemoryLimit(for bytes: Int) {
+    mutating func reportMemoryLimit(neededBytes bytes: Int) {
         memoryWantedBytes = max(memoryWantedBytes, bytes)
         guard counts.memoryLimitReached == 0 else { return }
         counts.memoryLimitReached = 1
@@ -61,7 +63,7 @@ extension Store {
     /// Clears the "memory limit reached" state when the refused write would fit and a further
     /// sixteenth of the limit is free. So a node that stays near its limit does not log this again
     /// and again.
-    public mutating func noteMemoryRoom() {
+    public mutating func clearMemoryLimitIfRecovered() {
         guard counts.memoryLimitReached != 0 else { return }
         let reserve = limits.memoryBytesMax / shardCount / 16
         guard keyspace.freeBytes >= memoryWantedBytes + reserve else { return }

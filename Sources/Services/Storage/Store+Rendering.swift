@@ -35,31 +35,31 @@ extension Store {
 
     /// `measure` returns the length of the text, and `write` writes it.
     public mutating func render(
-        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber, _ wanted: Rendering,
+        _ form: SharedTexts.Form, record: Record, of table: TableNumber, as wanted: Rendering,
         mayWait: Bool, measure: () -> Int, write: (inout ByteWriter) -> Void
     ) -> Rendered {
         guard unsafe record.mayBeLongText else { return .length(measure()) }
-        let name = unsafe textName(form, record, of: table)
+        let name = unsafe sharedTextName(form, record: record, of: table)
         if wanted != .exactLength, let text = replyMemory.texts.find(name) {
             return wanted == .text ? .text(text) : .length(text.count)
         }
         if unsafe hasTooManyParts(record) { return .tooLong }
         let isCopied = unsafe record.kind == .json || (form == .value && record.kind == .bytes)
-        let most = textBytesMax(isCopied: isCopied)
+        let limit = textBytesMax(isCopied: isCopied)
         if let count = replyMemory.texts.length(of: name) {
-            if count > most { return .tooLong }
+            if count > limit { return .tooLong }
             if wanted == .lengthOnly { return .length(count) }
-            if wanted == .text, !hasRoom(forText: count) { return .later }
+            if wanted == .text, !hasMemory(forText: count) { return .later }
         }
         if !isCopied, unsafe record.valueCount > ReplyMemory.inlineBytesMax {
-            if mayWait, replyMemory.hasMadeEnoughText() { return .later }
-            unsafe replyMemory.countRendering(record.valueCount)
-        } else if wanted == .text, mayWait, replyMemory.hasMadeEnoughText() {
+            if mayWait, replyMemory.isRenderBudgetSpent() { return .later }
+            unsafe replyMemory.chargeRenderBudget(record.valueCount)
+        } else if wanted == .text, mayWait, replyMemory.isRenderBudgetSpent() {
             return .later
         }
         let count = measure()
-        replyMemory.texts.note(length: count, of: name)
-        if count > most { return .tooLong }
+        replyMemory.texts.record(length: count, of: name)
+        if count > limit { return .tooLong }
         guard wanted == .text, count > ReplyMemory.inlineBytesMax else { return .length(count) }
         return replyMemory.sharedText(name, count: count, write).map { .text($0) } ?? .later
     }
@@ -74,24 +74,24 @@ extension Store {
     /// Whether a list or a collection is too large even to be measured.
     public func hasTooManyParts(_ record: Record) -> Bool {
         if unsafe record.kind.isString || record.kind == .log { return false }
-        let most = textBytesMax(isCopied: false)
+        let limit = textBytesMax(isCopied: false)
         if unsafe record.kind == .list {
-            let list = unsafe ListForm(record.value)
-            return list.count > Self.elementsMax || list.used > most
+            let list = unsafe ListEncoding(record.value)
+            return list.count > Self.elementsMax || list.used > limit
         }
         let members = unsafe Members(record.value)
-        return members.count > Self.membersMax || members.bytes > most
+        return members.count > Self.membersMax || members.bytes > limit
     }
 
-    public mutating func hasRoom(forText count: Int) -> Bool {
+    public mutating func hasMemory(forText count: Int) -> Bool {
         count <= ReplyMemory.inlineBytesMax || replyMemory.admits(count)
     }
 
-    public mutating func textName(
-        _ form: SharedTexts.Form, _ record: Record, of table: TableNumber
+    public mutating func sharedTextName(
+        _ form: SharedTexts.Form, record: Record, of table: TableNumber
     ) -> SharedTexts.Name {
         unsafe SharedTexts.Name(
-            form: form, table: table, hash: keyspace.hashing.hash(table, record.key.bytes),
+            form: form, table: table, hash: keyspace.hasher.hash(table, record.key.bytes),
             stamp: record.revision)
     }
 }

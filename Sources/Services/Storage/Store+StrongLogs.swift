@@ -4,23 +4,23 @@ import Identity
 public import Keyspace
 import Safety
 
-/// Which logs of eventual tables are strong: only writes that the cluster has agreed on change them.
+/// Which logs of eventual tables are strong: only writes committed by consensus change them.
 /// See docs/internals/decisions/0045.
 extension Store {
     /// The table's rule `logs`, whatever the size of the cluster.
-    public mutating func logsRule(of table: TableNumber) -> TableConsistency {
+    public mutating func logConsistency(of table: TableNumber) -> TableConsistency {
         if consistency(of: table) == .strong { return .strong }
         let info = tables[table]
-        return info.logs == .inherited ? defaultLogsRule(of: info) : info.logs
+        return info.logs == .inherited ? defaultLogConsistency(of: info) : info.logs
     }
 
-    private func defaultLogsRule(of info: TableInfo) -> TableConsistency {
-        info.isDatabase || takesMinorityWrites ? .eventual : .strong
+    private func defaultLogConsistency(of info: TableInfo) -> TableConsistency {
+        info.isDatabase || acceptsMinorityWrites ? .eventual : .strong
     }
 
     /// Whether the table is eventual, and its logs are strong.
     public mutating func hasStrongLogs(_ table: TableNumber) -> Bool {
-        agreesOnLogs && table >= ReservedTable.count && logsRule(of: table) == .strong
+        usesConsensusForLogs && table >= ReservedTable.count && logConsistency(of: table) == .strong
             && !isStrong(table)
     }
 
@@ -35,13 +35,15 @@ extension Store {
 
     /// The version that an entry brings, and the one that it meets. nil: its key has none here, or
     /// its table has no strong logs.
-    public mutating func versions(meeting entry: Entry) -> (
+    public mutating func versions(conflictingWith entry: Entry) -> (
         incoming: RecordVersion, own: RecordVersion
     )? {
         unsafe entry.value.withUnsafeBytes { bytes in
-            guard let record = unsafe JournalRecord(travelled: bytes),
-                let table = unsafe table(record.space, record.table.bytes), hasStrongLogs(table),
-                let own = unsafe keyspace.lastVersion(of: Key(table, record.key, keyspace.hashing))
+            guard let record = unsafe JournalRecord(encoded: bytes),
+                let table = unsafe findOrAddTable(in: record.space, named: record.table.bytes),
+                hasStrongLogs(table),
+                let own = unsafe keyspace.recordOrTombstone(
+                    for: Key(table, record.key, hasher: keyspace.hasher))
             else { return nil }
             let (kind, valueKind) = (record.kind, record.valueKind)
             let isLog = valueKind == .log && (kind == .updated || kind == .spliced)
@@ -52,18 +54,18 @@ extension Store {
     }
 
     /// The key of the record that an entry carries.
-    public mutating func name(of entry: Entry) -> RecordName? {
+    public mutating func recordName(of entry: Entry) -> RecordName? {
         unsafe entry.value.withUnsafeBytes { bytes in
-            guard let record = unsafe JournalRecord(travelled: bytes),
-                let table = unsafe table(record.space, record.table.bytes)
+            guard let record = unsafe JournalRecord(encoded: bytes),
+                let table = unsafe findOrAddTable(in: record.space, named: record.table.bytes)
             else { return nil }
             return unsafe RecordName(table: table, key: Array(record.key))
         }
     }
 
-    /// Whether the command would make, change or replace a strong log without agreement.
+    /// Whether the command would make, change or replace a strong log without consensus.
     @unsafe @inline(never)
-    @usableFromInline mutating func bypassesAgreement(_ command: borrowing Command) -> Bool {
+    @usableFromInline mutating func bypassesConsensus(_ command: borrowing Command) -> Bool {
         switch command.kind {
         case .get, .touch, .count: return false
         case .put, .delete, .expire, .splice:
@@ -74,24 +76,26 @@ extension Store {
     }
 
     /// Tells eviction whether to skip the table's logs.
-    public mutating func protectLogs(of table: TableNumber) {
+    public mutating func updateLogEvictionProtection(of table: TableNumber) {
         guard limits.evicts else { return }
         let areStrong = hasStrongLogs(table)
-        keyspace.keepLogs(of: table, areStrong)
+        keyspace.setLogsEvictionExempt(in: table, to: areStrong)
     }
 
     /// Two nodes have the same digest if they treat the logs of all tables alike. It is empty if
     /// the cluster has no strong logs.
     public mutating func digestOfLogRules() -> [UInt8] {
-        guard agreesOnLogs else { return [] }
+        guard usesConsensusForLogs else { return [] }
         var exceptions: [[UInt8]] = []
         for table in ReservedTable.count..<TableNumber(tables.count) {
             let info = tables[table]
-            guard info.logs != .inherited, info.logs != defaultLogsRule(of: info) else { continue }
+            guard info.logs != .inherited, info.logs != defaultLogConsistency(of: info) else {
+                continue
+            }
             exceptions.append(unsafe Array(tableName(table)))
         }
         var packer = Packer()
-        packer.put(takesMinorityWrites)
+        packer.put(acceptsMinorityWrites)
         for name in exceptions.sorted(by: { $0.lexicographicallyPrecedes($1) }) { packer.put(name) }
         let text = packer.bytes
         var digest: [UInt8] = []
@@ -111,9 +115,9 @@ extension Entry {
     /// The same record as a later write; nil if this is no record.
     public func restamped(_ stamp: Stamp) -> Entry? {
         unsafe value.withUnsafeBytes { bytes in
-            guard var record = unsafe JournalRecord(travelled: bytes) else { return nil }
+            guard var record = unsafe JournalRecord(encoded: bytes) else { return nil }
             record.stamp = stamp
-            return unsafe Entry(key: key, value: record.travelling, stamp: stamp)
+            return unsafe Entry(key: key, value: record.encoded, stamp: stamp)
         }
     }
 }

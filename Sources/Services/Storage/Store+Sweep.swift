@@ -7,18 +7,18 @@ import Safety
 extension Store {
     /// The space and table of the log that a part belongs to, as `Entry.key` carries them. Empty
     /// for other records, without a map, and if the log's anchor is gone.
-    public mutating func headTable(of key: RawSpan, in table: TableNumber) -> [UInt8] {
+    public mutating func spaceAndTableOfLog(owning key: RawSpan, in table: TableNumber) -> [UInt8] {
         guard table == ReservedTable.logs, mapView != nil else { return [] }
         if key.first == LogParts.Kind.idempotencyKey.rawValue {
             return Array(key.extracting(droppingFirst: RememberedAppend.tableAt))
         }
-        guard let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key)) else {
+        guard let anchor = unsafe keyspace.anchorRecord(of: LogParts(ofKey: key)) else {
             return []
         }
-        return unsafe LogAnchor.table(in: anchor.value.bytes)
+        return unsafe LogAnchor.spaceAndTableName(in: anchor.value.bytes)
     }
 
-    /// A table in the form of `headTable`.
+    /// A table in the form of `spaceAndTableOfLog`.
     public mutating func spaceAndName(of table: TableNumber) -> [UInt8] {
         var packer = Packer()
         packer.put(space(of: table).rawValue)
@@ -28,23 +28,23 @@ extension Store {
     /// Whether a record belongs to a spread table. So does a part of a log whose anchor is gone.
     public mutating func isSpread(_ name: RecordName) -> Bool {
         guard name.table == ReservedTable.logs, let mapView else { return isSpread(name.table) }
-        let head = headTable(of: name.key.bytes, in: name.table)
-        var from = Unpacker(head)
-        let space = Space(rawValue: from.take(UInt64.self))
+        let head = spaceAndTableOfLog(owning: name.key.bytes, in: name.table)
+        var unpacker = Unpacker(head)
+        let space = Space(rawValue: unpacker.read(UInt64.self))
         return head.isEmpty || mapView.map.isSpread(space, table: head[8...])
     }
 
     /// Takes a step of a scan, and returns the live records in these groups that may be spread.
-    public mutating func findLeftovers(in groups: GroupSet, _ cursor: inout UInt64) -> (
+    public mutating func scanForLeftoverRecords(in groups: GroupSet, cursor: inout UInt64) -> (
         names: [RecordName], isMore: Bool
     ) {
-        registry.update(&tables)
+        registry.refreshCopy(&tables)
         var names: [RecordName] = []
-        let isMore = unsafe keyspace.walk(&cursor) { record in
+        let isMore = unsafe keyspace.scanRecords(&cursor) { record in
             guard unsafe !record.isTombstone,
                 unsafe record.table >= ReservedTable.count || record.table == ReservedTable.logs,
                 unsafe groups.has(
-                    slot: Slot.of(record.key.bytes, offset: tables[record.table].slotOffset))
+                    slot: Slot.forKey(record.key.bytes, offset: tables[record.table].slotOffset))
             else { return }
             unsafe names.append(RecordName(table: record.table, key: Array(record.key)))
         }
@@ -53,17 +53,18 @@ extension Store {
 
     /// Removes a record up to a stamp. Only the journal learns of it, so that no restart brings the
     /// record back. Returns false if a newer record stays.
-    public mutating func sweep(_ name: RecordName, upTo stamp: Stamp) -> Bool {
+    public mutating func removeLocalCopy(of name: RecordName, upTo stamp: Stamp) -> Bool {
         guard let record = unsafe lastVersion(of: name), unsafe !record.isTombstone else {
             return true
         }
         guard unsafe record.stamp <= stamp else { return false }
         unsafe name.key.withUnsafeBytes {
-            unsafe keyspace.evict(Key(name.table, $0, keyspace.hashing), upTo: stamp)
+            unsafe keyspace.applyRemoteEviction(
+                Key(name.table, $0, hasher: keyspace.hasher), upTo: stamp)
         }
-        for place in 0..<keyspace.changeCount {
-            let change = keyspace.change(place)
-            countOwnSpace(change)
+        for index in 0..<keyspace.changeCount {
+            let change = keyspace.change(at: index)
+            updatePrivateKeyCount(after: change)
             let record = unsafe journalRecord(of: change)
             unsafe journal?.unsafeValue.append(record)
         }

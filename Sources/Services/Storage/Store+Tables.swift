@@ -7,51 +7,53 @@ public import Safety
 extension Store {
     /// The table's own setting, or else `--consistency`.
     public mutating func consistency(of table: TableNumber) -> TableConsistency {
-        learn(table)
+        ensureTableIsKnown(table)
         let own = tables[table].consistency
         guard own == .inherited else { return own }
         return limits.isStrongByDefault && table >= ReservedTable.count ? .strong : .eventual
     }
 
     /// The table's rule `spread`: its own, or else true for all but Redis' databases.
-    public mutating func spreadRule(of table: TableNumber) -> Bool {
-        learn(table)
+    public mutating func isSpreadByRule(of table: TableNumber) -> Bool {
+        ensureTableIsKnown(table)
         return unsafe tables[table].spread
             ?? (tables[table].space != .shared
                 || Placement.isSpreadByDefault(tableName(table)))
     }
 
-    /// The table's rules `keep` and `keep_for`.
+    /// The table's retention rules: how many entries its logs keep, and for how long.
     public mutating func retention(of table: TableNumber) -> LogRetention {
-        learn(table)
+        ensureTableIsKnown(table)
         return tables[table].retention
     }
 
     /// Called when the settings of tables have changed, or `--eviction`, which spares strong tables.
     @inline(never)
-    public mutating func noteStrongTables(evicts: Bool) {
+    public mutating func updateStrongTables(evicts: Bool) {
         limits.evicts = evicts
-        keyspace.use(limits.evicts ? .lru : .none)
+        keyspace.setEviction(limits.evicts ? .lru : .none)
         keyspace.keepsAllLogs = false
         hasStrongTables = limits.isStrongByDefault
         for table in 0..<TableNumber(tables.count) {
             let isStrong = consistency(of: table) == .strong
             if isStrong { hasStrongTables = true }
-            if limits.evicts { keyspace.keep(table, isStrong || tables[table].own.isFiles) }
-            protectLogs(of: table)
+            if limits.evicts {
+                keyspace.setEvictionExempt(table, to: isStrong || tables[table].own.isFiles)
+            }
+            updateLogEvictionProtection(of: table)
         }
     }
 
     @inline(never)
-    public mutating func syncIfStrong(_ table: TableNumber) {
-        if consistency(of: table) == .strong { syncBeforeRevealing() }
+    public mutating func holdRepliesIfStrong(_ table: TableNumber) {
+        if consistency(of: table) == .strong { holdRepliesUntilSynced() }
     }
 
     /// Makes the shard behave as with `--fsync always` until its writes so far are on the disk.
-    public mutating func syncBeforeRevealing() {
+    public mutating func holdRepliesUntilSynced() {
         guard !isInCluster, let journal else { return }
-        commitPoint.waitForDisk(until: keyspace.position)
-        unsafe journal.unsafeValue.wantSync(upTo: keyspace.position, from: 0)
+        commitPoint.holdRepliesUntilSynced(upTo: keyspace.position)
+        unsafe journal.unsafeValue.requestSync(upTo: keyspace.position, from: 0)
     }
 }
 
@@ -67,7 +69,7 @@ extension Store {
         return registry.number(of: name, adding: adding, updating: &tables)
     }
 
-    public mutating func table(_ space: Space, _ name: RawSpan) -> TableNumber? {
+    public mutating func findOrAddTable(in space: Space, named name: RawSpan) -> TableNumber? {
         if let known = tables.number(of: name, in: space), !tables[known].isAwaited {
             return known
         }
@@ -76,7 +78,7 @@ extension Store {
 
     @inlinable
     public mutating func tableName(_ table: TableNumber) -> UnsafeRawBufferPointer {
-        unsafe tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
+        unsafe tables.name(of: table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
     }
 
     /// The shard that has a key.
@@ -85,16 +87,16 @@ extension Store {
         guard shardCount > 1 else { return shard }
         // No record has a key this long, and hashing megabytes would stall the shard.
         guard key.count <= Key.bytesMax else { return 0 }
-        let slot = Slot.of(key, offset: tables[table].slotOffset)
-        return Slot.shard(ofGroup: Slot.group(slot), shards: shardCount)
+        let slot = Slot.forKey(key, offset: tables[table].slotOffset)
+        return Slot.shard(ofGroup: Slot.group(of: slot), shards: shardCount)
     }
 
     public mutating func space(of table: TableNumber) -> Space {
-        learn(table)
+        ensureTableIsKnown(table)
         return tables[table].space
     }
 
-    /// Whether the cluster has to agree on the reads and writes of a table.
+    /// Whether the reads and writes of a table need consensus.
     @inlinable
     public mutating func isStrong(_ table: TableNumber) -> Bool {
         isInCluster && consistency(of: table) == .strong

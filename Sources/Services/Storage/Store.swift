@@ -17,7 +17,7 @@ public struct Store: ~Copyable {
     public let shard: Int
     public let shardCount: Int
     @usableFromInline let sharedState: Immortal<SharedStoreState>
-    public let replyMemoryPlace: Immortal<ReplyMemory>
+    public let replyMemoryPointer: Immortal<ReplyMemory>
     public let log: Logger
     public var limits: StoreLimits
     public var counts = StoreCounts()
@@ -27,7 +27,7 @@ public struct Store: ~Copyable {
     public var nowMs = Clock.monotonicMs()
     @usableFromInline var turnStartNs: UInt64 = 0
 
-    /// Open for reads. A command that may write goes through `change`.
+    /// Open for reads. A command that may write goes through `execute`.
     public var keyspace: Keyspace
     /// Whether `keyspace` is a draft of strong requests for the moment. Its changes go nowhere.
     public var isDrafting = false
@@ -47,9 +47,9 @@ public struct Store: ~Copyable {
     public var registryGeneration = 0
     public var hasStrongTables = false
     /// The cluster has three members or more, so the rule `logs` is in force.
-    public var agreesOnLogs = false
+    public var usesConsensusForLogs = false
     /// `--minority-writes`, under which the rule `logs` begins with `eventual`.
-    public var takesMinorityWrites = false
+    public var acceptsMinorityWrites = false
     public let owners: OwnerNumbers
     public let contentTypes: ContentTypes
     var grants: GrantCopies
@@ -77,7 +77,7 @@ public struct Store: ~Copyable {
     public var journalRange = JournalRange()
     /// `--fsync always`: a sync is in flight and its result has not been collected.
     public var isSyncing = false
-    /// The journal has grown far beyond its bound while a snapshot runs. See `isHeldBack`.
+    /// The journal has grown far beyond its bound while a snapshot runs. See `isThrottled`.
     public var isJournalBehind = false
 
     /// The journal position of the last write that the pending Redis replies reveal; 0: none.
@@ -98,7 +98,7 @@ public struct Store: ~Copyable {
     public var commandClient = Store.noCommand
     var watchers: Watchers = []
     /// Gets the changes of the table `files`, once the node has any.
-    var fileOutlet: (table: TableNumber, take: (Change) -> Void)? = nil
+    var fileWatcher: (table: TableNumber, handler: (Change) -> Void)? = nil
     /// Some of the blocked clients may be in XREADGROUP, which fails when its stream is gone.
     public var hasBlockedConsumers = false
     /// The owner of the record that changed last, while keyspace notifications are on.
@@ -125,7 +125,7 @@ public struct Store: ~Copyable {
         self.limits = limits
         self.keyspace = keyspace
         tables = Tables(seed: seed, inherited: registry.inherited)
-        ReservedTable.open(in: &tables)
+        ReservedTable.register(in: &tables)
         self.registry = registry
         self.owners = owners
         self.contentTypes = contentTypes
@@ -138,13 +138,13 @@ public struct Store: ~Copyable {
             lingeringBytesMax: clientMemory.bytesMax / 16 / wakers.count)
         var others = wakers
         others.remove(at: shard)
-        replyMemoryPlace = Immortal(ReplyMemory(clientMemory, otherShards: others))
+        replyMemoryPointer = Immortal(ReplyMemory(clientMemory, otherShards: others))
     }
 
     @inlinable
     public var replyMemory: ReplyMemory {
-        @_transparent _read { yield replyMemoryPlace.value }
-        @_transparent _modify { yield unsafe &replyMemoryPlace.unsafeValue }
+        @_transparent _read { yield replyMemoryPointer.value }
+        @_transparent _modify { yield unsafe &replyMemoryPointer.unsafeValue }
     }
 
     @inlinable
@@ -163,8 +163,8 @@ public struct Store: ~Copyable {
 
     /// Makes sure that `tables` has this table. Another shard may have just created it.
     @inlinable @inline(__always)
-    public mutating func learn(_ table: TableNumber) {
-        if Int(table) >= tables.count { registry.update(&tables) }
+    public mutating func ensureTableIsKnown(_ table: TableNumber) {
+        if Int(table) >= tables.count { registry.refreshCopy(&tables) }
     }
 }
 

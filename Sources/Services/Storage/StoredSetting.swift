@@ -7,9 +7,9 @@ public enum StoredSetting {
     /// several libraries is atomic, even in a crash.
     public static let functionsName = Array("_functions".utf8)
 
-    public static func value(_ text: String) -> [UInt8] { Array("\"\(text)\"".utf8) }
+    public static func encode(_ text: String) -> [UInt8] { Array("\"\(text)\"".utf8) }
 
-    public static func text(_ value: RawSpan) -> String {
+    public static func decode(_ value: RawSpan) -> String {
         String(decoding: value.extracting(droppingFirst: 1).extracting(droppingLast: 1))
     }
 }
@@ -20,13 +20,13 @@ extension SharedOption {
     /// with `_`.
     public var storedName: [UInt8] { Array("_\(rawValue)".utf8) }
 
-    public static func stored(
-        _ key: RawSpan, _ value: RawSpan
+    public static func parseStored(
+        key: RawSpan, value: RawSpan
     ) -> (option: SharedOption, value: String)? {
         let name = Array(key)
         guard name.first == UInt8(ascii: "_"),
             let option = allCases.first(where: { $0.canChange && $0.storedName == name })
         else { return nil }
-        return (option, StoredSetting.text(value))
+        return (option, StoredSetting.decode(value))
     }
 }

@@ -16,11 +16,11 @@ public import Synchronization
 /// be given to another name, once its last subscriber has left and no new numbers are available.
 public final class TableRegistry: @unchecked Sendable {
     private struct AwaitedTable {
-        var listeners = 0
-        let payer: Tenant
+        var subscribers = 0
+        let tenant: Tenant
     }
 
-    private struct Known: ~Copyable {
+    private struct State: ~Copyable {
         var tables: Tables
         /// Tables that were changed after they were added, in order. The first `forgotten` changes
         /// have been dropped.
@@ -31,10 +31,10 @@ public final class TableRegistry: @unchecked Sendable {
         /// Awaited tables whose last subscriber has left.
         var vacant: Set<TableNumber> = []
         /// How many numbers belong to awaited tables, with or without subscribers.
-        var numbersLent = 0
+        var awaitedNumberCount = 0
         var spreadExceptions: Set<[UInt8]> = []
 
-        mutating func note(_ number: TableNumber) -> Int {
+        mutating func recordChange(of number: TableNumber) -> Int {
             if changes.count >= TableRegistry.changesMax {
                 forgotten += changes.count
                 changes.removeAll(keepingCapacity: true)
@@ -52,22 +52,22 @@ public final class TableRegistry: @unchecked Sendable {
     /// Limits the tables that users add to the shared space.
     @usableFromInline let allowance: Allowance
 
-    private let known: Guarded<Known>
+    private let state: Guarded<State>
     @usableFromInline let settings = Atomic<Int>(0)
     @usableFromInline let renames = Atomic<Int>(0)
 
     /// The rules of tables that have none of their own.
-    public var inherited: TableRules { known.withLock { $0.tables.inherited } }
+    public var inherited: TableRules { state.withLock { $0.tables.inherited } }
 
     /// The shared tables whose rule `spread` is not the default.
-    public var spreadExceptions: Set<[UInt8]> { known.withLock { $0.spreadExceptions } }
+    public var spreadExceptions: Set<[UInt8]> { state.withLock { $0.spreadExceptions } }
 
     /// How many tables the admin has given the read rule `public`.
     public var publicCount: Int {
-        known.withLock { known in
+        state.withLock { state in
             var count = 0
-            for number in 0..<TableNumber(known.tables.count) {
-                if known.tables[number].own.read == .open { count += 1 }
+            for number in 0..<TableNumber(state.tables.count) {
+                if state.tables[number].own.read == .open { count += 1 }
             }
             return count
         }
@@ -81,17 +81,18 @@ public final class TableRegistry: @unchecked Sendable {
             countMax: min(16_384, quota.map { max(16, min($0.keys, $0.bytes / 1024)) } ?? .max),
             supply: min(Tables.tablesMax / 4, memoryBytes > 0 ? memoryBytes / 16 / 1024 : .max))
         var tables = Tables(seed: seed)
-        ReservedTable.open(in: &tables)
-        known = Guarded(Known(tables: tables))
+        ReservedTable.register(in: &tables)
+        state = Guarded(State(tables: tables))
     }
 
     /// Makes the table of Pusher's channels, with its own rules. Called before the shards start.
-    public func addChannels(named name: [UInt8]) {
-        known.withLock { known in
-            let number = known.tables.number(adding: name.bytes, in: .shared)
+    public func addChannelsTable(named name: [UInt8]) {
+        state.withLock { state in
+            let number = state.tables.findOrCreate(name.bytes, in: .shared)
             guard let number else { return }
-            known.tables[number].own.hasChannels = true
-            known.tables[number].rules = known.tables[number].own.over(known.tables.inherited)
+            state.tables[number].own.hasChannels = true
+            state.tables[number].rules = state.tables[number].own.resolved(
+                inheriting: state.tables.inherited)
         }
     }
 
@@ -102,15 +103,16 @@ public final class TableRegistry: @unchecked Sendable {
     /// Whether a table number was reassigned since `copy` was updated. Checked before a message of
     /// another shard is read, because its sender may already use the new assignment.
     @inlinable @inline(__always)
-    public func hasRenamed(since copy: borrowing Tables) -> Bool {
+    public func hasReassignedNumbers(since copy: borrowing Tables) -> Bool {
         renames.load(ordering: .acquiring) > copy.changesSeen
     }
 
     /// The number of a table, which may be an awaited one.
-    public func number(listenedTo name: RawSpan, updating copy: inout Tables) -> TableNumber? {
-        known.withLock { known in
-            let number = known.tables.number(of: name, in: .shared)
-            Self.copyChanges(known, to: &copy)
+    public func number(includingAwaited name: RawSpan, updating copy: inout Tables) -> TableNumber?
+    {
+        state.withLock { state in
+            let number = state.tables.number(of: name, in: .shared)
+            Self.copyChanges(state, to: &copy)
             return number
         }
     }
@@ -120,40 +122,40 @@ public final class TableRegistry: @unchecked Sendable {
     public func number(
         of name: RawSpan, in space: Space = .shared, adding: Bool, updating copy: inout Tables
     ) -> TableNumber? {
-        known.withLock { known in
+        state.withLock { state in
             var number =
                 adding
-                ? known.tables.number(adding: name, in: space)
-                : known.tables.number(of: name, in: space)
-            if let found = number, known.tables[found].isAwaited {
-                if adding { Self.keep(found, &known) } else { number = nil }
+                ? state.tables.findOrCreate(name, in: space)
+                : state.tables.number(of: name, in: space)
+            if let found = number, state.tables[found].isAwaited {
+                if adding { Self.makePermanent(found, in: &state) } else { number = nil }
             }
-            Self.copyChanges(known, to: &copy)
+            Self.copyChanges(state, to: &copy)
             return number
         }
     }
 
-    public func update(_ copy: inout Tables) {
-        known.withLock { known in Self.copyChanges(known, to: &copy) }
+    public func refreshCopy(_ copy: inout Tables) {
+        state.withLock { state in Self.copyChanges(state, to: &copy) }
     }
 
     /// Changes a table's settings for every shard. Each shard applies them from its next turn on.
-    public func change(_ number: TableNumber, _ change: TableSettings) {
-        known.withLock { known in
-            if known.tables[number].isAwaited { Self.keep(number, &known) }
-            var info = known.tables[number]
-            change.apply(to: &info, inherited: known.tables.inherited)
-            let generation = known.note(number)
-            if info.rules.shownRead != known.tables[number].rules.shownRead {
+    public func changeSettings(of number: TableNumber, to change: TableSettings) {
+        state.withLock { state in
+            if state.tables[number].isAwaited { Self.makePermanent(number, in: &state) }
+            var info = state.tables[number]
+            change.apply(to: &info, inherited: state.tables.inherited)
+            let generation = state.recordChange(of: number)
+            if info.rules.shownRead != state.tables[number].rules.shownRead {
                 info.readRuleGeneration = generation
             }
-            known.tables[number] = info
+            state.tables[number] = info
             if let spread = change.spread,
-                let name = unsafe known.tables.name(number).map(Array.init)
+                let name = unsafe state.tables.name(of: number).map(Array.init)
             {
-                known.spreadExceptions.remove(name)
+                state.spreadExceptions.remove(name)
                 if spread != Placement.isSpreadByDefault(name) {
-                    known.spreadExceptions.insert(name)
+                    state.spreadExceptions.insert(name)
                 }
             }
             settings.store(generation, ordering: .releasing)
@@ -162,111 +164,112 @@ public final class TableRegistry: @unchecked Sendable {
 
     /// Changes the rules of all tables that have none of their own. With `notifiesAnyway`, the
     /// shards review their settings even if the rules stay the same.
-    public func inherit(_ rules: TableRules, notifiesAnyway: Bool = false) {
-        known.withLock { known in
-            guard rules != known.tables.inherited || notifiesAnyway else { return }
-            known.tables.inherited = rules
+    public func setDefaultRules(_ rules: TableRules, notifiesAnyway: Bool = false) {
+        state.withLock { state in
+            guard rules != state.tables.inherited || notifiesAnyway else { return }
+            state.tables.inherited = rules
             // Dropping the list of changes forces every shard to compare its whole copy.
-            known.forgotten += known.changes.count + 1
-            known.changes = []
-            for number in 0..<TableNumber(known.tables.count) {
-                var info = known.tables[number]
+            state.forgotten += state.changes.count + 1
+            state.changes = []
+            for number in 0..<TableNumber(state.tables.count) {
+                var info = state.tables[number]
                 guard info.space == .shared else { continue }
                 let formerRead = info.rules.read
-                info.rules = info.own.over(rules)
-                if info.rules.read != formerRead { info.readRuleGeneration = known.forgotten }
-                known.tables[number] = info
+                info.rules = info.own.resolved(inheriting: rules)
+                if info.rules.read != formerRead { info.readRuleGeneration = state.forgotten }
+                state.tables[number] = info
             }
-            settings.store(known.forgotten, ordering: .releasing)
+            settings.store(state.forgotten, ordering: .releasing)
         }
     }
 
     // MARK: Awaited tables
 
-    public var excessOfAwaited: Pool.Excess? { known.withLock { $0.shares.excess } }
+    public var excessOfAwaited: Pool.Excess? { state.withLock { $0.shares.excess } }
 
     /// The number of a table to which a client is about to subscribe. The table is made if it is
     /// missing, and its subscriber is counted. nil: the client has used its share of
     /// awaited tables.
-    public func number(
-        awaiting name: RawSpan, for payer: Tenant, updating copy: inout Tables
+    public func findOrAwaitNumber(
+        of name: RawSpan, for tenant: Tenant, updating copy: inout Tables
     ) -> TableNumber? {
-        known.withLock { known in
-            defer { Self.copyChanges(known, to: &copy) }
-            if let number = known.tables.number(of: name, in: .shared) {
-                guard known.tables[number].isAwaited else { return number }
-                if known.awaited[number] != nil {
-                    known.awaited[number]?.listeners += 1
+        state.withLock { state in
+            defer { Self.copyChanges(state, to: &copy) }
+            if let number = state.tables.number(of: name, in: .shared) {
+                guard state.tables[number].isAwaited else { return number }
+                if state.awaited[number] != nil {
+                    state.awaited[number]?.subscribers += 1
                     return number
                 }
-                guard known.shares.tryAcquire(1, for: payer) else { return nil }
-                known.vacant.remove(number)
-                known.awaited[number] = AwaitedTable(listeners: 1, payer: payer)
+                guard state.shares.tryAcquire(1, for: tenant) else { return nil }
+                state.vacant.remove(number)
+                state.awaited[number] = AwaitedTable(subscribers: 1, tenant: tenant)
                 return number
             }
-            guard known.shares.tryAcquire(1, for: payer) else { return nil }
-            guard let number = lend(to: name, &known) else {
-                known.shares.release(1, from: payer)
+            guard state.shares.tryAcquire(1, for: tenant) else { return nil }
+            guard let number = assignAwaitedNumber(to: name, in: &state) else {
+                state.shares.release(1, from: tenant)
                 return nil
             }
-            known.awaited[number] = AwaitedTable(listeners: 1, payer: payer)
+            state.awaited[number] = AwaitedTable(subscribers: 1, tenant: tenant)
             return number
         }
     }
 
-    private func lend(to name: RawSpan, _ known: inout Known) -> TableNumber? {
-        if known.numbersLent < Self.awaitedMax {
-            let number = known.tables.number(adding: name, in: .shared, isAwaited: true)
-            if number != nil { known.numbersLent += 1 }
+    private func assignAwaitedNumber(to name: RawSpan, in state: inout State) -> TableNumber? {
+        if state.awaitedNumberCount < Self.awaitedMax {
+            let number = state.tables.findOrCreate(name, in: .shared, isAwaited: true)
+            if number != nil { state.awaitedNumberCount += 1 }
             return number
         }
-        guard let number = known.vacant.popFirst() else { return nil }
-        known.tables.rename(number, to: name)
-        renames.store(known.note(number), ordering: .releasing)
+        guard let number = state.vacant.popFirst() else { return nil }
+        state.tables.rename(number, to: name)
+        renames.store(state.recordChange(of: number), ordering: .releasing)
         return number
     }
 
     /// Counts a subscriber that joins or leaves an awaited table (see `isAwaited`). Does nothing if
     /// the table is no longer awaited.
-    public func listen(to number: TableNumber, begins: Bool) {
-        known.withLock { known in
-            guard var awaited = known.awaited[number] else { return }
-            awaited.listeners += begins ? 1 : -1
-            known.awaited[number] = awaited
-            guard awaited.listeners == 0 else { return }
-            known.awaited[number] = nil
-            known.shares.release(1, from: awaited.payer)
-            known.vacant.insert(number)
+    public func countSubscriber(of number: TableNumber, begins: Bool) {
+        state.withLock { state in
+            guard var awaited = state.awaited[number] else { return }
+            awaited.subscribers += begins ? 1 : -1
+            state.awaited[number] = awaited
+            guard awaited.subscribers == 0 else { return }
+            state.awaited[number] = nil
+            state.shares.release(1, from: awaited.tenant)
+            state.vacant.insert(number)
         }
     }
 
     /// Somebody writes to an awaited table, which makes it permanent.
-    private static func keep(_ number: TableNumber, _ known: inout Known) {
-        known.tables[number].isAwaited = false
-        known.numbersLent -= 1
-        known.vacant.remove(number)
-        if let awaited = known.awaited.removeValue(forKey: number) {
-            known.shares.release(1, from: awaited.payer)
+    private static func makePermanent(_ number: TableNumber, in state: inout State) {
+        state.tables[number].isAwaited = false
+        state.awaitedNumberCount -= 1
+        state.vacant.remove(number)
+        if let awaited = state.awaited.removeValue(forKey: number) {
+            state.shares.release(1, from: awaited.tenant)
         }
-        _ = known.note(number)
+        _ = state.recordChange(of: number)
     }
 
     // MARK: Copies
 
-    private static func copyChanges(_ known: borrowing Known, to copy: inout Tables) {
-        let seen = copy.changesSeen - known.forgotten
-        copy.changesSeen = known.forgotten + known.changes.count
+    private static func copyChanges(_ state: borrowing State, to copy: inout Tables) {
+        let seen = copy.changesSeen - state.forgotten
+        copy.changesSeen = state.forgotten + state.changes.count
         let before = copy.count
         if seen < 0 {
-            copy.inherited = known.tables.inherited
-            copyChanges(0..<TableNumber(before), known.tables, to: &copy)
-        } else if seen < known.changes.count {
-            copyChanges(known.changes[seen...].filter { $0 < before }, known.tables, to: &copy)
+            copy.inherited = state.tables.inherited
+            copyChanges(0..<TableNumber(before), from: state.tables, to: &copy)
+        } else if seen < state.changes.count {
+            copyChanges(
+                state.changes[seen...].filter { $0 < before }, from: state.tables, to: &copy)
         }
         var number = TableNumber(before)
-        while number < known.tables.count, let name = unsafe known.tables.name(number) {
-            let info = known.tables[number]
-            _ = unsafe copy.number(adding: name.bytes, in: info.space, isAwaited: info.isAwaited)
+        while number < state.tables.count, let name = unsafe state.tables.name(of: number) {
+            let info = state.tables[number]
+            _ = unsafe copy.findOrCreate(name.bytes, in: info.space, isAwaited: info.isAwaited)
             copy[number] = info
             number += 1
         }
@@ -274,19 +277,22 @@ public final class TableRegistry: @unchecked Sendable {
 
     /// A name may have moved from one table to another, so the old names are removed first.
     private static func copyChanges(
-        _ numbers: some Collection<TableNumber>, _ tables: borrowing Tables, to copy: inout Tables
+        _ numbers: some Collection<TableNumber>, from tables: borrowing Tables,
+        to copy: inout Tables
     ) {
         var renamed: [TableNumber] = []
         for number in numbers {
-            if copy[number].isAwaited, let name = unsafe tables.name(number),
-                let old = unsafe copy.name(number), unsafe !old.elementsEqual(name)
+            if copy[number].isAwaited, let name = unsafe tables.name(of: number),
+                let old = unsafe copy.name(of: number), unsafe !old.elementsEqual(name)
             {
                 copy.removeName(of: number)
                 renamed.append(number)
             }
         }
         for number in renamed {
-            if let name = unsafe tables.name(number) { unsafe copy.rename(number, to: name.bytes) }
+            if let name = unsafe tables.name(of: number) {
+                unsafe copy.rename(number, to: name.bytes)
+            }
         }
         for number in numbers { copy[number] = tables[number] }
     }

@@ -14,28 +14,28 @@ struct Directory {
     init() {
         disk = SimulatedDisk(seed: 1)
         let epoch = Epoch(node: NodeID(high: 1, low: 2), number: 1, salt: 3, shards: 2)
-        var starts = Recovery.none.manifest([], beginning: epoch)
+        var starts = Recovery.none.makeManifest([], beginning: epoch)
         let rows = SnapshotRows(shard: 0)
         Self.withRecord { rows.add($0) }
         do {
             for shard in 0..<2 {
-                let wish = JournalWriter.firstSegment(epoch, shard: shard, sizes: Self.sizes)
-                var log = JournalWriter(try wish.make(disk), sizes: Self.sizes)
+                let wish = JournalWriter.firstSegmentRequest(epoch, shard: shard, sizes: Self.sizes)
+                var log = JournalWriter(try wish.createSegment(on: disk), sizes: Self.sizes)
                 Self.withRecord { log.append($0) }
                 while let write = log.pendingWrite() {
                     try disk.write(write.file, at: write.offset, write.bytes)
-                    log.wrote()
+                    log.didWrite()
                 }
                 let trim = log.lastTrim
                 try disk.truncate(trim.file, bytes: trim.bytes)
             }
             let file = try SnapshotFile(
                 disk, SnapshotHeader(epoch: epoch, number: 1, starts: [0, 0]))
-            try file.add(rows)
+            try file.writeBlock(rows)
             try file.finish(ends: [0, 0])
             try file.publish()
-            starts = starts.covered(by: file.header, firstSegments: [1, 1])
-            try starts.write(disk)
+            starts = starts.afterSnapshot(file.header, firstSegments: [1, 1])
+            try starts.write(to: disk)
         } catch { fatalError("\(error)") }
     }
 
@@ -59,13 +59,14 @@ struct Directory {
         var packed = [UInt8](repeating: 0, count: ZSTD_compressBound(bytes.count))
         packed.removeLast(
             packed.count - ZSTD_compress(&packed, packed.count, bytes, bytes.count, 1))
-        var head = ByteMaker()
+        var head = ByteBuilder()
         head.put(SnapshotBlock.magic)
         head.put(UInt32(SnapshotBlock.headBytes + packed.count))
         head.put(UInt32(bytes.count))
         head.put(UInt32(records))
         head.put(UInt32(0))
-        let sum = checksum(checksum(header.key, of: head.bytes, 20), of: packed, packed.count)
+        let sum = checksum(
+            checksum(header.key, of: head.bytes, count: 20), of: packed, count: packed.count)
         head.put(sum)
         let block = head.bytes + packed
         var footer = SnapshotFooter()
@@ -76,15 +77,15 @@ struct Directory {
         ]
         footer.ends = [0, 0]
         let body = header.bytes + block
-        return body + footer.bytes(at: body.count, key: header.key)
+        return body + footer.encode(at: body.count, key: header.key)
     }
 
     /// A manifest sound by its checksum.
     func manifest(sealing bytes: [UInt8]) -> [UInt8] {
-        var maker = ByteMaker()
+        var maker = ByteBuilder()
         for byte in disk.contents(of: FileNames.manifest).prefix(28) { maker.put(byte) }
         for byte in bytes { maker.put(byte) }
-        maker.seal()
+        maker.appendChecksum()
         return maker.bytes
     }
 
@@ -111,21 +112,23 @@ struct Directory {
         settings.segmentBytes = 64 << 10
         settings.addressBytes = 16 << 20
         settings.tombstonesMax = 64
-        guard let recovery = try? Recovery.open(disk), let verdicts = try? recovery.examine(disk)
+        guard let recovery = try? Recovery.open(disk),
+            let verdicts = try? recovery.scanAndValidateJournals(disk)
         else { return }
         do {
             var keyspace = try Keyspace.make(settings)
-            let hashing = keyspace.hashing
+            let hashing = keyspace.hasher
             var replay = Replay()
-            try recovery.read(
+            try recovery.readRecords(
                 disk, for: 0, of: 1, verdicts: verdicts,
-                passedOver: {
-                    replay.passOver($0, Key(0, $0.key, hashing), owner: .anonymous, at: 0)
+                skipped: {
+                    replay.stashUncommitted(
+                        $0, key: Key(0, $0.key, hasher: hashing), owner: .anonymous, at: 0)
                 }
             ) { record in
                 guard record.key.count > 0 else { return }
-                let key = Key(0, record.key, hashing)
-                _ = replay.take(copy record, key, owner: .anonymous, at: 0, into: &keyspace)
+                let key = Key(0, record.key, hasher: hashing)
+                _ = replay.apply(copy record, key: key, owner: .anonymous, at: 0, into: &keyspace)
             }
             keyspace.audit()
         } catch {
@@ -139,11 +142,13 @@ struct Directory {
         bent.place(path, bytes)
         var sum = 0
         replay(bent)
-        if let recovery = try? Recovery.open(bent), let verdicts = try? recovery.examine(bent) {
+        if let recovery = try? Recovery.open(bent),
+            let verdicts = try? recovery.scanAndValidateJournals(bent)
+        {
             for shard in 0..<3 {
-                try? recovery.read(
+                try? recovery.readRecords(
                     bent, for: shard, of: 3, verdicts: verdicts,
-                    passedOver: { sum &+= $0.value.count }
+                    skipped: { sum &+= $0.value.count }
                 ) {
                     sum &+= $0.key.reduce(0) { $0 &+ Int($1) }
                     sum &+= $0.value.reduce(0) { $0 &+ Int($1) }
@@ -153,7 +158,7 @@ struct Directory {
         }
         guard let salvage = try? Salvage(bent) else { return }
         let other = SimulatedDisk(seed: 2)
-        try? salvage.write(from: bent, into: other)
+        try? salvage.writeRepairedCopy(from: bent, into: other)
         // What was salvaged is sound, whatever it came from.
         if !other.paths.isEmpty, let again = try? Salvage(other), !again.report.isSound {
             fatalError("\(again.report.damage) in what was salvaged from \(salvage.report.damage)")

@@ -1,7 +1,7 @@
 import Journal
 
 private let directory = Directory()
-private let path = FileNames.segment(epoch: 1, shard: 0, sequence: 1)
+private let path = FileNames.segmentPath(epoch: 1, shard: 0, sequence: 1)
 
 /// With an even first byte the input is what a frame with the right checksums holds.
 /// Otherwise it is written over a sound file, from a place the second byte says.

@@ -15,11 +15,11 @@ func fuzzRDB(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     for entry in whole.entries {
         if held(entry) > limits.valueBytesMax { fatalError("a value beyond its bound") }
         if entry.key.count > limits.keyBytesMax { fatalError("a key beyond its bound") }
-        writer.select(entry.database, records: 1, expiring: 0)
+        writer.selectDatabase(entry.database, records: 1, expiring: 0)
         writer.write(entry)
     }
-    writer.end()
-    let again = read(writer.drain(), window: 1 << 20)
+    writer.finish()
+    let again = read(writer.takeOutput(), window: 1 << 20)
     if again.entries != whole.entries || again.end != "end" {
         fatalError("\(whole.entries) came back as \(again)")
     }

@@ -108,7 +108,7 @@ struct JournalModel {
     static func slot(_ key: Int) -> UInt16 {
         unsafe table(key).withUnsafeBytes { table in
             unsafe Self.key(key).withUnsafeBytes { key in
-                unsafe Slot.of(
+                unsafe Slot.forKey(
                     key.bytes, offset: Slot.offset(space(keyNumber(key)), table: table.bytes))
             }
         }
@@ -171,8 +171,8 @@ struct JournalModel {
     private static func put(_ seed: UInt64, _ kind: ValueKind, into edits: inout MemberEdits) {
         unsafe element(seed).withUnsafeBytes { name in
             switch kind {
-            case .hash: unsafe edits.put(name.bytes, name.bytes, endMs: endMs(seed))
-            case .sortedSet: unsafe edits.put(name.bytes, score(seed))
+            case .hash: unsafe edits.put(name.bytes, value: name.bytes, expiresAtMs: endMs(seed))
+            case .sortedSet: unsafe edits.put(name.bytes, score: score(seed))
             default: unsafe edits.put(name.bytes)
             }
         }
@@ -180,7 +180,7 @@ struct JournalModel {
 
     private static func set(_ key: Int, _ seeds: [UInt64]) -> [UInt8] {
         var members = MemberBuffer()
-        members.begin(kind(ofSet: key), seed: 1)
+        members.reset(to: kind(ofSet: key), seed: 1)
         for seed in seeds {
             let name = element(seed)
             var room = [UInt8](
@@ -216,12 +216,12 @@ struct JournalModel {
     private static func seeds(ofSet value: UnsafeRawBufferPointer) -> [UInt64]? {
         let members = unsafe Members(value)
         var seeds: [UInt64] = []
-        unsafe members.each(0..<members.count) { member in
+        unsafe members.forEach(0..<members.count) { member in
             guard member.name.count >= 8 else { return }
             let seed = member.name.integer(at: 0, as: UInt64.self)
             if members.kind == .sortedSet, member.score != score(seed) { return }
             if members.kind == .hash {
-                guard member.endMs == endMs(seed),
+                guard member.expiresAtMs == endMs(seed),
                     unsafe isSame(member.value.unsafeBuffer, element(seed))
                 else {
                     return
@@ -249,9 +249,11 @@ struct JournalModel {
         var bytes: [UInt8] = []
         for seed in seeds {
             let element = element(seed)
-            var piece = [UInt8](repeating: 0, count: ListForm.elementBytes(element.count))
+            var piece = [UInt8](repeating: 0, count: ListEncoding.elementBytes(element.count))
             unsafe piece.withUnsafeMutableBytes { room in
-                unsafe element.withUnsafeBytes { _ = unsafe ListForm.write($0, to: room, at: 0) }
+                unsafe element.withUnsafeBytes {
+                    _ = unsafe ListEncoding.write($0, to: room, at: 0)
+                }
             }
             bytes += piece
         }
@@ -260,10 +262,10 @@ struct JournalModel {
 
     private static func list(_ seeds: [UInt64]) -> [UInt8] {
         let elements = elements(seeds)
-        var bytes = [UInt8](repeating: 0, count: ListForm.headBytes) + elements
+        var bytes = [UInt8](repeating: 0, count: ListEncoding.headBytes) + elements
         unsafe bytes.withUnsafeMutableBytes {
-            unsafe ListForm.writeHead(
-                count: seeds.count, front: ListForm.headBytes, used: elements.count,
+            unsafe ListEncoding.writeHead(
+                count: seeds.count, front: ListEncoding.headBytes, used: elements.count,
                 to: $0.baseAddress.unsafelyUnwrapped)
         }
         return bytes
@@ -271,8 +273,8 @@ struct JournalModel {
 
     /// The seeds of a list's elements; nil if the list is invalid.
     private static func seeds(_ value: UnsafeRawBufferPointer) -> [UInt64]? {
-        guard unsafe ListForm.isValid(value) else { return nil }
-        let form = unsafe ListForm(value)
+        guard unsafe ListEncoding.isValid(value) else { return nil }
+        let form = unsafe ListEncoding(value)
         var seeds: [UInt64] = []
         var place = 0
         while place < form.used {
@@ -324,7 +326,7 @@ struct JournalModel {
                     if let splice {
                         record.base = Stamp(rawValue: splice.base)
                         if isSet(key) { return body(record) }
-                        record.splicePlace = UInt32(
+                        record.spliceOffset = UInt32(
                             parts(key, splice.before[..<splice.range.lowerBound]).count)
                         record.spliceRemoved = UInt32(
                             parts(key, splice.before[splice.range]).count)
@@ -359,21 +361,21 @@ struct JournalModel {
 
         @unsafe func take(_ record: borrowing JournalRecord) {
             guard let owner = unsafe owner(record) else { return }
-            let applied = unsafe replay.take(
-                record, key(record), owner: owner, at: 0, into: &keyspace)
-            if applied == .changed { wrong = "a list was changed that is not there" }
+            let applied = unsafe replay.apply(
+                record, key: key(record), owner: owner, at: 0, into: &keyspace)
+            if applied == .baseMismatch { wrong = "a list was changed that is not there" }
             if applied == .outOfMemory { wrong = "there was no memory for a record" }
         }
 
         @unsafe func passOver(_ record: borrowing JournalRecord) {
             guard let owner = unsafe owner(record) else { return }
-            unsafe replay.passOver(record, key(record), owner: owner, at: 0)
+            unsafe replay.stashUncommitted(record, key: key(record), owner: owner, at: 0)
         }
 
         private func key(_ record: borrowing JournalRecord) -> Key {
             let number = unsafe JournalModel.keyNumber(record.key)
             let table = (number % 3 == 0 ? 1 : 0) + (number % 5 == 0 ? 2 : 0)
-            return unsafe Key(TableNumber(table), record.key, keyspace.hashing)
+            return unsafe Key(TableNumber(table), record.key, hasher: keyspace.hasher)
         }
 
         /// The record's owner; nil if its key, slot, space and table do not match each other.
@@ -397,7 +399,7 @@ struct JournalModel {
             var cursor: UInt64 = 0
             var isMore = true
             while isMore {
-                isMore = unsafe keyspace.walk(&cursor) { record in
+                isMore = unsafe keyspace.scanRecords(&cursor) { record in
                     let key = unsafe JournalModel.keyNumber(record.key)
                     let seed = unsafe owners[Int(record.owner.rawValue) - 2]
                     var item = unsafe Item(

@@ -56,7 +56,7 @@ struct JournalRun {
     }
 
     private func home(_ key: Int) -> Int {
-        Slot.shard(ofGroup: Slot.group(JournalModel.slots[key]), shards: shells.count)
+        Slot.shard(ofGroup: Slot.group(of: JournalModel.slots[key]), shards: shells.count)
     }
 
     // MARK: Fault injection
@@ -210,16 +210,16 @@ struct JournalRun {
     /// Reserves journal space, as a node does before a write.
     private func makeRoom(_ shard: Int, _ bytes: Int, _ trial: inout JournalTrial) -> Bool {
         let shell = shells[shard]
-        switch shell.log.room(for: bytes) {
+        switch shell.log.checkSpace(for: bytes) {
         case .ready: return true
         case .refused: return false
         case .afterGrowing(let growth):
             do {
                 try disk.allocate(growth.file, bytes: growth.bytes)
-                shell.log.grown(growth)
+                shell.log.didGrow(growth)
                 return true
             } catch {
-                shell.log.failed(error, during: .growth)
+                shell.log.didFail(error, during: .growth)
                 return false
             }
         }
@@ -269,28 +269,30 @@ struct JournalRun {
         if let growth = log.log.wantsGrowth {
             do {
                 try disk.allocate(growth.file, bytes: growth.bytes)
-                log.log.grown(growth)
+                log.log.didGrow(growth)
             } catch {
-                log.log.failed(error, during: .growth)
+                log.log.didFail(error, during: .growth)
             }
         }
         while let write = log.log.pendingWrite() {
             do {
                 unsafe try disk.write(write.file, at: write.offset, write.bytes)
-                log.log.wrote()
+                log.log.didWrite()
             } catch {
-                log.log.failed(error, during: .write)
+                log.log.didFail(error, during: .write)
                 break
             }
         }
         isRotating = true
-        if trial.random.below(4) > 0, let wish = log.log.wantsSegment() {
+        if trial.random.below(4) > 0, let wish = log.log.requestSpareSegment() {
             let isZeroed = trial.random.below(2) == 0
-            do { log.log.segmentReady(try wish.make(disk, zeroed: isZeroed)) } catch {
-                log.log.failed(error, during: .segment)
+            do {
+                log.log.didCreateSpareSegment(try wish.createSegment(on: disk, zeroed: isZeroed))
+            } catch {
+                log.log.didFail(error, during: .segment)
             }
         }
-        while let trim = log.log.nextTrim() {
+        while let trim = log.log.takeSegmentToTrim() {
             try? disk.truncate(trim.file, bytes: trim.bytes)
             disk.close(trim.file)
         }
@@ -307,12 +309,12 @@ struct JournalRun {
         if log.sync != nil { return }
         guard let sync = log.log.beginSync() else { return }
         do {
-            for number in 0..<sync.files { try disk.sync(log.log.syncFile(number)) }
+            for number in 0..<sync.files { try disk.sync(log.log.fileToSync(at: number)) }
         } catch {
             if error.errno == SimulatedDisk.noEntry {
                 throw trial.finding("shard \(shard) synced a segment that was removed")
             }
-            log.log.failed(error, during: .sync)
+            log.log.didFail(error, during: .sync)
             if !trial.outage.isOver { trial.counts.failures += 1 }
             throw JournalTrial.Over()
         }
@@ -323,7 +325,7 @@ struct JournalRun {
     private mutating func endSync(_ shard: Int) throws {
         guard let sync = shells[shard].sync else { return }
         shells[shard].sync = nil
-        shells[shard].log.synced(sync)
+        shells[shard].log.didSync(sync)
     }
 
     private mutating func syncAll(_ trial: inout JournalTrial) throws {
@@ -331,8 +333,10 @@ struct JournalRun {
             try flush(shard, &trial)
             try endSync(shard)
             while let sync = shells[shard].log.beginSync() {
-                for number in 0..<sync.files { try disk.sync(shells[shard].log.syncFile(number)) }
-                shells[shard].log.synced(sync)
+                for number in 0..<sync.files {
+                    try disk.sync(shells[shard].log.fileToSync(at: number))
+                }
+                shells[shard].log.didSync(sync)
             }
         }
     }
@@ -352,14 +356,14 @@ struct JournalRun {
         }
         isClosed = trial.random.once(in: 2)
         guard isClosed else { return }
-        try manifest.closed(at: appended).write(disk)
+        try manifest.afterCleanShutdown(endingAt: appended).write(to: disk)
         for shell in shells {
             let trim = shell.log.lastTrim
             try disk.truncate(trim.file, bytes: trim.bytes)
-            if let spare = shell.log.takeSpare() {
+            if let spare = shell.log.takeSpareSegment() {
                 disk.close(spare.file)
                 try disk.remove(
-                    FileNames.segment(
+                    FileNames.segmentPath(
                         epoch: epoch.number, shard: shell.log.shard, sequence: spare.sequence))
             }
         }
@@ -381,7 +385,7 @@ struct JournalRun {
                 snapshot = under
                 // Most steps are quick; some write a block.
                 if under.rows[shard].records >= 9 || under.next[shard] == JournalModel.keysMax {
-                    try under.file.add(under.rows[shard])
+                    try under.file.writeBlock(under.rows[shard])
                 }
                 if trial.random.below(10) > 0, under.next[shard] < JournalModel.keysMax {
                     try snapshotStep(&trial)
@@ -405,7 +409,7 @@ struct JournalRun {
         // Usually start the snapshot on fresh segments, as a node does.
         if trial.random.below(4) > 0 {
             var isReady = true
-            for shell in shells where !shell.log.rotate() { isReady = false }
+            for shell in shells where !shell.log.tryRotateSegment() { isReady = false }
             if !isReady { return try flush(trial.random.below(shells.count), &trial) }
         }
         let header = SnapshotHeader(epoch: epoch, number: snapshots + 1, starts: appended)
@@ -421,7 +425,7 @@ struct JournalRun {
         _ under: Snapshot, _ ends: [CommitPosition], _ trial: inout JournalTrial
     ) throws {
         let behind = shells.indices.first {
-            !shells[$0].log.covers(ends[$0], from: under.firstSegments[$0])
+            !shells[$0].log.isReadyForSnapshot(endingAt: ends[$0], from: under.firstSegments[$0])
         }
         if let behind {
             try flush(behind, &trial)
@@ -429,10 +433,10 @@ struct JournalRun {
             return try beginSync(behind, &trial)
         }
         try under.file.publish()
-        let next = manifest.covered(by: under.file.header, firstSegments: under.firstSegments)
-        try next.write(disk)
+        let next = manifest.afterSnapshot(under.file.header, firstSegments: under.firstSegments)
+        try next.write(to: disk)
         manifest = next
-        for path in try manifest.unneeded(disk) { try disk.remove(path) }
+        for path in try manifest.obsoleteFiles(on: disk) { try disk.remove(path) }
         snapshot = nil
         trial.counts.snapshots += 1
     }

@@ -212,15 +212,15 @@ public struct JournalTrial {
         shards: Int, past: inout Past?
     ) throws -> [Int: JournalModel.Item] {
         let recovery = try Recovery.open(disk)
-        let verdicts = try recovery.examine(disk)
-        for verdict in verdicts.joined() { counts.tornTails += verdict.cuts.count }
+        let verdicts = try recovery.scanAndValidateJournals(disk)
+        for verdict in verdicts.joined() { counts.tornTails += verdict.tornTails.count }
         let state = try Self.read(recovery, verdicts, disk, shards: shards, seed)
         if let known = past {
             try judge(known, recovery, verdicts, state)
         } else if !state.isEmpty {
             throw finding("records before there were any")
         }
-        try recovery.settle(disk, verdicts)
+        try recovery.syncAndRemoveLeftovers(disk, verdicts: verdicts)
         if let known = past {
             let last = reach(known, recovery, verdicts)
             past?.decided = last
@@ -235,15 +235,15 @@ public struct JournalTrial {
         shards: Int, _ seed: UInt64
     ) throws -> [Int: JournalModel.Item] {
         var state: [Int: JournalModel.Item] = [:]
-        let undone = recovery.undone(verdicts)
+        let undone = recovery.incompleteTransactions(verdicts)
         for shard in 0..<shards {
             let reader = try JournalModel.Reader()
             var isElsewhere = false
-            try recovery.read(
-                disk, for: shard, of: shards, verdicts: verdicts, undone: undone,
-                passedOver: { unsafe reader.passOver($0) }
+            try recovery.readRecords(
+                disk, for: shard, of: shards, verdicts: verdicts, incomplete: undone,
+                skipped: { unsafe reader.passOver($0) }
             ) { record in
-                let home = Slot.shard(ofGroup: Slot.group(record.slot), shards: shards)
+                let home = Slot.shard(ofGroup: Slot.group(of: record.slot), shards: shards)
                 if home != shard { isElsewhere = true }
                 unsafe reader.take(record)
             }
@@ -320,20 +320,21 @@ public struct JournalTrial {
         try disk.makeDirectory(FileNames.journals)
         var shells: [JournalRun.Shell] = []
         for shard in 0..<shards {
-            let wish = JournalWriter.firstSegment(epoch, shard: shard, sizes: Self.sizes)
+            let wish = JournalWriter.firstSegmentRequest(epoch, shard: shard, sizes: Self.sizes)
             shells.append(
-                JournalRun.Shell(JournalWriter(try wish.make(disk), sizes: Self.sizes)))
+                JournalRun.Shell(JournalWriter(try wish.createSegment(on: disk), sizes: Self.sizes))
+            )
         }
-        let manifest = recovery.manifest(verdicts, beginning: epoch)
+        let manifest = recovery.makeManifest(verdicts, beginning: epoch)
         // From here on the new manifest may be in effect, so the next recovery may see the new run.
         let before = past
         var next = JournalRun(
             disk, epoch, manifest, shells, snapshots: recovery.snapshot?.header.number ?? 0)
-        do { try manifest.write(disk) } catch {
+        do { try manifest.write(to: disk) } catch {
             past = before
             throw error
         }
-        recovery.trim(disk, verdicts, manifest)
+        recovery.trimJournals(disk, verdicts: verdicts, manifest: manifest)
         next.model.number = epoch.number
         return next
     }
@@ -377,7 +378,7 @@ public struct JournalTrial {
             counts.bent += 1
             do {
                 let recovery = try Recovery.open(copy)
-                let verdicts = try recovery.examine(copy)
+                let verdicts = try recovery.scanAndValidateJournals(copy)
                 let state = try Self.read(recovery, verdicts, copy, shards: 2, seed)
                 if let difference = Self.difference(state, expected) {
                     throw finding("\(how) it started: \(difference)")

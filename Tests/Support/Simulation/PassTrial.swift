@@ -162,7 +162,7 @@ public struct PassTrial {
         }
         nodes[replica]!.flows[packet.flow] = next + 1
         var from = Unpacker(packet.bytes)
-        let request = Int(from.take(Int64.self))
+        let request = Int(from.read(Int64.self))
         try expect(request % 2 == 1 || ran.insert(request).inserted, "a write ran twice")
         send(.message, packet.flow, next, request: request, from: replica, to: 1)
     }
@@ -171,7 +171,7 @@ public struct PassTrial {
         guard packet.flow == flow?.number else { return }
         guard packet.kind == .message else { return try endFlow(isRefused: true) }
         var from = Unpacker(packet.bytes)
-        let request = Int(from.take(Int64.self))
+        let request = Int(from.read(Int64.self))
         try expect(queue.answered(packet.value) == request, "an answer went to another request")
         try expect(request > lastAnswered, "a request overtook an earlier one")
         lastAnswered = request

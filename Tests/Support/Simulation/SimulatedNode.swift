@@ -163,7 +163,7 @@ extension Entry {
 
     var base: Stamp {
         var from = Unpacker(value)
-        return from.takeStamp()
+        return from.readStamp()
     }
 
     var whole: Entry {

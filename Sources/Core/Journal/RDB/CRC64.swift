@@ -18,9 +18,9 @@ public struct CRC64: Equatable, Sendable {
             for _ in 0..<8 { rest = rest & 1 == 1 ? rest >> 1 ^ polynomial : rest >> 1 }
             tables[byte] = rest
         }
-        for place in 256..<tables.count {
-            let before = tables[place - 256]
-            tables[place] = tables[Int(before & 0xFF)] ^ before >> 8
+        for index in 256..<tables.count {
+            let before = tables[index - 256]
+            tables[index] = tables[Int(before & 0xFF)] ^ before >> 8
         }
         return tables
     }()
@@ -37,9 +37,9 @@ public struct CRC64: Equatable, Sendable {
             let word = bytes.integer(at: at, as: UInt64.self)
             crc ^= UInt64(littleEndian: word)
             var next: UInt64 = 0
-            for place in 0..<8 {
-                let byte = Int(crc >> UInt64(place * 8) & 0xFF)
-                next ^= tables[(7 - place) << 8 | byte]
+            for index in 0..<8 {
+                let byte = Int(crc >> UInt64(index * 8) & 0xFF)
+                next ^= tables[(7 - index) << 8 | byte]
             }
             crc = next
             at += 8

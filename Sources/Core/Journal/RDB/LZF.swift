@@ -13,14 +13,14 @@ enum LZF {
     private static let distanceMax = 8192
 
     /// Unpacks `packed`; nil unless the result has exactly `count` bytes.
-    static func unpack(_ packed: ArraySlice<UInt8>, count: Int) -> [UInt8]? {
+    static func decompress(_ packed: ArraySlice<UInt8>, count: Int) -> [UInt8]? {
         guard count <= packed.count * expansionMax else { return nil }
         var output = [UInt8](repeating: 0, count: count)
-        var room = output.mutableSpan
-        return unpack(packed.span, into: &room) ? output : nil
+        var span = output.mutableSpan
+        return decompress(packed.span, into: &span) ? output : nil
     }
 
-    private static func unpack(
+    private static func decompress(
         _ input: Span<UInt8>, into output: inout MutableSpan<UInt8>
     ) -> Bool {
         var from = 0
@@ -63,22 +63,22 @@ enum LZF {
     static let bytesMin = 20
 
     /// Compresses the bytes. Returns nil if that does not make them shorter.
-    static func pack(_ bytes: [UInt8]) -> [UInt8]? {
+    static func compress(_ bytes: [UInt8]) -> [UInt8]? {
         guard bytes.count > bytesMin else { return nil }
         var packed: [UInt8] = []
         packed.reserveCapacity(bytes.count)
         // The last offset of each three-byte hash. A short string gets a small table, because
         // clearing a large one would take longer than compressing the string.
         let bits = min(12, Int.bitWidth - bytes.count.leadingZeroBitCount)
-        var places = [Int32](repeating: -1, count: 1 << bits)
+        var lastOffsets = [Int32](repeating: -1, count: 1 << bits)
         let shift = UInt32(32 - bits)
         var literals = 0
         var at = 0
         while at + 2 < bytes.count {
             let three = UInt32(bytes[at]) << 16 | UInt32(bytes[at + 1]) << 8 | UInt32(bytes[at + 2])
             let hash = Int((three &* 0x9E37_79B1) >> shift)
-            let seen = Int(places[hash])
-            places[hash] = Int32(truncatingIfNeeded: at)
+            let seen = Int(lastOffsets[hash])
+            lastOffsets[hash] = Int32(truncatingIfNeeded: at)
             guard seen >= 0, at - seen <= distanceMax, bytes[seen] == bytes[at],
                 bytes[seen + 1] == bytes[at + 1], bytes[seen + 2] == bytes[at + 2]
             else {

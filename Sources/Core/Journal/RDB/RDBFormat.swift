@@ -19,9 +19,9 @@ public enum RDBValue: Equatable, Sendable {
     case string([UInt8])
     case list([[UInt8]])
     case set([[UInt8]])
-    /// Fields and values alternate. If any field expires, `endsMs` has the time for each; 0 is
+    /// Fields and values alternate. If any field expires, `expiriesMs` has the time for each; 0 is
     /// never.
-    case hash([[UInt8]], endsMs: [Int64] = [])
+    case hash([[UInt8]], expiriesMs: [Int64] = [])
     case sortedSet([RDBScored])
     case stream(RDBStream)
 }
@@ -100,9 +100,9 @@ public struct RDBTotals: Equatable, Sendable {
 
     public var kept: Int { strings + lists + sets + hashes + sortedSets + streams }
 
-    public var passedOver: Int { passed.reduce(0) { $0 + $1.count } }
+    public var skippedCount: Int { skippedByReason.reduce(0) { $0 + $1.count } }
 
-    private var passed: [(count: Int, one: String, many: String)] {
+    private var skippedByReason: [(count: Int, one: String, many: String)] {
         [
             (otherHashes, "hash in the format of Redis 2.4", "hashes in the format of Redis 2.4"),
             (modules, "module's value", "modules' values"),
@@ -114,7 +114,7 @@ public struct RDBTotals: Equatable, Sendable {
 
     /// A summary of the skipped items, such as `2 empty keys, 1 empty list`; nil if there are none.
     public var warning: String? {
-        let parts = passed.filter { $0.count > 0 }.map { count, one, many in
+        let parts = skippedByReason.filter { $0.count > 0 }.map { count, one, many in
             "\(count) \(count == 1 ? one : many)"
         }
         return parts.isEmpty ? nil : parts.joined(separator: ", ")

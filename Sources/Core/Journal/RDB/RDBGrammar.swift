@@ -27,10 +27,10 @@ enum RDBPart {
     /// Says how the node that follows holds its elements.
     case container
     case node
-    /// A field's expiry: either a length relative to the hash's `earliestEnd`, or eight bytes.
-    case earliestEnd
-    case fieldEnd
-    case binaryFieldEnd
+    /// A field's expiry: either a length relative to the hash's `earliestExpiry`, or eight bytes.
+    case earliestExpiry
+    case fieldExpiry
+    case binaryFieldExpiry
     /// The text of a library of functions.
     case library
 
@@ -59,12 +59,12 @@ enum RDBItem: Equatable {
 extension RDBPart {
     /// The parts that follow an opcode or a type byte, and the item that they encode; nil for any
     /// other byte.
-    static func following(
-        _ code: UInt8, ofValkey: Bool
+    static func grammar(
+        after code: UInt8, ofValkey: Bool
     ) -> (item: RDBItem, parts: [RDBPart])? {
         switch code {
         // From here on, Redis and Valkey use the same numbers for different types.
-        case 22 where ofValkey: (.hash, [.key, .times([.element, .element, .binaryFieldEnd])])
+        case 22 where ofValkey: (.hash, [.key, .times([.element, .element, .binaryFieldExpiry])])
         case 23...25 where ofValkey: nil
 
         case RDBFormat.Opcode.slotInfo: (.none, [.length, .length, .length])
@@ -98,13 +98,13 @@ extension RDBPart {
         case 10: (.list, [.key, .ziplist])
         case 14: (.list, [.key, .times([.ziplist])])
         case 18: (.list, [.key, .times([.container, .node])])
-        case 15: (.stream(version: 1), [.key] + stream(version: 1))
-        case 19: (.stream(version: 2), [.key] + stream(version: 2))
-        case 21: (.stream(version: 3), [.key] + stream(version: 3))
+        case 15: (.stream(version: 1), [.key] + streamGrammar(version: 1))
+        case 19: (.stream(version: 2), [.key] + streamGrammar(version: 2))
+        case 21: (.stream(version: 3), [.key] + streamGrammar(version: 3))
         // Hashes whose fields expire; 22 and 23 are those of a release candidate.
-        case 22: (.hash, [.key, .times([.fieldEnd, .element, .element])])
+        case 22: (.hash, [.key, .times([.fieldExpiry, .element, .element])])
         case 23: (.packedExpiringHash, [.key, .listpack])
-        case 24: (.hash, [.key, .earliestEnd, .times([.fieldEnd, .element, .element])])
+        case 24: (.hash, [.key, .earliestExpiry, .times([.fieldExpiry, .element, .element])])
         case 25: (.packedExpiringHash, [.key, .bytes(8), .listpack])
         default: nil
         }
@@ -112,7 +112,7 @@ extension RDBPart {
 
     /// A stream: entries under their radix tree keys, then its metadata, then its groups with their
     /// pending entries and consumers.
-    private static func stream(version: Int) -> [RDBPart] {
+    private static func streamGrammar(version: Int) -> [RDBPart] {
         let id = [length, length]
         let pending = times([bytes(16), bytes(8), length])
         let seen = version >= 3 ? [bytes(8), bytes(8)] : [bytes(8)]

@@ -8,36 +8,36 @@ struct RDBListpack {
     static let countMax = 0xFFFE
 
     mutating func add(_ text: [UInt8]) {
-        if let number = RDBWriter.number(text, digitsMax: 19) { return add(number) }
+        if let number = RDBWriter.parseCanonicalInteger(text, digitsMax: 19) { return add(number) }
         let start = bytes.count
-        Self.add(text, &bytes)
+        Self.encode(text, into: &bytes)
         endElement(from: start)
     }
 
     mutating func add(_ number: Int64) {
         let start = bytes.count
-        Self.add(number, &bytes)
+        Self.encode(number, into: &bytes)
         endElement(from: start)
     }
 
     /// Returns the listpack, and begins another.
-    mutating func end() -> [UInt8] {
+    mutating func finish() -> [UInt8] {
         bytes.append(0xFF)
-        for place in 0..<4 { bytes[place] = UInt8(truncatingIfNeeded: bytes.count >> (8 * place)) }
-        let said = min(count, Self.countMax + 1)
-        bytes[4] = UInt8(truncatingIfNeeded: said)
-        bytes[5] = UInt8(said >> 8)
+        for index in 0..<4 { bytes[index] = UInt8(truncatingIfNeeded: bytes.count >> (8 * index)) }
+        let stored = min(count, Self.countMax + 1)
+        bytes[4] = UInt8(truncatingIfNeeded: stored)
+        bytes[5] = UInt8(stored >> 8)
         defer { self = RDBListpack() }
         return bytes
     }
 
     private mutating func endElement(from start: Int) {
         let length = bytes.count - start
-        Self.addBack(length, &bytes)
+        Self.encodeBackLength(length, into: &bytes)
         count += 1
     }
 
-    private static func add(_ number: Int64, _ out: inout [UInt8]) {
+    private static func encode(_ number: Int64, into out: inout [UInt8]) {
         let width: Int
         switch number {
         case 0...127:
@@ -52,10 +52,10 @@ struct RDBListpack {
         case -(1 << 31)..<1 << 31: (width, _) = (4, out.append(0xF3))
         default: (width, _) = (8, out.append(0xF4))
         }
-        for place in 0..<width { out.append(UInt8(truncatingIfNeeded: number >> (8 * place))) }
+        for index in 0..<width { out.append(UInt8(truncatingIfNeeded: number >> (8 * index))) }
     }
 
-    private static func add(_ text: [UInt8], _ out: inout [UInt8]) {
+    private static func encode(_ text: [UInt8], into out: inout [UInt8]) {
         switch text.count {
         case ..<64: out.append(0x80 | UInt8(text.count))
         case ..<4096:
@@ -63,16 +63,16 @@ struct RDBListpack {
             out.append(UInt8(truncatingIfNeeded: text.count))
         default:
             out.append(0xF0)
-            for place in 0..<4 { out.append(UInt8(truncatingIfNeeded: text.count >> (8 * place))) }
+            for index in 0..<4 { out.append(UInt8(truncatingIfNeeded: text.count >> (8 * index))) }
         }
         out.append(contentsOf: text)
     }
 
-    private static func addBack(_ length: Int, _ out: inout [UInt8]) {
-        let count = RDBPacked.backCount(length)
-        for place in 0..<count {
-            let seven = UInt8(length >> (7 * (count - 1 - place)) & 0x7F)
-            out.append(place == 0 ? seven : seven | 0x80)
+    private static func encodeBackLength(_ length: Int, into out: inout [UInt8]) {
+        let count = RDBPacked.backLengthBytes(length)
+        for index in 0..<count {
+            let seven = UInt8(length >> (7 * (count - 1 - index)) & 0x7F)
+            out.append(index == 0 ? seven : seven | 0x80)
         }
     }
 }

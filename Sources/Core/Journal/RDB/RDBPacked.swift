@@ -3,8 +3,8 @@
 /// Both are dumps of memory, so every length in them is distrusted: it must stay in bounds, and
 /// redundant fields must agree. A nil result means damage.
 enum RDBPacked {
-    /// Receives each element. Returns false if there is no room for it.
-    typealias Taking = (consuming [UInt8]) -> Bool
+    /// Receives each element. Returns false if it exceeds the size limit.
+    typealias ElementVisitor = (consuming [UInt8]) -> Bool
 
     enum Verdict { case whole, damaged, tooLong }
 
@@ -16,25 +16,27 @@ enum RDBPacked {
     /// Marks a count that did not fit into two bytes. The reader must count the elements itself.
     private static let countUnknown = 0xFFFF
 
-    static func listpack(_ bytes: [UInt8], _ take: Taking) -> Verdict {
-        guard bytes.count > listpackHeaderCount, little(bytes, 0, 4) == UInt64(bytes.count),
+    static func decodeListpack(_ bytes: [UInt8], _ visit: ElementVisitor) -> Verdict {
+        guard bytes.count > listpackHeaderCount,
+            readUnsigned(bytes, at: 0, width: 4) == UInt64(bytes.count),
             bytes[bytes.count - 1] == terminator
         else { return .damaged }
-        let counted = Int(little(bytes, 4, 2))
+        let counted = Int(readUnsigned(bytes, at: 4, width: 2))
         let end = bytes.count - 1
         var at = listpackHeaderCount
         var count = 0
         while at < end {
-            guard let entry = listpackEntry(bytes, at, end) else { return .damaged }
+            guard let entry = listpackEntry(in: bytes, at: at, end: end) else { return .damaged }
             let backAt = at + entry.head + entry.body
-            let back = backCount(entry.head + entry.body)
-            guard backAt + back <= end, isBack(bytes, backAt, entry.head + entry.body)
+            let back = backLengthBytes(entry.head + entry.body)
+            guard backAt + back <= end,
+                hasBackLength(in: bytes, at: backAt, equalTo: entry.head + entry.body)
             else { return .damaged }
             let element =
                 if let number = entry.number { Array(String(number).utf8) } else {
                     Array(bytes[at + entry.head..<backAt])
                 }
-            guard take(element) else { return .tooLong }
+            guard visit(element) else { return .tooLong }
             at = backAt + back
             count += 1
         }
@@ -44,7 +46,7 @@ enum RDBPacked {
     /// The lengths of an entry's header and body, and its value if it is a number.
     private typealias Entry = (head: Int, body: Int, number: Int64?)
 
-    private static func listpackEntry(_ bytes: [UInt8], _ at: Int, _ end: Int) -> Entry? {
+    private static func listpackEntry(in bytes: [UInt8], at: Int, end: Int) -> Entry? {
         let code = bytes[at]
         let entry: Entry
         if code & 0x80 == 0 { return (1, 0, Int64(code)) }
@@ -59,7 +61,7 @@ enum RDBPacked {
             entry = (2, Int(code & 0x0F) << 8 | Int(bytes[at + 1]), nil)
         } else if code == 0xF0 {
             guard at + 5 <= end else { return nil }
-            entry = (5, Int(little(bytes, at + 1, 4)), nil)
+            entry = (5, Int(readUnsigned(bytes, at: at + 1, width: 4)), nil)
         } else {
             let width =
                 switch code {
@@ -70,7 +72,7 @@ enum RDBPacked {
                 default: end
                 }
             guard at + 1 + width <= end else { return nil }
-            return (1, width, signed(bytes, at + 1, width))
+            return (1, width, readSigned(bytes, at: at + 1, width: width))
         }
         guard at + entry.head + entry.body <= end else { return nil }
         return entry
@@ -78,7 +80,7 @@ enum RDBPacked {
 
     /// Each entry is followed by its length, so that the listpack can be walked backwards: seven
     /// bits a byte, the highest first, all but the first byte marked.
-    static func backCount(_ length: Int) -> Int {
+    static func backLengthBytes(_ length: Int) -> Int {
         switch length {
         case ...127: 1
         case ...16_382: 2
@@ -88,37 +90,38 @@ enum RDBPacked {
         }
     }
 
-    private static func isBack(_ bytes: [UInt8], _ at: Int, _ length: Int) -> Bool {
-        let count = backCount(length)
-        for place in 0..<count {
-            let seven = UInt8(length >> (7 * (count - 1 - place)) & 0x7F)
-            guard bytes[at + place] == (place == 0 ? seven : seven | 0x80) else { return false }
+    private static func hasBackLength(in bytes: [UInt8], at: Int, equalTo length: Int) -> Bool {
+        let count = backLengthBytes(length)
+        for index in 0..<count {
+            let seven = UInt8(length >> (7 * (count - 1 - index)) & 0x7F)
+            guard bytes[at + index] == (index == 0 ? seven : seven | 0x80) else { return false }
         }
         return true
     }
 
     // MARK: Intset
 
-    static func intset(_ bytes: [UInt8], _ take: Taking) -> Verdict {
+    static func decodeIntset(_ bytes: [UInt8], _ visit: ElementVisitor) -> Verdict {
         guard bytes.count >= 8 else { return .damaged }
-        let width = Int(little(bytes, 0, 4))
-        let count = Int(little(bytes, 4, 4))
+        let width = Int(readUnsigned(bytes, at: 0, width: 4))
+        let count = Int(readUnsigned(bytes, at: 4, width: 4))
         guard [2, 4, 8].contains(width), bytes.count == 8 + width * count else { return .damaged }
-        for place in 0..<count {
-            let number = signed(bytes, 8 + place * width, width)
-            guard take(Array(String(number).utf8)) else { return .tooLong }
+        for index in 0..<count {
+            let number = readSigned(bytes, at: 8 + index * width, width: width)
+            guard visit(Array(String(number).utf8)) else { return .tooLong }
         }
         return .whole
     }
 
     // MARK: Ziplist
 
-    static func ziplist(_ bytes: [UInt8], _ take: Taking) -> Verdict {
-        guard bytes.count > ziplistHeaderCount, little(bytes, 0, 4) == UInt64(bytes.count),
+    static func decodeZiplist(_ bytes: [UInt8], _ visit: ElementVisitor) -> Verdict {
+        guard bytes.count > ziplistHeaderCount,
+            readUnsigned(bytes, at: 0, width: 4) == UInt64(bytes.count),
             bytes[bytes.count - 1] == terminator
         else { return .damaged }
-        let tail = Int(little(bytes, 4, 4))
-        let counted = Int(little(bytes, 8, 2))
+        let tail = Int(readUnsigned(bytes, at: 4, width: 4))
+        let counted = Int(readUnsigned(bytes, at: 8, width: 2))
         let end = bytes.count - 1
         var at = ziplistHeaderCount
         var before = 0
@@ -127,21 +130,21 @@ enum RDBPacked {
         while at < end {
             last = at
             var head = 1
-            var said = Int(bytes[at])
-            if said >= 0xFE {
-                guard said == 0xFE, at + 5 <= end else { return .damaged }
-                said = Int(little(bytes, at + 1, 4))
+            var stored = Int(bytes[at])
+            if stored >= 0xFE {
+                guard stored == 0xFE, at + 5 <= end else { return .damaged }
+                stored = Int(readUnsigned(bytes, at: at + 1, width: 4))
                 head = 5
             }
-            guard said == before, at + head < end,
-                let entry = ziplistEntry(bytes, at + head, end)
+            guard stored == before, at + head < end,
+                let entry = ziplistEntry(in: bytes, at: at + head, end: end)
             else { return .damaged }
             let bodyAt = at + head + entry.head
             let element =
                 if let number = entry.number { Array(String(number).utf8) } else {
                     Array(bytes[bodyAt..<bodyAt + entry.body])
                 }
-            guard take(element) else { return .tooLong }
+            guard visit(element) else { return .tooLong }
             before = bodyAt + entry.body - at
             at += before
             count += 1
@@ -150,7 +153,7 @@ enum RDBPacked {
         return counted == countUnknown || counted == count ? .whole : .damaged
     }
 
-    private static func ziplistEntry(_ bytes: [UInt8], _ at: Int, _ end: Int) -> Entry? {
+    private static func ziplistEntry(in bytes: [UInt8], at: Int, end: Int) -> Entry? {
         let code = bytes[at]
         let entry: Entry
         switch code >> 6 {
@@ -160,7 +163,12 @@ enum RDBPacked {
             entry = (2, Int(code & 0x3F) << 8 | Int(bytes[at + 1]), nil)
         case 2:
             guard code == 0x80, at + 5 <= end else { return nil }
-            entry = (5, Int(UInt32(truncatingIfNeeded: little(bytes, at + 1, 4)).byteSwapped), nil)
+            entry = (
+                5,
+                Int(
+                    UInt32(truncatingIfNeeded: readUnsigned(bytes, at: at + 1, width: 4))
+                        .byteSwapped), nil
+            )
         default:
             if code >= 0xF1, code <= 0xFD { return (1, 0, Int64(code & 0x0F) - 1) }
             let width =
@@ -173,7 +181,7 @@ enum RDBPacked {
                 default: end
                 }
             guard at + 1 + width <= end else { return nil }
-            return (1, width, signed(bytes, at + 1, width))
+            return (1, width, readSigned(bytes, at: at + 1, width: width))
         }
         guard at + entry.head + entry.body <= end else { return nil }
         return entry
@@ -181,14 +189,15 @@ enum RDBPacked {
 
     // MARK: Numbers
 
-    private static func little(_ bytes: [UInt8], _ at: Int, _ width: Int) -> UInt64 {
+    private static func readUnsigned(_ bytes: [UInt8], at: Int, width: Int) -> UInt64 {
         var value: UInt64 = 0
-        for place in 0..<width { value |= UInt64(bytes[at + place]) << UInt64(8 * place) }
+        for index in 0..<width { value |= UInt64(bytes[at + index]) << UInt64(8 * index) }
         return value
     }
 
-    private static func signed(_ bytes: [UInt8], _ at: Int, _ width: Int) -> Int64 {
+    private static func readSigned(_ bytes: [UInt8], at: Int, width: Int) -> Int64 {
         let unused = UInt64(64 - 8 * width)
-        return Int64(bitPattern: little(bytes, at, width) << unused) >> Int64(unused)
+        return Int64(bitPattern: readUnsigned(bytes, at: at, width: width) << unused)
+            >> Int64(unused)
     }
 }

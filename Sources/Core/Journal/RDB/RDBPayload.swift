@@ -5,11 +5,11 @@ import Safety
 public enum RDBPayload {
     private static let footerCount = 10
 
-    public static func make(_ value: RDBValue, dialect: RDBDialect = .redis) -> [UInt8] {
+    public static func encode(_ value: RDBValue, dialect: RDBDialect = .redis) -> [UInt8] {
         var writer = RDBWriter(at: 0, dialect: dialect)
-        _ = writer.drain()
+        _ = writer.takeOutput()
         writer.write(RDBEntry(database: 0, key: [], value: value))
-        var payload = writer.drain()
+        var payload = writer.takeOutput()
         // Remove the empty key, which is the byte after the type.
         payload.remove(at: 1)
         let version =
@@ -18,25 +18,25 @@ public enum RDBPayload {
             case RDBFormat.Kind.expiringHashOfValkey: RDBFormat.valkeyVersions.lowerBound
             default: RDBFormat.versionWritten
             }
-        return sealed(payload, version: version)
+        return appendingFooter(to: payload, version: version)
     }
 
     /// Libraries of functions, as FUNCTION DUMP gives them.
-    public static func make(libraries: [[UInt8]]) -> [UInt8] {
+    public static func encode(libraries: [[UInt8]]) -> [UInt8] {
         var writer = RDBWriter(at: 0, compresses: false)
-        _ = writer.drain()
-        for text in libraries { writer.library(text) }
-        return sealed(writer.drain(), version: RDBFormat.versionWritten)
+        _ = writer.takeOutput()
+        for text in libraries { writer.writeLibrary(text) }
+        return appendingFooter(to: writer.takeOutput(), version: RDBFormat.versionWritten)
     }
 
-    private static func sealed(_ body: consuming [UInt8], version: Int) -> [UInt8] {
+    private static func appendingFooter(to body: consuming [UInt8], version: Int) -> [UInt8] {
         var payload = body
         payload.append(UInt8(version))
         payload.append(0)
         var sum = CRC64()
         sum.update(payload.bytes)
-        for place in 0..<8 {
-            payload.append(UInt8(truncatingIfNeeded: sum.value >> UInt64(8 * place)))
+        for index in 0..<8 {
+            payload.append(UInt8(truncatingIfNeeded: sum.value >> UInt64(8 * index)))
         }
         return payload
     }
@@ -47,33 +47,34 @@ public enum RDBPayload {
         case content
     }
 
-    public static func read(_ payload: RawSpan, _ limits: RDBLimits) throws(Refusal) -> RDBValue {
+    public static func decode(_ payload: RawSpan, limits: RDBLimits) throws(Refusal) -> RDBValue {
         guard payload.count > footerCount else { throw .footer }
-        var reader = try reader(of: payload, key: [1, 0x6B], limits)
+        var reader = try makeReader(of: payload, key: [1, 0x6B], limits)
         guard case .entry(let entry) = reader.next(), case .end = reader.next()
         else { throw .content }
         return entry.value
     }
 
-    public static func readLibraries(_ payload: RawSpan) throws(Refusal) -> [[UInt8]] {
+    public static func decodeLibraries(_ payload: RawSpan) throws(Refusal) -> [[UInt8]] {
         guard payload.count >= footerCount else { throw .footer }
-        var reader = try reader(of: payload, key: [], RDBLimits(valueBytesMax: 0, keyBytesMax: 0))
-        guard case .end = reader.next(), reader.totals.passedOver == 0 else { throw .content }
+        var reader = try makeReader(
+            of: payload, key: [], RDBLimits(valueBytesMax: 0, keyBytesMax: 0))
+        guard case .end = reader.next(), reader.totals.skippedCount == 0 else { throw .content }
         return reader.libraries
     }
 
     /// Wraps the payload as an RDB file and returns a reader for it. `key` is inserted after the
     /// payload's first byte.
-    private static func reader(
+    private static func makeReader(
         of payload: RawSpan, key: [UInt8], _ limits: RDBLimits
     ) throws(Refusal) -> RDBReader {
         let end = payload.count - footerCount
         let version = Int(payload[end]) | Int(payload[end + 1]) << 8
         var sum = CRC64()
         sum.update(payload.extracting(first: end + 2))
-        let said = payload.integer(at: end + 2, as: UInt64.self)
+        let stored = payload.integer(at: end + 2, as: UInt64.self)
         guard version <= RDBFormat.versionReadMax || RDBFormat.valkeyVersions.contains(version),
-            said == sum.value || said == 0
+            stored == sum.value || stored == 0
         else { throw .footer }
         var file = RDBFormat.header(version)
         file.append(bytes: payload.extracting(first: min(1, end)))

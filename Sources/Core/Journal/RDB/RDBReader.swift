@@ -51,9 +51,9 @@ public struct RDBReader {
     private var summed = 0
     private var checksum = CRC64()
     /// The number of upcoming bytes to skip.
-    private var passing: UInt64 = 0
+    private var bytesToSkip: UInt64 = 0
     /// The number of bytes needed before parsing can continue.
-    private var wanted = 1
+    private var bytesNeeded = 1
 
     private var rows: [Row] = []
     private var item = RDBItem.none
@@ -67,17 +67,17 @@ public struct RDBReader {
     private var elements: [[UInt8]] = []
     /// The scores of a sorted set that encodes them separately from its elements.
     private var scores: [Double] = []
-    private var endsMs: [Int64] = []
-    /// The base time of relative field expiries: a `fieldEnd` of 1 means this time.
-    private var earliestEndMs: UInt64 = 1
+    private var expiriesMs: [Int64] = []
+    /// The base time of relative field expiries: a `fieldExpiry` of 1 means this time.
+    private var earliestExpiryMs: UInt64 = 1
     private var stream = RDBStreamParts()
     private var listBytes = 0
-    private var fate = Fate.kept
+    private var disposition = Disposition.kept
 
     private enum State { case header, body, checksum, ended, damaged(RDBDamage) }
 
     /// Whether the current record is kept, or why it is skipped.
-    private enum Fate { case kept, valueTooLong, keyTooLong, keyEmpty }
+    private enum Disposition { case kept, valueTooLong, keyTooLong, keyEmpty }
 
     /// A sequence of parts, and how many repetitions remain.
     private struct Row {
@@ -94,7 +94,7 @@ public struct RDBReader {
     // MARK: In and out
 
     public mutating func feed(_ window: UnsafeRawBufferPointer) {
-        settle()
+        updateChecksum()
         if at > 0 {
             bytes.removeSubrange(..<at)
             base += UInt64(at)
@@ -111,7 +111,7 @@ public struct RDBReader {
     /// Parses the next item from the input fed so far.
     public mutating func next() -> Step {
         do throws(RDBDamage) {
-            return try read()
+            return try parseNext()
         } catch {
             state = .damaged(error)
             return .damage(error)
@@ -133,14 +133,14 @@ public struct RDBReader {
 
     // MARK: The file
 
-    private mutating func read() throws(RDBDamage) -> Step {
+    private mutating func parseNext() throws(RDBDamage) -> Step {
         while true {
             let left = UInt64(bytes.count - at)
-            if passing > 0 {
-                let piece = min(passing, left)
+            if bytesToSkip > 0 {
+                let piece = min(bytesToSkip, left)
                 at += Int(piece)
-                passing -= piece
-                if passing > 0 { return .needMore }
+                bytesToSkip -= piece
+                if bytesToSkip > 0 { return .needMore }
                 continue
             }
             switch state {
@@ -160,13 +160,13 @@ public struct RDBReader {
                 guard left >= RDBFormat.checksumCount else { return .needMore }
                 try readChecksum()
             case .body:
-                guard left >= wanted else { return .needMore }
+                guard left >= bytesNeeded else { return .needMore }
                 guard !rows.isEmpty else {
-                    try readCode()
+                    try readOpcode()
                     continue
                 }
                 if rows[rows.count - 1].next == rows[rows.count - 1].parts.count {
-                    if let entry = try endRound() { return .entry(entry) }
+                    if let entry = try finishRepetition() { return .entry(entry) }
                 } else if try !readPart() {
                     return .needMore
                 }
@@ -200,14 +200,14 @@ public struct RDBReader {
         state = .body
     }
 
-    private mutating func readCode() throws(RDBDamage) {
+    private mutating func readOpcode() throws(RDBDamage) {
         let code = bytes[at]
         guard code != RDBFormat.Opcode.end else {
             at += 1
             state = version >= RDBFormat.versionWithChecksum ? .checksum : .ended
             return
         }
-        guard let (item, parts) = RDBPart.following(code, ofValkey: isOfValkey) else {
+        guard let (item, parts) = RDBPart.grammar(after: code, ofValkey: isOfValkey) else {
             throw RDBDamage(offset, "\(code) is not a known type or opcode")
         }
         at += 1
@@ -216,11 +216,11 @@ public struct RDBReader {
     }
 
     private mutating func readChecksum() throws(RDBDamage) {
-        settle()
-        var said: UInt64 = 0
-        for place in 0..<8 { said |= UInt64(bytes[at + place]) << UInt64(8 * place) }
+        updateChecksum()
+        var stored: UInt64 = 0
+        for index in 0..<8 { stored |= UInt64(bytes[at + index]) << UInt64(8 * index) }
         // A server with checksums turned off writes zero.
-        guard said == 0 || said == checksum.value else {
+        guard stored == 0 || stored == checksum.value else {
             throw RDBDamage(
                 offset,
                 "the checksum does not match: the file is corrupt")
@@ -231,7 +231,7 @@ public struct RDBReader {
     }
 
     /// Adds the consumed bytes to the checksum.
-    private mutating func settle() {
+    private mutating func updateChecksum() {
         guard summed < at else { return }
         checksum.update(bytes, summed..<at)
         summed = at
@@ -241,7 +241,7 @@ public struct RDBReader {
 
     /// At the end of a row, repeats it or returns to the enclosing row. The end of the outermost
     /// row may yield an entry.
-    private mutating func endRound() throws(RDBDamage) -> RDBEntry? {
+    private mutating func finishRepetition() throws(RDBDamage) -> RDBEntry? {
         let last = rows.count - 1
         rows[last].rounds -= 1
         if rows[last].rounds > 0 {
@@ -249,10 +249,10 @@ public struct RDBReader {
             return nil
         }
         rows.removeLast()
-        return rows.isEmpty ? try endItem() : nil
+        return rows.isEmpty ? try finishItem() : nil
     }
 
-    private mutating func endItem() throws(RDBDamage) -> RDBEntry? {
+    private mutating func finishItem() throws(RDBDamage) -> RDBEntry? {
         switch item {
         case .none, .function: return nil
         default: break
@@ -262,29 +262,30 @@ public struct RDBReader {
             text = []
             elements = []
             scores = []
-            endsMs = []
+            expiriesMs = []
             stream = RDBStreamParts()
-            earliestEndMs = 1
+            earliestExpiryMs = 1
             listBytes = 0
-            fate = .kept
+            disposition = .kept
         }
         switch item {
         case .otherHash: totals.otherHashes += 1
-        case .stream(let version) where fate == .kept: return try streamEntry(version)
+        case .stream(let version) where disposition == .kept:
+            return try makeStreamEntry(version: version)
         case .module: totals.modules += 1
         default:
-            switch fate {
+            switch disposition {
             case .valueTooLong: totals.longValues += 1
             case .keyTooLong: totals.longKeys += 1
             case .keyEmpty: totals.emptyKeys += 1
             case .kept where item != .string && elements.isEmpty: totals.emptyLists += 1
-            case .kept: return try entry()
+            case .kept: return try makeEntry()
             }
         }
         return nil
     }
 
-    private mutating func entry() throws(RDBDamage) -> RDBEntry {
+    private mutating func makeEntry() throws(RDBDamage) -> RDBEntry {
         let value: RDBValue
         switch item {
         case .list:
@@ -294,18 +295,18 @@ public struct RDBReader {
             totals.sets += 1
             value = .set(elements)
         case .hash, .packedExpiringHash:
-            if item == .packedExpiringHash { try separateEnds() }
+            if item == .packedExpiringHash { try extractFieldExpiries() }
             totals.hashes += 1
             guard elements.count % 2 == 0 else {
                 throw RDBDamage(offset, "a hash ends with a field that has no value")
             }
-            guard endsMs.allSatisfy({ $0 >= 0 }) else {
+            guard expiriesMs.allSatisfy({ $0 >= 0 }) else {
                 throw RDBDamage(offset, "a field expires before 1970")
             }
-            value = .hash(elements, endsMs: endsMs.contains { $0 != 0 } ? endsMs : [])
+            value = .hash(elements, expiriesMs: expiriesMs.contains { $0 != 0 } ? expiriesMs : [])
         case .sortedSet:
             totals.sortedSets += 1
-            value = .sortedSet(try scored())
+            value = .sortedSet(try scoredMembers())
         default:
             totals.strings += 1
             value = .string(text)
@@ -313,7 +314,7 @@ public struct RDBReader {
         return RDBEntry(database: database, key: key, value: value, expiresAtMs: expiresAtMs)
     }
 
-    private mutating func streamEntry(_ version: Int) throws(RDBDamage) -> RDBEntry? {
+    private mutating func makeStreamEntry(version: Int) throws(RDBDamage) -> RDBEntry? {
         do throws(RDBStream.Refusal) {
             let value = RDBValue.stream(try RDBStream(stream, version: version, limits))
             totals.streams += 1
@@ -325,18 +326,19 @@ public struct RDBReader {
         }
     }
 
-    private mutating func separateEnds() throws(RDBDamage) {
+    private mutating func extractFieldExpiries() throws(RDBDamage) {
         let all = elements
         elements = []
-        for place in stride(from: 0, to: all.count, by: 3) {
-            guard place + 2 < all.count, let endMs = RDBWriter.number(all[place + 2], digitsMax: 19)
+        for index in stride(from: 0, to: all.count, by: 3) {
+            guard index + 2 < all.count,
+                let expiryMs = RDBWriter.parseCanonicalInteger(all[index + 2], digitsMax: 19)
             else { throw RDBDamage(offset, "a field has no expiry time") }
-            elements += all[place...(place + 1)]
-            endsMs.append(endMs)
+            elements += all[index...(index + 1)]
+            expiriesMs.append(expiryMs)
         }
     }
 
-    private func scored() throws(RDBDamage) -> [RDBScored] {
+    private func scoredMembers() throws(RDBDamage) -> [RDBScored] {
         var all: [RDBScored] = []
         if scores.count == elements.count {
             for (member, score) in zip(elements, scores) {
@@ -348,16 +350,16 @@ public struct RDBReader {
         guard elements.count % 2 == 0 else {
             throw RDBDamage(offset, "a sorted set ends with a member that has no score")
         }
-        for place in stride(from: 0, to: elements.count, by: 2) {
-            guard let score = Self.score(elements[place + 1]) else {
+        for index in stride(from: 0, to: elements.count, by: 2) {
+            guard let score = Self.parseScore(elements[index + 1]) else {
                 throw RDBDamage(offset, "a score is not a number")
             }
-            all.append(RDBScored(elements[place], score))
+            all.append(RDBScored(elements[index], score))
         }
         return all
     }
 
-    private static func score(_ text: [UInt8]) -> Double? {
+    private static func parseScore(_ text: [UInt8]) -> Double? {
         guard let score = Double(String(decoding: text, as: UTF8.self)), !score.isNaN
         else { return nil }
         return score
@@ -369,77 +371,79 @@ public struct RDBReader {
         switch rows[last].parts[rows[last].next] {
         case .module: return try readModulePart()
         case .times(let parts):
-            guard let count = try takeLength() else { return false }
+            guard let count = try readLength() else { return false }
             if keepsStream { stream.numbers.append(count) }
             // The row resumes after this part once the nested parts are read.
             rows[last].next += 1
             if count > 0 { rows.append(Row(parts: parts, rounds: count)) }
             return true
         case let part:
-            guard try readPlain(part) else { return false }
+            guard try readSimplePart(part) else { return false }
             rows[last].next += 1
             return true
         }
     }
 
-    private mutating func readPlain(_ part: RDBPart) throws(RDBDamage) -> Bool {
+    private mutating func readSimplePart(_ part: RDBPart) throws(RDBDamage) -> Bool {
         switch part {
         case .length:
-            guard let number = try takeLength() else { return false }
+            guard let number = try readLength() else { return false }
             if keepsStream { stream.numbers.append(number) }
             return true
         case .string where keepsStream:
             // A node holds an entry of the greatest size after others, and its names twice.
-            guard let text = try takeString(max: limits.valueBytesMax * 3) else { return false }
-            keepForStream(text.bytes)
+            guard let text = try readString(max: limits.valueBytesMax * 3) else { return false }
+            appendStreamPart(text.bytes)
             return true
         case .bytes(let count) where keepsStream:
-            guard isThere(count) else { return false }
-            keepForStream(Array(bytes[at..<(at + count)]))
+            guard hasInput(bytes: count) else { return false }
+            appendStreamPart(Array(bytes[at..<(at + count)]))
             at += count
             return true
-        case .string: return try passString()
+        case .string: return try skipString()
         case .bytes(let count):
-            passing = UInt64(count)
+            bytesToSkip = UInt64(count)
             return true
         case .score: return try readScore()
         case .binaryScore:
-            guard let bits = takeWord(8) else { return false }
-            if fate == .kept { scores.append(Double(bitPattern: bits)) }
+            guard let bits = readUnsigned(width: 8) else { return false }
+            if disposition == .kept { scores.append(Double(bitPattern: bits)) }
             return true
-        case .earliestEnd:
-            guard let bits = takeWord(8) else { return false }
-            earliestEndMs = bits
+        case .earliestExpiry:
+            guard let bits = readUnsigned(width: 8) else { return false }
+            earliestExpiryMs = bits
             return true
-        case .fieldEnd:
-            guard let since = try takeLength() else { return false }
-            let endMs = since == 0 ? 0 : Int64(bitPattern: earliestEndMs &+ since &- 1)
-            if fate == .kept { endsMs.append(endMs) }
+        case .fieldExpiry:
+            guard let since = try readLength() else { return false }
+            let expiryMs = since == 0 ? 0 : Int64(bitPattern: earliestExpiryMs &+ since &- 1)
+            if disposition == .kept { expiriesMs.append(expiryMs) }
             return true
-        case .binaryFieldEnd:
-            guard let bits = takeWord(8) else { return false }
+        case .binaryFieldExpiry:
+            guard let bits = readUnsigned(width: 8) else { return false }
             // In this encoding -1 means no expiry, and 0 means already expired.
-            if fate == .kept { endsMs.append(bits == .max ? 0 : Int64(bitPattern: max(1, bits))) }
+            if disposition == .kept {
+                expiriesMs.append(bits == .max ? 0 : Int64(bitPattern: max(1, bits)))
+            }
             return true
         case .library: return try readLibrary()
         case .database:
-            guard let number = try takeLength() else { return false }
+            guard let number = try readLength() else { return false }
             database = number
             return true
         case .expiresAtMs:
-            guard let bits = takeWord(8) else { return false }
+            guard let bits = readUnsigned(width: 8) else { return false }
             expiresAtMs = Int64(bitPattern: bits)
             return true
         case .expiresAtSeconds:
-            guard let bits = takeWord(4) else { return false }
+            guard let bits = readUnsigned(width: 4) else { return false }
             expiresAtMs = Int64(Int32(truncatingIfNeeded: bits)) * 1000
             return true
         case .auxName:
-            guard let name = try takeString(max: limits.keyBytesMax) else { return false }
+            guard let name = try readString(max: limits.keyBytesMax) else { return false }
             auxName = name.bytes ?? []
             return true
         case .auxValue:
-            guard let value = try takeString(max: limits.keyBytesMax) else { return false }
+            guard let value = try readString(max: limits.keyBytesMax) else { return false }
             let servers = ["redis-ver": "", "valkey-ver": "valkey-"]
             if let server = servers[String(decoding: auxName, as: UTF8.self)],
                 let text = value.bytes
@@ -451,17 +455,17 @@ public struct RDBReader {
             return true
         case .key: return try readKey()
         case .value:
-            guard fate == .kept else { return try passString() }
-            guard let value = try takeString(max: limits.valueBytesMax) else { return false }
-            if let bytes = value.bytes { text = bytes } else { fail(.valueTooLong) }
+            guard disposition == .kept else { return try skipString() }
+            guard let value = try readString(max: limits.valueBytesMax) else { return false }
+            if let bytes = value.bytes { text = bytes } else { skipRecord(because: .valueTooLong) }
             return true
         case .element: return try readElement()
-        case .ziplist: return try readPacked { RDBPacked.ziplist($0, $1) }
-        case .listpack: return try readPacked { RDBPacked.listpack($0, $1) }
-        case .intset: return try readPacked { RDBPacked.intset($0, $1) }
+        case .ziplist: return try readPacked { RDBPacked.decodeZiplist($0, $1) }
+        case .listpack: return try readPacked { RDBPacked.decodeListpack($0, $1) }
+        case .intset: return try readPacked { RDBPacked.decodeIntset($0, $1) }
         case .container:
             let start = offset
-            guard let form = try takeLength() else { return false }
+            guard let form = try readLength() else { return false }
             guard form == RDBFormat.Container.plain || form == RDBFormat.Container.packed else {
                 throw RDBDamage(start, "a list node has an unknown encoding (\(form))")
             }
@@ -469,7 +473,7 @@ public struct RDBReader {
             return true
         case .node:
             if container == RDBFormat.Container.plain { return try readElement() }
-            return try readPacked { RDBPacked.listpack($0, $1) }
+            return try readPacked { RDBPacked.decodeListpack($0, $1) }
         case .times, .module: return false
         }
     }
@@ -478,7 +482,7 @@ public struct RDBReader {
     /// opcode is zero.
     private mutating func readModulePart() throws(RDBDamage) -> Bool {
         let start = offset
-        guard let code = try takeLength() else { return false }
+        guard let code = try readLength() else { return false }
         let part: RDBPart
         switch code {
         case 0:
@@ -496,8 +500,8 @@ public struct RDBReader {
 
     // MARK: Records
 
-    private mutating func fail(_ fate: Fate) {
-        if self.fate == .kept { self.fate = fate }
+    private mutating func skipRecord(because disposition: Disposition) {
+        if self.disposition == .kept { self.disposition = disposition }
         elements = []
         scores = []
         text = []
@@ -505,26 +509,32 @@ public struct RDBReader {
     }
 
     private var keepsStream: Bool {
-        if case .stream = item { fate == .kept } else { false }
+        if case .stream = item { disposition == .kept } else { false }
     }
 
-    private mutating func keepForStream(_ part: [UInt8]?) {
+    private mutating func appendStreamPart(_ part: [UInt8]?) {
         listBytes += (part?.count ?? 0) + RDBLimits.elementCostBytes
-        guard let part, listBytes / 2 <= limits.streamBytesMax else { return fail(.valueTooLong) }
+        guard let part, listBytes / 2 <= limits.streamBytesMax else {
+            return skipRecord(because: .valueTooLong)
+        }
         stream.strings.append(part)
     }
 
     private mutating func readKey() throws(RDBDamage) -> Bool {
-        guard let name = try takeString(max: limits.keyBytesMax) else { return false }
+        guard let name = try readString(max: limits.keyBytesMax) else { return false }
         key = name.bytes ?? []
-        if name.bytes == nil { fail(.keyTooLong) } else if key.isEmpty { fail(.keyEmpty) }
+        if name.bytes == nil {
+            skipRecord(because: .keyTooLong)
+        } else if key.isEmpty {
+            skipRecord(because: .keyEmpty)
+        }
         return true
     }
 
     private mutating func readLibrary() throws(RDBDamage) -> Bool {
-        let room = RDBLimits.librariesBytesMax - librariesBytes
-        guard let text = try takeString(max: max(0, room)) else { return false }
-        guard let bytes = text.bytes, room > 0 else {
+        let bytesLeft = RDBLimits.librariesBytesMax - librariesBytes
+        guard let text = try readString(max: max(0, bytesLeft)) else { return false }
+        guard let bytes = text.bytes, bytesLeft > 0 else {
             totals.longValues += 1
             return true
         }
@@ -535,17 +545,17 @@ public struct RDBReader {
     }
 
     private mutating func readElement() throws(RDBDamage) -> Bool {
-        guard fate == .kept else { return try passString() }
-        guard let element = try takeString(max: limits.valueBytesMax) else { return false }
+        guard disposition == .kept else { return try skipString() }
+        guard let element = try readString(max: limits.valueBytesMax) else { return false }
         guard let bytes = element.bytes else {
-            fail(.valueTooLong)
+            skipRecord(because: .valueTooLong)
             return true
         }
         listBytes += bytes.count + RDBLimits.elementCostBytes
         if listBytes <= limits.valueBytesMax {
             elements.append(bytes)
         } else {
-            fail(.valueTooLong)
+            skipRecord(because: .valueTooLong)
         }
         return true
     }
@@ -561,7 +571,7 @@ public struct RDBReader {
         }
         let end = at + 1 + Int(first)
         guard end <= bytes.count else { return false }
-        guard let score = Self.score(Array(bytes[(at + 1)..<end])) else {
+        guard let score = Self.parseScore(Array(bytes[(at + 1)..<end])) else {
             throw RDBDamage(offset, "a score is not a number")
         }
         at = end
@@ -570,29 +580,29 @@ public struct RDBReader {
     }
 
     private mutating func readPacked(
-        _ unpack: ([UInt8], RDBPacked.Taking) -> RDBPacked.Verdict
+        _ unpack: ([UInt8], RDBPacked.ElementVisitor) -> RDBPacked.Verdict
     ) throws(RDBDamage) -> Bool {
-        guard fate == .kept else { return try passString() }
+        guard disposition == .kept else { return try skipString() }
         let start = offset
         // Packing costs a few bytes an element, which the limit does not count.
-        guard let packed = try takeString(max: limits.valueBytesMax * 2) else { return false }
+        guard let packed = try readString(max: limits.valueBytesMax * 2) else { return false }
         guard let bytes = packed.bytes else {
-            fail(.valueTooLong)
+            skipRecord(because: .valueTooLong)
             return true
         }
-        var taken: [[UInt8]] = []
-        var room = limits.valueBytesMax - listBytes
+        var unpacked: [[UInt8]] = []
+        var bytesLeft = limits.valueBytesMax - listBytes
         let verdict = unpack(bytes) { element in
-            room -= element.count + RDBLimits.elementCostBytes
-            taken.append(element)
-            return room >= 0
+            bytesLeft -= element.count + RDBLimits.elementCostBytes
+            unpacked.append(element)
+            return bytesLeft >= 0
         }
         switch verdict {
         case .damaged: throw RDBDamage(start, "a packed value is inconsistent")
-        case .tooLong: fail(.valueTooLong)
+        case .tooLong: skipRecord(because: .valueTooLong)
         case .whole:
-            listBytes = limits.valueBytesMax - room
-            elements.append(contentsOf: taken)
+            listBytes = limits.valueBytesMax - bytesLeft
+            elements.append(contentsOf: unpacked)
         }
         return true
     }
@@ -618,62 +628,65 @@ extension RDBReader {
     /// A string. `bytes` is nil if it exceeds the limit.
     private struct Text { var bytes: [UInt8]? }
 
-    private func peekLength(_ place: Int) throws(RDBDamage) -> Length? {
-        guard place < bytes.count else { return nil }
-        let first = bytes[place]
+    private func peekLength(at position: Int) throws(RDBDamage) -> Length? {
+        guard position < bytes.count else { return nil }
+        let first = bytes[position]
         switch first >> 6 {
         case 0: return Length(value: UInt64(first & 0x3F), count: 1, isForm: false)
         case 1:
-            guard place + 2 <= bytes.count else { return nil }
+            guard position + 2 <= bytes.count else { return nil }
             return Length(
-                value: UInt64(first & 0x3F) << 8 | UInt64(bytes[place + 1]), count: 2,
+                value: UInt64(first & 0x3F) << 8 | UInt64(bytes[position + 1]), count: 2,
                 isForm: false)
         case 2:
             let width =
                 switch first {
                 case 0x80: 4
                 case 0x81: 8
-                default: throw RDBDamage(base + UInt64(place), "a length has an unknown encoding")
+                default:
+                    throw RDBDamage(base + UInt64(position), "a length has an unknown encoding")
                 }
-            guard place + 1 + width <= bytes.count else { return nil }
+            guard position + 1 + width <= bytes.count else { return nil }
             var value: UInt64 = 0
-            for byte in bytes[place + 1..<place + 1 + width] { value = value << 8 | UInt64(byte) }
+            for byte in bytes[position + 1..<position + 1 + width] {
+                value = value << 8 | UInt64(byte)
+            }
             return Length(value: value, count: 1 + width, isForm: false)
         default: return Length(value: UInt64(first & 0x3F), count: 1, isForm: true)
         }
     }
 
-    private mutating func takeLength() throws(RDBDamage) -> UInt64? {
-        guard let length = try peekLength(at) else { return nil }
+    private mutating func readLength() throws(RDBDamage) -> UInt64? {
+        guard let length = try peekLength(at: at) else { return nil }
         guard !length.isForm else { throw RDBDamage(offset, "a string where a length should be") }
         at += length.count
         return length.value
     }
 
-    private mutating func takeWord(_ width: Int) -> UInt64? {
+    private mutating func readUnsigned(width: Int) -> UInt64? {
         guard at + width <= bytes.count else { return nil }
         var value: UInt64 = 0
-        for place in 0..<width { value |= UInt64(bytes[at + place]) << UInt64(8 * place) }
+        for index in 0..<width { value |= UInt64(bytes[at + index]) << UInt64(8 * index) }
         at += width
         return value
     }
 
-    private mutating func passString() throws(RDBDamage) -> Bool {
-        guard let head = try peekLength(at) else { return false }
+    private mutating func skipString() throws(RDBDamage) -> Bool {
+        guard let head = try peekLength(at: at) else { return false }
         guard head.isForm else {
             at += head.count
-            passing = head.value
+            bytesToSkip = head.value
             return true
         }
         if head.value == Form.compressed {
-            guard let packed = try peekLength(at + 1),
-                let whole = try peekLength(at + 1 + packed.count)
+            guard let packed = try peekLength(at: at + 1),
+                let whole = try peekLength(at: at + 1 + packed.count)
             else { return false }
             at += 1 + packed.count + whole.count
-            passing = packed.value
+            bytesToSkip = packed.value
             return true
         }
-        passing = try integerWidth(head.value)
+        bytesToSkip = try integerWidth(head.value)
         at += 1
         return true
     }
@@ -689,32 +702,32 @@ extension RDBReader {
 
     /// A string of at most `max` bytes; a longer one is skipped. Nil means that more input is
     /// needed.
-    private mutating func takeString(max limit: Int) throws(RDBDamage) -> Text? {
-        guard let head = try peekLength(at) else { return nil }
+    private mutating func readString(max limit: Int) throws(RDBDamage) -> Text? {
+        guard let head = try peekLength(at: at) else { return nil }
         if head.isForm {
-            if head.value == Form.compressed { return try takeCompressed(max: limit) }
+            if head.value == Form.compressed { return try readCompressedString(max: limit) }
             let width = Int(try integerWidth(head.value))
             guard at + 1 + width <= bytes.count else { return nil }
             at += 1
-            let word = takeWord(width) ?? 0
+            let bits = readUnsigned(width: width) ?? 0
             let unused = UInt64(64 - 8 * width)
-            let number = Int64(bitPattern: word << unused) >> Int64(unused)
+            let number = Int64(bitPattern: bits << unused) >> Int64(unused)
             return Text(bytes: Array(String(number).utf8))
         }
         guard head.value <= UInt64(limit) else {
             at += head.count
-            passing = head.value
+            bytesToSkip = head.value
             return Text(bytes: nil)
         }
-        guard isThere(head.count + Int(head.value)) else { return nil }
+        guard hasInput(bytes: head.count + Int(head.value)) else { return nil }
         let start = at + head.count
         at = start + Int(head.value)
         return Text(bytes: Array(bytes[start..<at]))
     }
 
-    private mutating func takeCompressed(max limit: Int) throws(RDBDamage) -> Text? {
-        guard let packed = try peekLength(at + 1),
-            let whole = try peekLength(at + 1 + packed.count)
+    private mutating func readCompressedString(max limit: Int) throws(RDBDamage) -> Text? {
+        guard let packed = try peekLength(at: at + 1),
+            let whole = try peekLength(at: at + 1 + packed.count)
         else { return nil }
         guard !packed.isForm, !whole.isForm else {
             throw RDBDamage(offset, "a string where a length should be")
@@ -722,13 +735,13 @@ extension RDBReader {
         let head = 1 + packed.count + whole.count
         guard whole.value <= UInt64(limit), packed.value <= UInt64(limit) else {
             at += head
-            passing = packed.value
+            bytesToSkip = packed.value
             return Text(bytes: nil)
         }
-        guard isThere(head + Int(packed.value)) else { return nil }
+        guard hasInput(bytes: head + Int(packed.value)) else { return nil }
         let start = at + head
         let end = start + Int(packed.value)
-        guard let text = LZF.unpack(bytes[start..<end], count: Int(whole.value)) else {
+        guard let text = LZF.decompress(bytes[start..<end], count: Int(whole.value)) else {
             throw RDBDamage(offset, "a compressed string does not match its declared length")
         }
         at = end
@@ -736,9 +749,9 @@ extension RDBReader {
     }
 
     /// Whether `count` bytes are available. If not, parsing pauses until they are.
-    private mutating func isThere(_ count: Int) -> Bool {
-        let isThere = at + count <= bytes.count
-        wanted = isThere ? 1 : count
-        return isThere
+    private mutating func hasInput(bytes count: Int) -> Bool {
+        let isAvailable = at + count <= bytes.count
+        bytesNeeded = isAvailable ? 1 : count
+        return isAvailable
     }
 }

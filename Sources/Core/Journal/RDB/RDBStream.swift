@@ -80,7 +80,7 @@ public struct RDBStream: Equatable, Sendable {
     // MARK: Packing
 
     /// Adds an entry after all others. Names and values alternate in `parts`.
-    public mutating func add(_ id: LogID, _ parts: [[UInt8]]) {
+    public mutating func appendEntry(_ id: LogID, _ parts: [[UInt8]]) {
         if count == 0 { firstID = id }
         count += 1
         open.append(Entry(id: id, parts: parts))
@@ -90,66 +90,73 @@ public struct RDBStream: Equatable, Sendable {
 
     mutating func closeNode() {
         guard let first = open.first else { return }
-        func every(_ start: Int, of entry: Entry) -> [[UInt8]] {
+        func everySecondPart(from start: Int, of entry: Entry) -> [[UInt8]] {
             stride(from: start, to: entry.parts.count, by: 2).map { entry.parts[$0] }
         }
-        let names = every(0, of: first)
+        let names = everySecondPart(from: 0, of: first)
         var pack = RDBListpack()
         for number in [open.count, 0, names.count] { pack.add(Int64(number)) }
         for name in names { pack.add(name) }
         pack.add(0)
         for entry in open {
             let before = pack.count
-            let isAlike = every(0, of: entry) == names
+            let isAlike = everySecondPart(from: 0, of: entry) == names
             pack.add(isAlike ? Self.hasHeadNames : 0)
             pack.add(Int64(bitPattern: entry.id.ms &- first.id.ms))
             pack.add(Int64(bitPattern: entry.id.sequence &- first.id.sequence))
             if !isAlike { pack.add(Int64(entry.parts.count / 2)) }
-            for part in isAlike ? every(1, of: entry) : entry.parts { pack.add(part) }
+            for part in isAlike ? everySecondPart(from: 1, of: entry) : entry.parts {
+                pack.add(part)
+            }
             pack.add(Int64(pack.count - before))
         }
-        nodes.append(Node(base: first.id, listpack: pack.end()))
+        nodes.append(Node(base: first.id, listpack: pack.finish()))
         open = []
         openBytes = 0
     }
 
     // MARK: Unpacking
 
-    /// Passes each entry to `take`, until that returns false. False: it did, or a node is damaged.
+    /// Passes each entry to `visit`, until that returns false. False: it did, or a node is damaged.
     @discardableResult
-    public func each(_ take: (LogID, _ parts: [[UInt8]]) -> Bool) -> Bool {
-        nodes.allSatisfy { Self.each(of: $0, take) } && open.allSatisfy { take($0.id, $0.parts) }
+    public func forEachEntry(_ visit: (LogID, _ parts: [[UInt8]]) -> Bool) -> Bool {
+        nodes.allSatisfy { Self.forEachEntry(in: $0, visit) }
+            && open.allSatisfy { visit($0.id, $0.parts) }
     }
 
-    private static func each(of node: Node, _ take: (LogID, [[UInt8]]) -> Bool) -> Bool {
+    private static func forEachEntry(in node: Node, _ visit: (LogID, [[UInt8]]) -> Bool) -> Bool {
         var all: [[UInt8]] = []
-        let verdict = RDBPacked.listpack(node.listpack) {
+        let verdict = RDBPacked.decodeListpack(node.listpack) {
             all.append($0)
             return true
         }
         var rest = all[...]
-        func number() -> Int64? { rest.popFirst().flatMap { RDBWriter.number($0, digitsMax: 19) } }
-        func texts(_ count: Int64?, times: Int = 1) -> [[UInt8]]? {
+        func readNumber() -> Int64? {
+            rest.popFirst().flatMap { RDBWriter.parseCanonicalInteger($0, digitsMax: 19) }
+        }
+        func readTexts(_ count: Int64?, times: Int = 1) -> [[UInt8]]? {
             guard let count, count > 0, count <= rest.count / times else { return nil }
             defer { rest.removeFirst(Int(count) * times) }
             return Array(rest.prefix(Int(count) * times))
         }
-        guard verdict == .whole, number() != nil, number() != nil, let names = texts(number()),
-            number() == 0
+        guard verdict == .whole, readNumber() != nil, readNumber() != nil,
+            let names = readTexts(readNumber()),
+            readNumber() == 0
         else { return false }
         while !rest.isEmpty {
-            guard let flags = number(), let ms = number(), let sequence = number() else {
+            guard let flags = readNumber(), let ms = readNumber(), let sequence = readNumber()
+            else {
                 return false
             }
             let parts =
                 flags & hasHeadNames == 0
-                ? texts(number(), times: 2)
-                : texts(Int64(names.count)).map { zip(names, $0).flatMap { [$0, $1] } }
-            guard let parts, number() != nil else { return false }
+                ? readTexts(readNumber(), times: 2)
+                : readTexts(Int64(names.count)).map { zip(names, $0).flatMap { [$0, $1] } }
+            guard let parts, readNumber() != nil else { return false }
             let id = LogID(
                 node.base.ms &+ UInt64(bitPattern: ms),
                 node.base.sequence &+ UInt64(bitPattern: sequence))
-            guard flags & isDeleted != 0 || take(id, parts) else { return false }
+            guard flags & isDeleted != 0 || visit(id, parts) else { return false }
         }
         return true
     }
@@ -161,14 +168,16 @@ struct RDBStreamParts {
     var strings: ArraySlice<[UInt8]> = []
 
     /// The grammar guarantees that each part is there.
-    mutating func number() -> UInt64 { numbers.removeFirst() }
-    mutating func string() -> [UInt8] { strings.removeFirst() }
-    mutating func id() -> LogID { LogID(number(), number()) }
+    mutating func readNumber() -> UInt64 { numbers.removeFirst() }
+    mutating func readString() -> [UInt8] { strings.removeFirst() }
+    mutating func readID() -> LogID { LogID(readNumber(), readNumber()) }
 
-    mutating func timeMs() -> Int64 { string().reversed().reduce(0) { $0 << 8 | Int64($1) } }
+    mutating func readTimeMs() -> Int64 {
+        readString().reversed().reduce(0) { $0 << 8 | Int64($1) }
+    }
 
-    mutating func packedID() -> LogID? {
-        let bytes = string()
+    mutating func readPackedID() -> LogID? {
+        let bytes = readString()
         return bytes.count == LogID.packedCount ? LogID(packed: bytes[...]) : nil
     }
 }
@@ -179,70 +188,72 @@ extension RDBStream {
     /// Builds a stream from its parts, and checks that they agree.
     init(_ parts: consuming RDBStreamParts, version: Int, _ limits: RDBLimits) throws(Refusal) {
         self.init()
-        for _ in 0..<parts.number() {
-            guard let base = parts.packedID() else { throw .damaged }
-            nodes.append(Node(base: base, listpack: parts.string()))
+        for _ in 0..<parts.readNumber() {
+            guard let base = parts.readPackedID() else { throw .damaged }
+            nodes.append(Node(base: base, listpack: parts.readString()))
         }
-        let said = parts.number()
-        lastID = parts.id()
-        let last = try countEntries(limits)
-        guard said == count, last <= lastID else { throw .damaged }
+        let stored = parts.readNumber()
+        lastID = parts.readID()
+        let last = try validateEntriesAndFindLastID(limits)
+        guard stored == count, last <= lastID else { throw .damaged }
         entriesAdded = Int64(count)
         if version >= 2 {
-            _ = parts.id()
-            deletedIDMax = parts.id()
-            entriesAdded = max(entriesAdded, Int64(clamping: parts.number()))
+            _ = parts.readID()
+            deletedIDMax = parts.readID()
+            entriesAdded = max(entriesAdded, Int64(clamping: parts.readNumber()))
         }
-        for _ in 0..<parts.number() { groups.append(try group(&parts, version: version)) }
+        for _ in 0..<parts.readNumber() { groups.append(try readGroup(&parts, version: version)) }
         guard Set(groups.map(\.name)).count == groups.count else { throw .damaged }
         let names = groups.map(\.name) + groups.flatMap { $0.consumers.map(\.name) }
         guard names.allSatisfy({ $0.count <= ConsumerGroup.nameBytesMax }) else { throw .tooLong }
     }
 
     /// Returns the id of the last entry.
-    private mutating func countEntries(_ limits: RDBLimits) throws(Refusal) -> LogID {
+    private mutating func validateEntriesAndFindLastID(_ limits: RDBLimits) throws(Refusal) -> LogID
+    {
         var first = LogID.zero
         var last = LogID.zero
         var found = 0
-        var room = limits.streamBytesMax
-        let isWhole = each { id, parts in
+        var bytesLeft = limits.streamBytesMax
+        let isWhole = forEachEntry { id, parts in
             guard id > last else { return false }
             if found == 0 { first = id }
             last = id
             found = found + 1
             let bytes = parts.reduce(0) { $0 + $1.count + RDBLimits.elementCostBytes }
-            room = bytes > limits.valueBytesMax ? -1 : room - bytes
-            return room >= 0
+            bytesLeft = bytes > limits.valueBytesMax ? -1 : bytesLeft - bytes
+            return bytesLeft >= 0
         }
-        guard isWhole else { throw room < 0 ? .tooLong : .damaged }
+        guard isWhole else { throw bytesLeft < 0 ? .tooLong : .damaged }
         firstID = first
         count = found
         return last
     }
 
-    private func group(_ parts: inout RDBStreamParts, version: Int) throws(Refusal) -> Group {
-        var group = Group(name: parts.string(), lastID: parts.id(), entriesRead: nil)
+    private func readGroup(_ parts: inout RDBStreamParts, version: Int) throws(Refusal) -> Group {
+        var group = Group(name: parts.readString(), lastID: parts.readID(), entriesRead: nil)
         if version >= 2 {
-            group.entriesRead = Int64(exactly: parts.number())
+            group.entriesRead = Int64(exactly: parts.readNumber())
         } else {
             let counts = StreamCounts(
                 length: Int64(count), added: entriesAdded, firstID: firstID, lastID: lastID,
                 deletedIDMax: deletedIDMax)
-            group.entriesRead = counts.added(upTo: group.lastID)
+            group.entriesRead = counts.entriesAdded(upTo: group.lastID)
         }
         var unowned: [LogID: Pending] = [:]
-        for _ in 0..<parts.number() {
-            guard let id = parts.packedID() else { throw .damaged }
+        for _ in 0..<parts.readNumber() {
+            guard let id = parts.readPackedID() else { throw .damaged }
             unowned[id] = Pending(
-                id: id, deliveredMs: parts.timeMs(), deliveries: Int64(clamping: parts.number()))
+                id: id, deliveredMs: parts.readTimeMs(),
+                deliveries: Int64(clamping: parts.readNumber()))
         }
-        for _ in 0..<parts.number() {
-            let name = parts.string()
-            let seenMs = parts.timeMs()
+        for _ in 0..<parts.readNumber() {
+            let name = parts.readString()
+            let seenMs = parts.readTimeMs()
             var consumer = Consumer(
-                name: name, seenMs: seenMs, activeMs: version >= 3 ? parts.timeMs() : seenMs)
-            for _ in 0..<parts.number() {
-                guard let id = parts.packedID(), let pending = unowned.removeValue(forKey: id)
+                name: name, seenMs: seenMs, activeMs: version >= 3 ? parts.readTimeMs() : seenMs)
+            for _ in 0..<parts.readNumber() {
+                guard let id = parts.readPackedID(), let pending = unowned.removeValue(forKey: id)
                 else { throw .damaged }
                 consumer.pending.append(pending)
             }

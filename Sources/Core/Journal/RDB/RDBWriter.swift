@@ -6,11 +6,11 @@ import Safety
 ///
 /// ```swift
 /// var writer = RDBWriter(at: nowSeconds)
-/// writer.select(0, records: 2, expiring: 1)
-/// writer.string(key, bytes, expiresAtMs: nil)
-/// writer.beginList(); writer.element(bytes); …; writer.endList(key, expiresAtMs: nil)
+/// writer.selectDatabase(0, records: 2, expiring: 1)
+/// writer.writeStringEntry(key, value: bytes, expiresAtMs: nil)
+/// writer.beginList(); writer.appendElement(bytes); …; writer.endList(key, expiresAtMs: nil)
 /// file.write(writer.drain())           // as often as it suits, for instance at 64 KiB
-/// writer.end()
+/// writer.finish()
 /// file.write(writer.drain())
 /// ```
 public struct RDBWriter {
@@ -21,7 +21,7 @@ public struct RDBWriter {
     private let dialect: RDBDialect
 
     /// The earliest field expiry of the hash being written; 0 if no field expires.
-    private var earliestEndMs: Int64 = 0
+    private var earliestExpiryMs: Int64 = 0
 
     /// The list being built: its finished nodes, and the elements of its current node.
     private var nodes: [UInt8] = []
@@ -40,16 +40,16 @@ public struct RDBWriter {
             dialect == .valkey ? RDBFormat.valkeyVersions.lowerBound : RDBFormat.versionWritten)
         // Tools read these; a server only logs them. The version is the Redis release that matches
         // the format.
-        aux("redis-ver", "7.0.0")
-        aux("redis-bits", "64")
-        aux("ctime", String(seconds))
+        writeAuxField("redis-ver", "7.0.0")
+        writeAuxField("redis-bits", "64")
+        writeAuxField("ctime", String(seconds))
     }
 
     /// The number of bytes that wait to be drained.
     public var count: Int { bytes.count }
 
     /// Returns and clears the buffered output.
-    public mutating func drain() -> [UInt8] {
+    public mutating func takeOutput() -> [UInt8] {
         checksum.update(bytes, bytes.indices)
         defer { bytes.removeAll(keepingCapacity: true) }
         return bytes
@@ -57,47 +57,51 @@ public struct RDBWriter {
 
     /// Selects the database for the following keys. The counts let a server size its tables at
     /// once; they may be wrong.
-    public mutating func select(_ database: UInt64, records: Int, expiring: Int) {
+    public mutating func selectDatabase(_ database: UInt64, records: Int, expiring: Int) {
         bytes.append(RDBFormat.Opcode.select)
-        length(database)
+        writeLength(database)
         bytes.append(RDBFormat.Opcode.resize)
-        length(UInt64(records))
-        length(UInt64(expiring))
+        writeLength(UInt64(records))
+        writeLength(UInt64(expiring))
     }
 
-    public mutating func string(_ key: [UInt8], _ value: [UInt8], expiresAtMs: Int64?) {
-        expiry(expiresAtMs)
+    public mutating func writeStringEntry(_ key: [UInt8], value: [UInt8], expiresAtMs: Int64?) {
+        writeExpiry(expiresAtMs)
         bytes.append(RDBFormat.Kind.string)
-        string(key)
-        string(value)
+        writeString(key)
+        writeString(value)
     }
 
     public mutating func write(_ entry: RDBEntry) {
         switch entry.value {
-        case .string(let value): string(entry.key, value, expiresAtMs: entry.expiresAtMs)
+        case .string(let value):
+            writeStringEntry(entry.key, value: value, expiresAtMs: entry.expiresAtMs)
         case .list(let elements):
             beginList()
-            for element in elements { self.element(element) }
+            for element in elements { self.appendListElement(element) }
             endList(entry.key, expiresAtMs: entry.expiresAtMs)
         case .set(let members):
-            begin(.set, entry.key, members.count, expiresAtMs: entry.expiresAtMs)
-            for member in members { text(member) }
-        case .hash(let parts, let endsMs):
-            let earliest = endsMs.lazy.filter { $0 != 0 }.min() ?? 0
-            begin(
-                .hash, entry.key, parts.count / 2, expiresAtMs: entry.expiresAtMs,
-                earliestEndMs: earliest)
-            for place in 0..<parts.count / 2 {
-                field(
-                    parts[2 * place], parts[2 * place + 1], endMs: earliest == 0 ? 0 : endsMs[place]
+            beginCollection(
+                .set, key: entry.key, count: members.count, expiresAtMs: entry.expiresAtMs)
+            for member in members { writeMember(member) }
+        case .hash(let parts, let expiriesMs):
+            let earliest = expiriesMs.lazy.filter { $0 != 0 }.min() ?? 0
+            beginCollection(
+                .hash, key: entry.key, count: parts.count / 2, expiresAtMs: entry.expiresAtMs,
+                earliestExpiryMs: earliest)
+            for index in 0..<parts.count / 2 {
+                writeField(
+                    parts[2 * index], value: parts[2 * index + 1],
+                    expiryMs: earliest == 0 ? 0 : expiriesMs[index]
                 )
             }
-        case .stream(let whole): stream(entry.key, whole, expiresAtMs: entry.expiresAtMs)
+        case .stream(let whole): writeStream(entry.key, whole, expiresAtMs: entry.expiresAtMs)
         case .sortedSet(let members):
-            begin(.sortedSet, entry.key, members.count, expiresAtMs: entry.expiresAtMs)
+            beginCollection(
+                .sortedSet, key: entry.key, count: members.count, expiresAtMs: entry.expiresAtMs)
             for one in members {
-                text(one.member)
-                score(one.score)
+                writeMember(one.member)
+                writeScore(one.score)
             }
         }
     }
@@ -108,14 +112,14 @@ public struct RDBWriter {
 
     /// Begins a collection. Its members follow: one text each for a set, field and value for a
     /// hash, member and score for a sorted set.
-    public mutating func begin(
-        _ kind: Collection, _ key: [UInt8], _ count: Int, expiresAtMs: Int64?,
-        earliestEndMs: Int64 = 0
+    public mutating func beginCollection(
+        _ kind: Collection, key: [UInt8], count: Int, expiresAtMs: Int64?,
+        earliestExpiryMs: Int64 = 0
     ) {
-        self.earliestEndMs = earliestEndMs
-        expiry(expiresAtMs)
+        self.earliestExpiryMs = earliestExpiryMs
+        writeExpiry(expiresAtMs)
         switch kind {
-        case .hash where earliestEndMs != 0:
+        case .hash where earliestExpiryMs != 0:
             bytes.append(
                 dialect == .valkey
                     ? RDBFormat.Kind.expiringHashOfValkey : RDBFormat.Kind.expiringHash)
@@ -123,37 +127,41 @@ public struct RDBWriter {
         case .set: bytes.append(RDBFormat.Kind.set)
         case .sortedSet: bytes.append(RDBFormat.Kind.sortedSet)
         }
-        string(key)
-        if earliestEndMs != 0, dialect == .redis { word(UInt64(earliestEndMs), 8) }
-        length(UInt64(count))
+        writeString(key)
+        if earliestExpiryMs != 0, dialect == .redis {
+            writeUnsigned(UInt64(earliestExpiryMs), width: 8)
+        }
+        writeLength(UInt64(count))
     }
 
-    public mutating func field(_ name: [UInt8], _ value: [UInt8], endMs: Int64) {
-        if earliestEndMs != 0, dialect == .redis {
-            length(endMs == 0 ? 0 : UInt64(endMs - earliestEndMs) + 1)
+    public mutating func writeField(_ name: [UInt8], value: [UInt8], expiryMs: Int64) {
+        if earliestExpiryMs != 0, dialect == .redis {
+            writeLength(expiryMs == 0 ? 0 : UInt64(expiryMs - earliestExpiryMs) + 1)
         }
-        string(name)
-        string(value)
-        if earliestEndMs != 0, dialect == .valkey { word(endMs == 0 ? .max : UInt64(endMs), 8) }
+        writeString(name)
+        writeString(value)
+        if earliestExpiryMs != 0, dialect == .valkey {
+            writeUnsigned(expiryMs == 0 ? .max : UInt64(expiryMs), width: 8)
+        }
     }
 
     /// The text of a library of functions.
-    public mutating func library(_ text: [UInt8]) {
+    public mutating func writeLibrary(_ text: [UInt8]) {
         bytes.append(RDBFormat.Opcode.function2)
-        string(text)
+        writeString(text)
     }
 
-    public mutating func text(_ text: [UInt8]) { string(text) }
+    public mutating func writeMember(_ text: [UInt8]) { writeString(text) }
 
-    public mutating func score(_ score: Double) { word(score.bitPattern, 8) }
+    public mutating func writeScore(_ score: Double) { writeUnsigned(score.bitPattern, width: 8) }
 
     /// The end of the file, with its checksum.
-    public mutating func end() {
+    public mutating func finish() {
         bytes.append(RDBFormat.Opcode.end)
         // The checksum must cover exactly the bytes before it, including those not drained yet.
         checksum.update(bytes, bytes.indices)
         let sum = checksum.value
-        word(sum, 8)
+        writeUnsigned(sum, width: 8)
     }
 
     // MARK: Lists
@@ -166,108 +174,108 @@ public struct RDBWriter {
         listpack = RDBListpack()
     }
 
-    public mutating func element(_ element: [UInt8]) {
+    public mutating func appendListElement(_ element: [UInt8]) {
         if element.count > Self.nodeBytesMax {
-            endNode()
-            Self.length(RDBFormat.Container.plain, &nodes)
-            Self.string(element, compresses: compresses, into: &nodes)
+            flushListNode()
+            Self.writeLength(RDBFormat.Container.plain, into: &nodes)
+            Self.writeString(element, compresses: compresses, into: &nodes)
             nodeCount += 1
             return
         }
         if listpack.bytes.count + element.count > Self.nodeBytesMax
             || listpack.count == RDBListpack.countMax
         {
-            endNode()
+            flushListNode()
         }
         listpack.add(element)
     }
 
     /// A list without elements is not written: no server would accept it.
     public mutating func endList(_ key: [UInt8], expiresAtMs: Int64?) {
-        endNode()
+        flushListNode()
         guard nodeCount > 0 else { return }
-        expiry(expiresAtMs)
+        writeExpiry(expiresAtMs)
         bytes.append(RDBFormat.Kind.list)
-        string(key)
-        length(nodeCount)
+        writeString(key)
+        writeLength(nodeCount)
         bytes.append(contentsOf: nodes)
     }
 
-    private mutating func endNode() {
+    private mutating func flushListNode() {
         guard listpack.count > 0 else { return }
-        Self.length(RDBFormat.Container.packed, &nodes)
-        Self.string(listpack.end(), compresses: compresses, into: &nodes)
+        Self.writeLength(RDBFormat.Container.packed, into: &nodes)
+        Self.writeString(listpack.finish(), compresses: compresses, into: &nodes)
         nodeCount += 1
     }
 
     // MARK: Streams
 
-    private mutating func stream(_ key: [UInt8], _ whole: RDBStream, expiresAtMs: Int64?) {
+    private mutating func writeStream(_ key: [UInt8], _ whole: RDBStream, expiresAtMs: Int64?) {
         var stream = whole
         stream.closeNode()
-        expiry(expiresAtMs)
+        writeExpiry(expiresAtMs)
         bytes.append(RDBFormat.Kind.stream)
-        string(key)
-        length(UInt64(stream.nodes.count))
+        writeString(key)
+        writeLength(UInt64(stream.nodes.count))
         for node in stream.nodes {
-            string(node.base.packed)
-            string(node.listpack)
+            writeString(node.base.packed)
+            writeString(node.listpack)
         }
-        length(UInt64(stream.count))
-        for one in [stream.lastID, stream.firstID, stream.deletedIDMax] { id(one) }
-        length(UInt64(stream.entriesAdded))
-        length(UInt64(stream.groups.count))
-        for one in stream.groups { group(one) }
+        writeLength(UInt64(stream.count))
+        for one in [stream.lastID, stream.firstID, stream.deletedIDMax] { writeID(one) }
+        writeLength(UInt64(stream.entriesAdded))
+        writeLength(UInt64(stream.groups.count))
+        for one in stream.groups { writeGroup(one) }
     }
 
-    private mutating func group(_ group: RDBStream.Group) {
-        string(group.name)
-        id(group.lastID)
-        length(UInt64(bitPattern: group.entriesRead ?? -1))
+    private mutating func writeGroup(_ group: RDBStream.Group) {
+        writeString(group.name)
+        writeID(group.lastID)
+        writeLength(UInt64(bitPattern: group.entriesRead ?? -1))
         let pending = group.consumers.flatMap(\.pending).sorted { $0.id < $1.id }
-        length(UInt64(pending.count))
+        writeLength(UInt64(pending.count))
         for one in pending {
             bytes += one.id.packed
-            word(UInt64(bitPattern: one.deliveredMs), 8)
-            length(UInt64(clamping: one.deliveries))
+            writeUnsigned(UInt64(bitPattern: one.deliveredMs), width: 8)
+            writeLength(UInt64(clamping: one.deliveries))
         }
-        length(UInt64(group.consumers.count))
+        writeLength(UInt64(group.consumers.count))
         for consumer in group.consumers {
-            string(consumer.name)
-            word(UInt64(bitPattern: consumer.seenMs), 8)
-            length(UInt64(consumer.pending.count))
+            writeString(consumer.name)
+            writeUnsigned(UInt64(bitPattern: consumer.seenMs), width: 8)
+            writeLength(UInt64(consumer.pending.count))
             for one in consumer.pending { bytes += one.id.packed }
         }
     }
 
-    private mutating func id(_ id: LogID) {
-        length(id.ms)
-        length(id.sequence)
+    private mutating func writeID(_ id: LogID) {
+        writeLength(id.ms)
+        writeLength(id.sequence)
     }
 
     // MARK: Pieces
 
-    private mutating func aux(_ name: String, _ value: String) {
+    private mutating func writeAuxField(_ name: String, _ value: String) {
         bytes.append(RDBFormat.Opcode.aux)
-        string(Array(name.utf8))
-        string(Array(value.utf8))
+        writeString(Array(name.utf8))
+        writeString(Array(value.utf8))
     }
 
-    private mutating func expiry(_ expiresAtMs: Int64?) {
+    private mutating func writeExpiry(_ expiresAtMs: Int64?) {
         guard let expiresAtMs else { return }
         bytes.append(RDBFormat.Opcode.expiresAtMs)
-        word(UInt64(bitPattern: expiresAtMs), 8)
+        writeUnsigned(UInt64(bitPattern: expiresAtMs), width: 8)
     }
 
-    private mutating func word(_ value: UInt64, _ width: Int) {
-        for place in 0..<width {
-            bytes.append(UInt8(truncatingIfNeeded: value >> UInt64(8 * place)))
+    private mutating func writeUnsigned(_ value: UInt64, width: Int) {
+        for index in 0..<width {
+            bytes.append(UInt8(truncatingIfNeeded: value >> UInt64(8 * index)))
         }
     }
 
-    private mutating func length(_ value: UInt64) { Self.length(value, &bytes) }
+    private mutating func writeLength(_ value: UInt64) { Self.writeLength(value, into: &bytes) }
 
-    private static func length(_ value: UInt64, _ out: inout [UInt8]) {
+    private static func writeLength(_ value: UInt64, into out: inout [UInt8]) {
         let width: Int
         switch value {
         case ..<64:
@@ -280,41 +288,43 @@ public struct RDBWriter {
         case ..<(1 << 32): (width, _) = (4, out.append(0x80))
         default: (width, _) = (8, out.append(0x81))
         }
-        for place in (0..<width).reversed() {
-            out.append(UInt8(truncatingIfNeeded: value >> UInt64(8 * place)))
+        for index in (0..<width).reversed() {
+            out.append(UInt8(truncatingIfNeeded: value >> UInt64(8 * index)))
         }
     }
 
-    private mutating func string(_ text: [UInt8]) {
-        Self.string(text, compresses: compresses, into: &bytes)
+    private mutating func writeString(_ text: [UInt8]) {
+        Self.writeString(text, compresses: compresses, into: &bytes)
     }
 
     /// Static: a method would hold a copy of the writer, and every append would copy the whole
     /// buffer.
-    private static func string(_ text: [UInt8], compresses: Bool, into out: inout [UInt8]) {
-        if let number = number(text, digitsMax: 10), let small = Int32(exactly: number) {
+    private static func writeString(_ text: [UInt8], compresses: Bool, into out: inout [UInt8]) {
+        if let number = parseCanonicalInteger(text, digitsMax: 10),
+            let small = Int32(exactly: number)
+        {
             let width: Int
             switch small {
             case -(1 << 7)..<1 << 7: (width, _) = (1, out.append(0xC0))
             case -(1 << 15)..<1 << 15: (width, _) = (2, out.append(0xC1))
             default: (width, _) = (4, out.append(0xC2))
             }
-            for place in 0..<width { out.append(UInt8(truncatingIfNeeded: small >> (8 * place))) }
+            for index in 0..<width { out.append(UInt8(truncatingIfNeeded: small >> (8 * index))) }
             return
         }
-        if compresses, let packed = LZF.pack(text) {
+        if compresses, let packed = LZF.compress(text) {
             out.append(0xC3)
-            length(UInt64(packed.count), &out)
-            length(UInt64(text.count), &out)
+            writeLength(UInt64(packed.count), into: &out)
+            writeLength(UInt64(text.count), into: &out)
             out.append(contentsOf: packed)
             return
         }
-        length(UInt64(text.count), &out)
+        writeLength(UInt64(text.count), into: &out)
         out.append(contentsOf: text)
     }
 
     /// Parses a text as an integer, if formatting that integer gives exactly the same text.
-    static func number(_ text: [UInt8], digitsMax: Int) -> Int64? {
+    static func parseCanonicalInteger(_ text: [UInt8], digitsMax: Int) -> Int64? {
         let isNegative = text.first == 0x2D
         let digits = text.dropFirst(isNegative ? 1 : 0)
         guard let first = digits.first, digits.count <= digitsMax else { return nil }

@@ -6,54 +6,56 @@ import Safety
 /// the removal is not journaled, and the record keeps its stamp. Its version grows by one for each
 /// field, however many steps the removal takes.
 extension Keyspace {
-    public var hasExpiringFields: Bool { mutating get { nextFieldEndMs != .max } }
+    public var hasExpiringFields: Bool { mutating get { nextFieldExpiryMs != .max } }
 
     /// The hash record whose key hashes to `keyHash`, if it is visible and has an expiring field.
-    public mutating func expiringHash(_ keyHash: UInt64, at now: Int64) -> Record? {
+    public mutating func hashWithExpiringFields(_ keyHash: UInt64, at now: Int64) -> Record? {
         let ref = findExpiringHash(keyHash)
         return unsafe ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
     }
 
     /// The hash of a key that may have expired fields. The same hash is returned until
-    /// `scheduleFields` is called for it.
-    public mutating func nextDueFields(at now: Int64) -> UInt64? {
-        nextFieldEndMs <= now ? unsafe fieldSchedule.pointee.first?.hash : nil
+    /// `scheduleFieldExpiry` is called for it.
+    public mutating func nextKeyHashWithExpiredFields(at now: Int64) -> UInt64? {
+        nextFieldExpiryMs <= now ? unsafe fieldSchedule.pointee.first?.hash : nil
     }
 
     /// Schedules a key for its earliest field, but not before `notBeforeMs`.
-    public mutating func scheduleFields(_ keyHash: UInt64, notBeforeMs: Int64, at now: Int64) {
+    public mutating func scheduleFieldExpiry(_ keyHash: UInt64, notBeforeMs: Int64, at now: Int64) {
         let fieldSchedule = unsafe fieldSchedule
-        if let record = unsafe expiringHash(keyHash, at: now) {
-            let dueMs = max(notBeforeMs, unsafe Members(record.value).earliestEndMs)
+        if let record = unsafe hashWithExpiringFields(keyHash, at: now) {
+            let dueMs = max(notBeforeMs, unsafe Members(record.value).earliestExpiryMs)
             unsafe fieldSchedule.pointee.set(keyHash, dueMs: dueMs)
         } else {
             unsafe fieldSchedule.pointee.remove(keyHash)
         }
-        measureSchedule()
+        updateScheduleSummary()
     }
 
     /// Removes fields that the caller has found expired; `removals` names each of them once. The key's
     /// bytes must not lie in the arena. False: there was no memory for the smaller hash.
     public mutating func expireFields(
-        _ key: Key, _ removals: borrowing MemberEdits, at now: Int64
+        of key: Key, removals: borrowing MemberEdits, at now: Int64
     ) -> Bool {
-        begin(expecting: 0)
-        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        beginWrite(expecting: 0)
+        let ref = unsafe index.find(key.hash, table: key.table, key: key.bytes)
         unsafe invariant(
             ref != 0 && !records[ref].isTombstone, "fields expire in a hash that is missing")
         var head = unsafe records[ref].head
         head.version = min(head.version + UInt64(removals.count), Record.versionMax)
-        let made = unsafe change(removals.bytes.bytes, head, key, over: ref, records[ref])
-        guard made.ref != 0 else { return false }
-        if made.isEmpty {
-            let tombstone = unsafe bury(
-                made.ref, key.hash, version: head.version, stamp: head.stamp, at: now)
-            unsafe note(
+        let result = unsafe writeEdits(
+            removals.bytes.bytes, head: head, key: key, over: ref, live: records[ref])
+        guard result.ref != 0 else { return false }
+        if result.isEmpty {
+            let tombstone = unsafe replaceWithTombstone(
+                result.ref, hash: key.hash, version: head.version, stamp: head.stamp, at: now)
+            unsafe recordChange(
                 .expired, tombstone, version: head.version, stamp: head.stamp, journaled: false)
             return true
         }
-        unsafe note(
-            .updated, records[made.ref], version: head.version, stamp: head.stamp, journaled: false)
+        unsafe recordChange(
+            .updated, records[result.ref], version: head.version, stamp: head.stamp,
+            journaled: false)
         var splice = ListSplice.none
         unsafe splice.inserted = removals.bytes
         spliced = SplicedChange(position: 0, base: head.stamp, splice: splice)
@@ -62,9 +64,9 @@ extension Keyspace {
 
     /// Called after every write of a hash.
     @unsafe @inline(never)
-    mutating func scheduleEarliestField(of ref: Ref, _ keyHash: UInt64) {
+    mutating func scheduleEarliestField(of ref: Ref, keyHash: UInt64) {
         let fieldSchedule = unsafe fieldSchedule
-        let dueMs = unsafe Members(records[ref].value).earliestEndMs
+        let dueMs = unsafe Members(records[ref].value).earliestExpiryMs
         guard dueMs != 0 else { return }
         if let known = unsafe fieldSchedule.pointee.dueMs(of: keyHash) {
             if known <= dueMs { return }
@@ -79,16 +81,16 @@ extension Keyspace {
             }
         }
         unsafe fieldSchedule.pointee.set(keyHash, dueMs: dueMs)
-        measureSchedule()
+        updateScheduleSummary()
     }
 
     private mutating func findExpiringHash(_ keyHash: UInt64) -> Ref {
         unsafe index.find(hash: keyHash) { unsafe $0.hasExpiringFields }
     }
 
-    private mutating func measureSchedule() {
-        nextFieldEndMs = unsafe fieldSchedule.pointee.first?.dueMs ?? .max
-        nextTaskMs = min(nextFieldEndMs, sweepDueMs)
+    private mutating func updateScheduleSummary() {
+        nextFieldExpiryMs = unsafe fieldSchedule.pointee.first?.dueMs ?? .max
+        nextTaskMs = min(nextFieldExpiryMs, sweepDueMs)
         scheduleBytes = unsafe fieldSchedule.pointee.count * FieldSchedule.entryBytes
     }
 }
@@ -96,6 +98,6 @@ extension Keyspace {
 extension Record {
     /// Each node expires fields by its own clock, so equal stamps do not imply equal fields.
     public var hasExpiringFields: Bool {
-        unsafe !isTombstone && kind == .hash && Members(value).earliestEndMs != 0
+        unsafe !isTombstone && kind == .hash && Members(value).earliestExpiryMs != 0
     }
 }

@@ -7,14 +7,16 @@ extension Keyspace {
     /// caller has checked that the key holds no other kind of value.
     ///
     /// The reply is `found`, and nothing is written, if a paged sorted set has all the scores already.
-    @unsafe mutating func edit(_ command: borrowing Command, at now: Int64) -> Reply {
+    @unsafe mutating func editMembers(_ command: borrowing Command, at now: Int64) -> Reply {
         let keyCount = unsafe command.key.bytes.count
         guard keyCount > 0, keyCount <= Key.bytesMax else { return unsafe Reply(.tooLarge) }
         let before = unsafe get(command.key, at: now)?.valueCount ?? 0
-        unsafe begin(expecting: roomForEdits(command.splice.inserted.count, before: before))
-        let ref = unsafe liveOrTombstone(command.key, at: now)
+        unsafe beginWrite(
+            expecting: expectedBytes(forEdits: command.splice.inserted.count, oldValueBytes: before)
+        )
+        let ref = unsafe findLiveOrTombstone(command.key, at: now)
         let live = unsafe ref == 0 || records[ref].isTombstone ? nil : records[ref]
-        if let refusal = unsafe refusal(command, live) { return refusal }
+        if let refusal = unsafe refusal(for: command, live: live) { return refusal }
         var head = Record.Head()
         head.kind = unsafe command.value.kind
         head.version = unsafe ref == 0 ? 1 : min(records[ref].version + 1, Record.versionMax)
@@ -25,65 +27,71 @@ extension Keyspace {
         head.stamp = clock.next(at: now)
         head.created = unsafe live?.created ?? head.stamp
         let base = unsafe live?.stamp
-        let made = unsafe change(
-            command.splice.inserted.bytes, head, command.key, over: ref, live,
+        let result = unsafe writeEdits(
+            command.splice.inserted.bytes, head: head, key: command.key, over: ref, live: live,
             skipsUnchanged: head.kind == .sortedSet)
-        if made.isUnchanged { return unsafe Reply(.found, records[made.ref]) }
-        guard made.ref != 0 else { return unsafe Reply(made.isEmpty ? .missing : .outOfMemory) }
-        if made.isEmpty {
-            let tombstone = unsafe bury(
-                made.ref, command.key.hash, version: head.version, stamp: head.stamp, at: now)
-            let position = unsafe note(
+        if result.isUnchanged { return unsafe Reply(.found, records[result.ref]) }
+        guard result.ref != 0 else { return unsafe Reply(result.isEmpty ? .missing : .outOfMemory) }
+        if result.isEmpty {
+            let tombstone = unsafe replaceWithTombstone(
+                result.ref, hash: command.key.hash, version: head.version, stamp: head.stamp,
+                at: now)
+            let position = unsafe recordChange(
                 .deleted, tombstone, version: head.version, stamp: head.stamp)
             return unsafe Reply(.deleted, tombstone, position: position)
         }
-        if head.kind == .hash { unsafe scheduleEarliestField(of: made.ref, command.key.hash) }
-        let record = unsafe records[made.ref]
-        let position = unsafe note(.updated, record, version: head.version, stamp: head.stamp)
+        if head.kind == .hash {
+            unsafe scheduleEarliestField(of: result.ref, keyHash: command.key.hash)
+        }
+        let record = unsafe records[result.ref]
+        let position = unsafe recordChange(
+            .updated, record, version: head.version, stamp: head.stamp)
         if let base {
             var splice = ListSplice.none
             unsafe splice.inserted = UnsafeRawBufferPointer(
-                rebasing: command.splice.inserted[..<made.edited])
+                rebasing: command.splice.inserted[..<result.edited])
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
-        let isWhole = unsafe made.edited == command.splice.inserted.count
+        let isWhole = unsafe result.edited == command.splice.inserted.count
         guard isWhole else { return unsafe Reply(.outOfMemory, record, position: position) }
         return unsafe Reply(base == nil ? .created : .updated, record, position: position)
     }
 
     /// How many bytes cleaning should free before an edit. A small collection is rewritten whole.
-    func roomForEdits(_ bytes: Int, before: Int) -> Int {
+    func expectedBytes(forEdits bytes: Int, oldValueBytes before: Int) -> Int {
         Record.fixedBytes + 32 + Key.bytesMax + 2 * bytes
             + (before > MemberBuffer.flatBytesMax ? 0 : before)
     }
 
     /// Applies replicated or replayed edits to the collection that they were originally made on.
     mutating func applyEdits(
-        _ incoming: borrowing Incoming, _ edits: RawSpan, over ref: Ref, isJournaled: Bool
-    ) -> Applied {
+        _ incoming: borrowing IncomingRecord, edits: RawSpan, over ref: Ref, isJournaled: Bool
+    ) -> ApplyResult {
         let live = unsafe records[ref]
         var head = unsafe live.head
         head.stamp = unsafe incoming.stamp
         head.version = unsafe min(incoming.version, Record.versionMax)
         guard edits.count > 0 else {
             // The change affects only the expiry, which is already updated.
-            unsafe live.renew(head.stamp, head.version, recency)
-            unsafe note(
+            unsafe live.update(stamp: head.stamp, version: head.version, recency: recency)
+            unsafe recordChange(
                 .updated, live, version: head.version, stamp: head.stamp, journaled: isJournaled)
-            return .taken
+            return .applied
         }
-        let made = unsafe change(edits, head, incoming.key, over: ref, live)
-        guard made.ref != 0, made.edited == edits.count else { return .outOfMemory }
-        guard !made.isEmpty else { return .changed }
-        if head.kind == .hash { unsafe scheduleEarliestField(of: made.ref, incoming.key.hash) }
-        unsafe note(
-            .updated, records[made.ref], version: head.version, stamp: head.stamp,
+        let result = unsafe writeEdits(edits, head: head, key: incoming.key, over: ref, live: live)
+        guard result.ref != 0, result.edited == edits.count else { return .outOfMemory }
+        guard !result.isEmpty else { return .baseMismatch }
+        if head.kind == .hash {
+            unsafe scheduleEarliestField(of: result.ref, keyHash: incoming.key.hash)
+        }
+        unsafe recordChange(
+            .updated, records[result.ref], version: head.version, stamp: head.stamp,
             journaled: isJournaled)
-        return .taken
+        return .applied
     }
 
     /// The result of editing a collection.
-    struct Made {
+    struct EditResult {
         /// The edited record; 0 if memory was short or nothing changed.
         var ref: Ref
         /// The collection has no members left. The record still holds its old contents, or part of
@@ -95,16 +103,19 @@ extension Keyspace {
         var isUnchanged = false
     }
 
-    mutating func change(
-        _ edits: RawSpan, _ head: Record.Head, _ key: Key, over ref: Ref,
-        _ live: Record?, skipsUnchanged: Bool = false
-    ) -> Made {
+    mutating func writeEdits(
+        _ edits: RawSpan, head: Record.Head, key: Key, over ref: Ref,
+        live: Record?, skipsUnchanged: Bool = false
+    ) -> EditResult {
         let old = unsafe live.map { unsafe Members($0.value) } ?? Members(none: head.kind)
         invariant(old.kind == head.kind, "a change of another kind of collection than there is")
-        if old.isPaged { return unsafe changePages(edits, head, key, ref, skipsUnchanged) }
-        unsafe members.begin(with: old.reader, seed: memberSeed(key))
-        var place = 0
-        while let edit = MemberEdits.edit(edits, head.kind, at: &place) {
+        if old.isPaged {
+            return unsafe writePagedEdits(
+                edits, head: head, key: key, over: ref, skipsUnchanged: skipsUnchanged)
+        }
+        unsafe members.reset(copying: old.reader, seed: memberSeed(for: key))
+        var offset = 0
+        while let edit = MemberEdits.decodeEdit(edits, kind: head.kind, at: &offset) {
             if edit.isRemoval {
                 members.remove(edit.member.name)
             } else {
@@ -112,64 +123,69 @@ extension Keyspace {
             }
         }
         if members.count == 0 {
-            return unsafe Made(ref: live == nil ? 0 : ref, isEmpty: true, edited: place)
+            return unsafe EditResult(ref: live == nil ? 0 : ref, isEmpty: true, edited: offset)
         }
-        guard unsafe members.value.count <= writtenBytesMax else { return Made(ref: 0, edited: 0) }
-        let new = unsafe store(head, key.hash, key.bytes, members.value, over: ref)
-        return Made(ref: new, edited: place)
+        guard unsafe members.value.count <= writtenBytesMax else {
+            return EditResult(ref: 0, edited: 0)
+        }
+        let new = unsafe store(
+            head, hash: key.hash, key: key.bytes, value: members.value, over: ref)
+        return EditResult(ref: new, edited: offset)
     }
 
     // MARK: Editing large collections in place
 
-    private mutating func changePages(
-        _ edits: RawSpan, _ head: Record.Head, _ key: Key, _ first: Ref, _ skipsUnchanged: Bool
-    ) -> Made {
+    private mutating func writePagedEdits(
+        _ edits: RawSpan, head: Record.Head, key: Key, over first: Ref, skipsUnchanged: Bool
+    ) -> EditResult {
         var ref = first
         // Members can be removed at the memory limit, too. An edit that needs more pages requests
         // them itself.
         let removes = edits.first == UInt8(MemberEdits.remove)
-        guard unsafe removes || makeRoom(edits.count, in: head.table, sparing: ref)
-        else { return Made(ref: 0, edited: 0) }
-        var place = 0
+        guard unsafe removes || evictToFit(edits.count, in: head.table, sparing: ref)
+        else { return EditResult(ref: 0, edited: 0) }
+        var offset = 0
         var edited = 0
         var isUnchanged = skipsUnchanged && edits.count > 0
-        while let edit = MemberEdits.edit(edits, head.kind, at: &place) {
-            var outcome = unsafe paged(ref).carryOut(edit)
+        while let edit = MemberEdits.decodeEdit(edits, kind: head.kind, at: &offset) {
+            var outcome = unsafe pagedMembers(at: ref).apply(edit)
             while case .needs(let pages) = outcome {
-                let wider = unsafe widen(ref, by: pages, key)
+                let grown = unsafe growCollection(ref, byPages: pages, key: key)
                 // The edits applied so far are kept.
-                guard wider != 0 else { return unsafe finish(ref, head, key, edited) }
-                ref = wider
-                outcome = unsafe paged(ref).carryOut(edit)
+                guard grown != 0 else {
+                    return unsafe finishEdits(ref, head: head, key: key, editedBytes: edited)
+                }
+                ref = grown
+                outcome = unsafe pagedMembers(at: ref).apply(edit)
             }
             if edit.isRemoval || outcome != .done(0, isChanged: false) { isUnchanged = false }
-            edited = place
+            edited = offset
         }
-        if isUnchanged { return Made(ref: ref, edited: edited, isUnchanged: true) }
-        return unsafe finish(ref, head, key, edited)
+        if isUnchanged { return EditResult(ref: ref, edited: edited, isUnchanged: true) }
+        return unsafe finishEdits(ref, head: head, key: key, editedBytes: edited)
     }
 
     /// A secret that stays the same for one key. So a scan's cursor stays valid when the collection
     /// loses its pages and gets new ones.
-    private func memberSeed(_ key: Key) -> UInt64 {
-        unsafe withUnsafeBytes(of: key.hash) { unsafe hashing.hash(0, $0.bytes) }
+    private func memberSeed(for key: Key) -> UInt64 {
+        unsafe withUnsafeBytes(of: key.hash) { unsafe hasher.hash(0, $0.bytes) }
     }
 
     /// Valid until the record moves.
     @unsafe @_lifetime(immortal)
-    private func paged(_ ref: Ref) -> PagedMembers {
+    private func pagedMembers(at ref: Ref) -> PagedMembers {
         let value = unsafe records[ref].value
-        let ground = unsafe Ground(.init(mutating: value.baseAddress), count: value.count)
-        return PagedMembers(ground, valueBytes: ground.count)
+        let view = unsafe ByteView(.init(mutating: value.baseAddress), count: value.count)
+        return PagedMembers(view, valueBytes: view.count)
     }
 
     /// Adds `pages` pages or more, up to the size limit. The record may move. Returns 0 if it
     /// cannot grow.
-    private mutating func widen(_ ref: Ref, by pages: Int, _ key: Key) -> Ref {
+    private mutating func growCollection(_ ref: Ref, byPages pages: Int, key: Key) -> Ref {
         let record = unsafe records[ref]
         let isLarge = unsafe arena.isLarge(ref)
         // A large block usually grows in place, and then only its used part costs memory.
-        let share = unsafe paged(ref).pages.capacity / (isLarge ? 16 : 4)
+        let share = unsafe pagedMembers(at: ref).pages.capacity / (isLarge ? 16 : 4)
         // Every replica must be able to reach the same size limit, whatever its earlier growth
         // steps.
         let pagesLeft = unsafe (writtenBytesMax - record.valueCount) / MemberPages.pageBytes
@@ -178,48 +194,54 @@ extension Keyspace {
             unsafe record.valueCount + min(max(pages, share), pagesLeft) * MemberPages.pageBytes
         let head = unsafe record.head
         let old = unsafe record.blockBytes
-        let new = unsafe head.blockBytes(key.bytes.count, bytes)
-        guard unsafe makeRoom(new - old, in: head.table, sparing: ref) else { return 0 }
+        let new = unsafe head.blockBytes(keyBytes: key.bytes.count, valueBytes: bytes)
+        guard unsafe evictToFit(new - old, in: head.table, sparing: ref) else { return 0 }
         if unsafe arena.extend(ref, from: old, to: new, limit: isLarge ? writeLimit : Int.max) {
-            unsafe settings.quota?.replace(record, owner: record.owner, valueBytes: bytes)
-            unsafe record.write(0, UInt32(truncatingIfNeeded: bytes))
+            unsafe settings.quota?.chargeReplacement(
+                of: record, owner: record.owner, valueBytes: bytes)
+            unsafe record.write(at: 0, UInt32(truncatingIfNeeded: bytes))
             return ref
         }
-        if isLarge { return unsafe moveLarge(ref, key.hash, valueBytes: bytes) }
-        return unsafe storeFilled(head, key.hash, key.bytes, valueBytes: bytes, over: ref) {
-            let used = unsafe record.written
-            unsafe Ground($0, count: bytes).put(0, used.bytes)
+        if isLarge { return unsafe moveLargeRecord(ref, hash: key.hash, valueBytes: bytes) }
+        return unsafe storeUsingFill(
+            head, hash: key.hash, key: key.bytes, valueBytes: bytes, over: ref
+        ) {
+            let used = unsafe record.usedValue
+            unsafe ByteView($0, count: bytes).write(at: 0, used.bytes)
         }
     }
 
     /// Updates the record's header after the edits, and frees the space that it no longer needs.
-    private mutating func finish(
-        _ ref: Ref, _ head: Record.Head, _ key: Key, _ edited: Int
-    ) -> Made {
-        let paged = unsafe paged(ref)
-        if edited == 0 { return Made(ref: 0, edited: 0) }
-        if paged.count == 0 { return Made(ref: ref, isEmpty: true, edited: edited) }
-        age(edited + Record.fixedBytes)
-        unsafe records[ref].renew(head.stamp, head.version, recency)
+    private mutating func finishEdits(
+        _ ref: Ref, head: Record.Head, key: Key, editedBytes edited: Int
+    ) -> EditResult {
+        let paged = unsafe pagedMembers(at: ref)
+        if edited == 0 { return EditResult(ref: 0, edited: 0) }
+        if paged.count == 0 { return EditResult(ref: ref, isEmpty: true, edited: edited) }
+        advanceRecency(writtenBytes: edited + Record.fixedBytes)
+        unsafe records[ref].update(stamp: head.stamp, version: head.version, recency: recency)
         let left = unsafe Members(records[ref].value)
         var new: Ref = 0
         if left.count <= MemberBuffer.flatCountMax / 2, left.bytes <= MemberBuffer.flatBytesMax / 4
         {
-            unsafe members.flatten(left.reader, seed: memberSeed(key))
-            new = unsafe store(head, key.hash, key.bytes, members.value, over: ref)
+            unsafe members.convertToFlat(left.reader, seed: memberSeed(for: key))
+            new = unsafe store(
+                head, hash: key.hash, key: key.bytes, value: members.value, over: ref)
         } else if paged.isSparse {
             let pages = paged.pages.used - paged.pages.free
-            let bytes = MemberPages.valueBytes(pages + pages / 8)
-            new = unsafe storeFilled(head, key.hash, key.bytes, valueBytes: bytes, over: ref) {
-                unsafe paged.copy(to: Ground($0, count: bytes), valueBytes: bytes)
+            let bytes = MemberPages.valueBytes(pages: pages + pages / 8)
+            new = unsafe storeUsingFill(
+                head, hash: key.hash, key: key.bytes, valueBytes: bytes, over: ref
+            ) {
+                unsafe paged.copy(to: ByteView($0, count: bytes), valueBytes: bytes)
             }
         }
-        return Made(ref: new == 0 ? ref : new, edited: edited)
+        return EditResult(ref: new == 0 ? ref : new, edited: edited)
     }
 }
 
 extension PagedMembers {
-    fileprivate func carryOut(_ edit: MemberEdits.Edit) -> Outcome {
+    fileprivate func apply(_ edit: MemberEdits.Edit) -> Outcome {
         edit.isRemoval ? remove(edit.member.name) : put(edit.bytes)
     }
 }

@@ -11,24 +11,26 @@ public struct MemberEdits: ~Escapable {
     static let put = 1
     static let remove = 2
 
-    private let room: Ground
+    private let buffer: ByteView
     public private(set) var count = 0
     public private(set) var bytesCount = 0
 
-    /// The caller keeps `room` in place while the edits are used.
+    /// The caller keeps `buffer` in place while the edits are used.
     @_lifetime(immortal)
-    public init(in room: UnsafeMutableRawBufferPointer) {
-        self.room = unsafe Ground(room.baseAddress, count: room.count)
+    public init(in buffer: UnsafeMutableRawBufferPointer) {
+        self.buffer = unsafe ByteView(buffer.baseAddress, count: buffer.count)
     }
 
     /// The maximum encoded size of one edit.
     public static func bytesMax(name: Int, value: Int = 0) -> Int { name + value + 20 }
 
-    public var bytes: UnsafeRawBufferPointer { unsafe room.bytes(0, bytesCount).unsafeBuffer }
+    public var bytes: UnsafeRawBufferPointer {
+        unsafe buffer.bytes(at: 0, count: bytesCount).unsafeBuffer
+    }
 
     @_lifetime(self: copy self)
-    private mutating func begin(_ edit: Int) {
-        room.put8(bytesCount, edit)
+    private mutating func beginEdit(_ opcode: Int) {
+        buffer.put8(bytesCount, opcode)
         bytesCount += 1
         count += 1
     }
@@ -36,29 +38,29 @@ public struct MemberEdits: ~Escapable {
     /// Adds a member to a set.
     @_lifetime(self: copy self)
     public mutating func put(_ name: RawSpan) {
-        begin(MemberEdits.put)
-        bytesCount = MemberForm.write(name, room, at: bytesCount)
+        beginEdit(MemberEdits.put)
+        bytesCount = MemberEncoding.write(name, into: buffer, at: bytesCount)
     }
 
     /// Sets the value and the expiry time of a hash field.
     @_lifetime(self: copy self)
-    public mutating func put(_ name: RawSpan, _ value: RawSpan, endMs: Int64 = 0) {
+    public mutating func put(_ name: RawSpan, value: RawSpan, expiresAtMs: Int64 = 0) {
         put(name)
-        bytesCount = MemberForm.write(endMs: endMs, room, at: bytesCount)
-        bytesCount = MemberForm.write(value, room, at: bytesCount)
+        bytesCount = MemberEncoding.write(expiresAtMs: expiresAtMs, into: buffer, at: bytesCount)
+        bytesCount = MemberEncoding.write(value, into: buffer, at: bytesCount)
     }
 
     /// Sets the score of a sorted set member.
     @_lifetime(self: copy self)
-    public mutating func put(_ name: RawSpan, _ score: Double) {
+    public mutating func put(_ name: RawSpan, score: Double) {
         put(name)
-        bytesCount = MemberForm.write(score, room, at: bytesCount)
+        bytesCount = MemberEncoding.write(score, into: buffer, at: bytesCount)
     }
 
     @_lifetime(self: copy self)
     public mutating func remove(_ name: RawSpan) {
-        begin(MemberEdits.remove)
-        bytesCount = MemberForm.write(name, room, at: bytesCount)
+        beginEdit(MemberEdits.remove)
+        bytesCount = MemberEncoding.write(name, into: buffer, at: bytesCount)
     }
 
     // MARK: Reading
@@ -78,19 +80,21 @@ public struct MemberEdits: ~Escapable {
         }
     }
 
-    /// Decodes the edit at `place` and advances `place`. Returns nil at the end or for invalid
+    /// Decodes the edit at `offset` and advances `offset`. Returns nil at the end or for invalid
     /// bytes.
     @inline(__always) @_lifetime(copy edits)
-    public static func edit(_ edits: RawSpan, _ kind: ValueKind, at place: inout Int) -> Edit? {
-        guard place < edits.count else { return nil }
-        let ground = unsafe Ground(reading: edits)
-        let isRemoval = ground.u8(place) == remove
-        let form = MemberForm(ground: ground, kind: isRemoval ? .set : kind)
-        let at = place + 1
-        let end = form.end(at)
+    public static func decodeEdit(_ edits: RawSpan, kind: ValueKind, at offset: inout Int) -> Edit?
+    {
+        guard offset < edits.count else { return nil }
+        let view = unsafe ByteView(reading: edits)
+        let isRemoval = view.u8(offset) == remove
+        let encoding = MemberEncoding(view: view, kind: isRemoval ? .set : kind)
+        let at = offset + 1
+        let end = encoding.memberEnd(at: at)
         invariant(end <= edits.count, "changes of a collection end amid one")
-        place = end
+        offset = end
         return Edit(
-            isRemoval: isRemoval, member: form.member(at), bytes: ground.bytes(at, end - at))
+            isRemoval: isRemoval, member: encoding.member(at: at),
+            bytes: view.bytes(at: at, count: end - at))
     }
 }

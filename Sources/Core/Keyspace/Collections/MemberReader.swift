@@ -2,46 +2,46 @@ import Safety
 
 /// Searches and walks a collection for `Members`, which describes the operations.
 struct MemberReader: ~Escapable {
-    let form: MemberForm
+    let encoding: MemberEncoding
     let isPaged: Bool
     let count: Int
 
-    @inline(__always) @_lifetime(copy form)
-    init(form: MemberForm, isPaged: Bool, count: Int) {
-        self.form = form
+    @inline(__always) @_lifetime(copy encoding)
+    init(encoding: MemberEncoding, isPaged: Bool, count: Int) {
+        self.encoding = encoding
         self.isPaged = isPaged
         self.count = count
     }
 
-    var kind: ValueKind { form.kind }
-    var valueBytes: Int { form.ground.count }
+    var kind: ValueKind { encoding.kind }
+    var valueBytes: Int { encoding.view.count }
 
-    var ground: Ground {
-        @inline(__always) @_lifetime(copy self) get { form.ground }
+    var view: ByteView {
+        @inline(__always) @_lifetime(copy self) get { encoding.view }
     }
 
     var paged: PagedMembers {
-        @inline(__always) @_lifetime(copy self) get { PagedMembers(ground, valueBytes: valueBytes) }
+        @inline(__always) @_lifetime(copy self) get { PagedMembers(view, valueBytes: valueBytes) }
     }
 
     // MARK: By name
 
     @inline(__always)
-    private func place(of name: RawSpan) -> Int? {
-        if isPaged { return paged.find(name) }
-        return form.find(name, from: Members.flatHeadBytes, to: valueBytes)?.at
+    private func offset(of name: RawSpan) -> Int? {
+        if isPaged { return paged.offset(of: name) }
+        return encoding.find(name, from: Members.flatHeadBytes, to: valueBytes)?.at
     }
 
     @_lifetime(copy self)
     func find(_ name: RawSpan) -> Member? {
-        guard let place = place(of: name) else { return nil }
-        return form.member(place)
+        guard let offset = offset(of: name) else { return nil }
+        return encoding.member(at: offset)
     }
 
-    func contains(_ name: RawSpan) -> Bool { place(of: name) != nil }
+    func contains(_ name: RawSpan) -> Bool { offset(of: name) != nil }
 
     func score(of name: RawSpan) -> Double? {
-        place(of: name).map { form.score(ofMember: $0) }
+        offset(of: name).map { encoding.score(ofMember: $0) }
     }
 
     // MARK: By rank
@@ -49,10 +49,10 @@ struct MemberReader: ~Escapable {
     @_lifetime(copy self)
     func member(at rank: Int) -> Member {
         invariant(rank >= 0 && rank < count, "a member was asked for by a rank beyond the last")
-        let (leaf, index) = leaf(of: rank)
+        let (leaf, index) = leaf(atRank: rank)
         var at = leaf.at
-        for _ in 0..<index { at = form.end(at) }
-        return form.member(at)
+        for _ in 0..<index { at = encoding.memberEnd(at: at) }
+        return encoding.member(at: at)
     }
 
     /// A contiguous run of members.
@@ -65,53 +65,53 @@ struct MemberReader: ~Escapable {
 
     private var tree: MemberTree {
         @inline(__always) @_lifetime(copy self) get {
-            kind == .sortedSet ? paged.ordered : paged.hashed
+            kind == .sortedSet ? paged.scoreTree : paged.hashTree
         }
     }
 
-    private func leaf(of rank: Int) -> (Leaf, index: Int) {
+    private func leaf(atRank rank: Int) -> (Leaf, index: Int) {
         guard isPaged else { return (Leaf(at: Members.flatHeadBytes, end: valueBytes), rank) }
         let tree = tree
-        let (page, index) = tree.leaf(of: rank)
-        return (leaf(page, tree), index)
+        let (page, index) = tree.leaf(atRank: rank)
+        return (leaf(page: page, in: tree), index)
     }
 
-    private func leaf(_ page: Int, _ tree: MemberTree) -> Leaf {
-        let at = tree.body(page)
+    private func leaf(page: Int, in tree: MemberTree) -> Leaf {
+        let at = tree.bodyOffset(of: page)
         return Leaf(
-            at: at, end: at + tree.bytes(ofLeaf: page), next: tree.next(page),
-            previous: tree.previous(page))
+            at: at, end: at + tree.usedBytes(ofLeaf: page), next: tree.nextLeaf(after: page),
+            previous: tree.previousLeaf(before: page))
     }
 
-    func each(_ ranks: Range<Int>, isReversed: Bool = false, _ body: (Member) -> Void) {
-        eachPlace(ranks, isReversed: isReversed) { body(form.member($0)) }
+    func forEach(_ ranks: Range<Int>, isReversed: Bool = false, _ body: (Member) -> Void) {
+        forEachOffset(ranks, isReversed: isReversed) { body(encoding.member(at: $0)) }
     }
 
-    func eachPlace(_ ranks: Range<Int>, isReversed: Bool = false, _ body: (Int) -> Void) {
+    func forEachOffset(_ ranks: Range<Int>, isReversed: Bool = false, _ body: (Int) -> Void) {
         guard !ranks.isEmpty else { return }
         invariant(
             ranks.lowerBound >= 0 && ranks.upperBound <= count, "ranks beyond a collection's last")
         var left = ranks.count
-        var (leaf, index) = leaf(of: isReversed ? ranks.upperBound - 1 : ranks.lowerBound)
-        if isReversed { return eachReversed(leaf, index, left, body) }
+        var (leaf, index) = leaf(atRank: isReversed ? ranks.upperBound - 1 : ranks.lowerBound)
+        if isReversed { return forEachReversed(from: leaf, index: index, count: left, body) }
         var at = leaf.at
-        for _ in 0..<index { at = form.end(at) }
+        for _ in 0..<index { at = encoding.memberEnd(at: at) }
         while true {
             while at < leaf.end, left > 0 {
                 body(at)
-                at = form.end(at)
+                at = encoding.memberEnd(at: at)
                 left -= 1
             }
             guard left > 0 else { return }
-            leaf = self.leaf(leaf.next, tree)
+            leaf = self.leaf(page: leaf.next, in: tree)
             at = leaf.at
         }
     }
 
-    private func eachReversed(_ first: Leaf, _ index: Int, _ count: Int, _ body: (Int) -> Void) {
+    private func forEachReversed(from first: Leaf, index: Int, count: Int, _ body: (Int) -> Void) {
         // Members can only be decoded forwards, so collect their offsets first.
         unsafe withUnsafeTemporaryAllocation(of: Int32.self, capacity: MemberTree.bodyMax) {
-            places in
+            offsets in
             var leaf = first
             var last = index
             var left = count
@@ -119,18 +119,18 @@ struct MemberReader: ~Escapable {
                 var at = leaf.at
                 var seen = 0
                 while at < leaf.end, seen <= last {
-                    checkIndex(seen, count: places.count)
-                    unsafe places[seen] = Int32(truncatingIfNeeded: at - leaf.at)
-                    at = form.end(at)
+                    checkIndex(seen, count: offsets.count)
+                    unsafe offsets[seen] = Int32(truncatingIfNeeded: at - leaf.at)
+                    at = encoding.memberEnd(at: at)
                     seen += 1
                 }
                 while seen > 0, left > 0 {
                     seen -= 1
                     left -= 1
-                    unsafe body(leaf.at + Int(places[seen]))
+                    unsafe body(leaf.at + Int(offsets[seen]))
                 }
                 guard left > 0 else { return }
-                leaf = self.leaf(leaf.previous, tree)
+                leaf = self.leaf(page: leaf.previous, in: tree)
                 last = Int.max
             }
         }
@@ -138,25 +138,25 @@ struct MemberReader: ~Escapable {
 
     // MARK: In the order of a sorted set
 
-    func count(before score: Double, orAt: Bool) -> Int {
+    func count(before score: Double, inclusive: Bool) -> Int {
         invariant(kind == .sortedSet, "scores are searched in a collection that has none")
-        let key = MemberForm.orderKey(score) + (orAt ? 1 : 0)
-        return rank(MemberTree.Probe(key: key, name: RawSpan()))
+        let key = MemberEncoding.orderKey(for: score) + (inclusive ? 1 : 0)
+        return rank(of: MemberTree.SearchKey(key: key, name: RawSpan()))
     }
 
-    func count(before name: RawSpan, orAt: Bool) -> Int {
+    func count(before name: RawSpan, inclusive: Bool) -> Int {
         guard count > 0 else { return 0 }
         let score = member(at: 0).score
         let before =
             score == member(at: count - 1).score
-            ? rank(MemberTree.ordered(score, name)) : bisect(name)
-        guard orAt, before < count, member(at: before).name.compare(name) == 0
+            ? rank(of: MemberTree.scoreKey(score, name: name)) : lowerBound(ofName: name)
+        guard inclusive, before < count, member(at: before).name.compare(name) == 0
         else { return before }
         return before + 1
     }
 
     /// The rank of the first member that does not come before a name, whatever the scores are.
-    private func bisect(_ name: RawSpan) -> Int {
+    private func lowerBound(ofName name: RawSpan) -> Int {
         var low = 0
         var high = count
         while low < high {
@@ -171,29 +171,29 @@ struct MemberReader: ~Escapable {
     }
 
     func rank(of name: RawSpan) -> Int? {
-        guard let place = place(of: name) else { return nil }
+        guard let offset = offset(of: name) else { return nil }
         if kind == .sortedSet {
-            return rank(MemberTree.ordered(form.score(ofMember: place), name))
+            return rank(of: MemberTree.scoreKey(encoding.score(ofMember: offset), name: name))
         }
         var rank = 0
         var at = Members.flatHeadBytes
         if isPaged {
-            let tree = paged.hashed
-            var way = MemberTree.Way()
-            tree.find(tree.hashed(name), &way)
-            rank = tree.rank(way)
-            at = tree.body(way.leaf)
+            let tree = paged.hashTree
+            var path = MemberTree.Path()
+            tree.findLeaf(for: tree.hashKey(for: name), path: &path)
+            rank = tree.firstRank(ofLeafAt: path)
+            at = tree.bodyOffset(of: path.leaf)
         }
-        while at < place {
-            at = form.end(at)
+        while at < offset {
+            at = encoding.memberEnd(at: at)
             rank += 1
         }
         return rank
     }
 
-    private func rank(_ probe: MemberTree.Probe) -> Int {
+    private func rank(of probe: MemberTree.SearchKey) -> Int {
         if isPaged { return paged.rank(before: probe) }
-        return form.place(of: probe, from: Members.flatHeadBytes, to: valueBytes).index
+        return encoding.position(of: probe, from: Members.flatHeadBytes, to: valueBytes).index
     }
 
     // MARK: Incremental scan
@@ -202,19 +202,19 @@ struct MemberReader: ~Escapable {
         guard self.count > 0 else { return 0 }
         guard isPaged else {
             // The cursor may come from a time when the collection still had pages.
-            each(0..<self.count, body)
+            forEach(0..<self.count, body)
             return 0
         }
-        let tree = paged.hashed
+        let tree = paged.hashTree
         var cursor = cursor
         var left = count
         repeat {
             let (page, next) = tree.leaf(atHash: cursor)
-            let leaf = leaf(page, tree)
+            let leaf = leaf(page: page, in: tree)
             var at = leaf.at
             while at < leaf.end {
-                body(form.member(at))
-                at = form.end(at)
+                body(encoding.member(at: at))
+                at = encoding.memberEnd(at: at)
                 left -= 1
             }
             cursor = next

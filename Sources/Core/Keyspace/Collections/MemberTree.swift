@@ -23,26 +23,26 @@ struct MemberTree: ~Escapable {
     static let childrenMax = (MemberPages.pageBytes - childrenAt) / childBytes
 
     let pages: MemberPages
-    let form: MemberForm
+    let encoding: MemberEncoding
     /// The offset in the header of the root's page number.
     let rootAt: Int
-    let hashing: KeyHash
+    let hasher: KeyHash
 
-    @inline(__always) @_lifetime(copy pages, copy form)
-    init(pages: MemberPages, form: MemberForm, rootAt: Int, hashing: KeyHash) {
+    @inline(__always) @_lifetime(copy pages, copy encoding)
+    init(pages: MemberPages, encoding: MemberEncoding, rootAt: Int, hasher: KeyHash) {
         self.pages = pages
-        self.form = form
+        self.encoding = encoding
         self.rootAt = rootAt
-        self.hashing = hashing
+        self.hasher = hasher
     }
 
-    var ground: Ground {
-        @inline(__always) @_lifetime(copy self) get { pages.ground }
+    var view: ByteView {
+        @inline(__always) @_lifetime(copy self) get { pages.view }
     }
     @inline(__always) var isOrdered: Bool { rootAt == MemberPages.orderedAt }
 
     /// A search key.
-    struct Probe: ~Escapable {
+    struct SearchKey: ~Escapable {
         let key: UInt64
         let prefix: UInt64
         let name: RawSpan
@@ -56,9 +56,9 @@ struct MemberTree: ~Escapable {
     }
 
     /// The pages from the root to a leaf, and which child was taken in each.
-    struct Way {
+    struct Path {
         var pages = InlineArray<8, Int>(repeating: 0)
-        var places = InlineArray<8, Int>(repeating: 0)
+        var indices = InlineArray<8, Int>(repeating: 0)
         /// The number of inner pages on the path.
         var depth = 0
         var leaf = 0
@@ -68,120 +68,130 @@ struct MemberTree: ~Escapable {
 
     @inline(__always)
     @_lifetime(copy name)
-    func hashed(_ name: RawSpan) -> Probe {
-        Probe(key: hash(name), name: name)
+    func hashKey(for name: RawSpan) -> SearchKey {
+        SearchKey(key: hash(name), name: name)
     }
 
     /// Hashes a name to 52 bits, so that a scan cursor is exact even as a double.
     @inline(__always)
-    func hash(_ name: RawSpan) -> UInt64 { hashing.hash(0, name) >> 12 }
+    func hash(_ name: RawSpan) -> UInt64 { hasher.hash(0, name) >> 12 }
 
     @_lifetime(copy name)
-    static func ordered(_ score: Double, _ name: RawSpan) -> Probe {
-        Probe(key: MemberForm.orderKey(score), prefix: prefix(name), name: name)
+    static func scoreKey(_ score: Double, name: RawSpan) -> SearchKey {
+        SearchKey(
+            key: MemberEncoding.orderKey(for: score), prefix: sortablePrefix(of: name), name: name)
     }
 
     /// The first bytes of a name, as an integer that sorts like the name.
-    private static func prefix(_ name: RawSpan) -> UInt64 {
+    private static func sortablePrefix(of name: RawSpan) -> UInt64 {
         if name.count >= 8 { return name.integer(at: 0, as: UInt64.self).bigEndian }
         var prefix: UInt64 = 0
-        for place in 0..<8 {
-            prefix = prefix << 8 | (place < name.count ? UInt64(name[place]) : 0)
+        for index in 0..<8 {
+            prefix = prefix << 8 | (index < name.count ? UInt64(name[index]) : 0)
         }
         return prefix
     }
 
     // MARK: Pages
 
-    static func beginLeaf(_ ground: Ground, _ at: Int) {
-        ground.put64(at, 0)
-        ground.put32(at + 8, 0)
+    static func initializeLeaf(in view: ByteView, at: Int) {
+        view.put64(at, 0)
+        view.put32(at + 8, 0)
     }
 
-    @inline(__always) func bytes(ofLeaf page: Int) -> Int { ground.u16(MemberPages.offset(page)) }
+    @inline(__always) func usedBytes(ofLeaf page: Int) -> Int {
+        view.u16(MemberPages.offset(ofPage: page))
+    }
     @inline(__always) func count(ofLeaf page: Int) -> Int {
-        ground.u16(MemberPages.offset(page) + 2)
+        view.u16(MemberPages.offset(ofPage: page) + 2)
     }
-    @inline(__always) func next(_ leaf: Int) -> Int { ground.u32(MemberPages.offset(leaf) + 4) }
-    @inline(__always) func previous(_ leaf: Int) -> Int { ground.u32(MemberPages.offset(leaf) + 8) }
-    @inline(__always) func body(_ leaf: Int) -> Int {
-        MemberPages.offset(leaf) + MemberTree.bodyAt
+    @inline(__always) func nextLeaf(after leaf: Int) -> Int {
+        view.u32(MemberPages.offset(ofPage: leaf) + 4)
     }
-
-    private func setBytes(_ leaf: Int, _ bytes: Int) {
-        ground.put16(MemberPages.offset(leaf), bytes)
+    @inline(__always) func previousLeaf(before leaf: Int) -> Int {
+        view.u32(MemberPages.offset(ofPage: leaf) + 8)
     }
-    private func setCount(_ leaf: Int, _ count: Int) {
-        ground.put16(MemberPages.offset(leaf) + 2, count)
-    }
-    private func setNext(_ leaf: Int, _ next: Int) {
-        if leaf != 0 { ground.put32(MemberPages.offset(leaf) + 4, next) }
-    }
-    private func setPrevious(_ leaf: Int, _ previous: Int) {
-        if leaf != 0 { ground.put32(MemberPages.offset(leaf) + 8, previous) }
+    @inline(__always) func bodyOffset(of leaf: Int) -> Int {
+        MemberPages.offset(ofPage: leaf) + MemberTree.bodyAt
     }
 
-    @inline(__always) func children(_ inner: Int) -> Int { ground.u16(MemberPages.offset(inner)) }
-    private func setChildren(_ inner: Int, _ count: Int) {
-        ground.put16(MemberPages.offset(inner), count)
+    private func setUsedBytes(of leaf: Int, to bytes: Int) {
+        view.put16(MemberPages.offset(ofPage: leaf), bytes)
     }
-    @inline(__always) func child(_ inner: Int, _ place: Int) -> Int {
-        MemberPages.offset(inner) &+ MemberTree.childrenAt &+ place &* MemberTree.childBytes
+    private func setCount(of leaf: Int, to count: Int) {
+        view.put16(MemberPages.offset(ofPage: leaf) + 2, count)
     }
-    @inline(__always) func page(_ inner: Int, _ place: Int) -> Int {
-        ground.u32(child(inner, place) + 16)
+    private func setNext(of leaf: Int, to next: Int) {
+        if leaf != 0 { view.put32(MemberPages.offset(ofPage: leaf) + 4, next) }
     }
-    @inline(__always) func count(_ inner: Int, _ place: Int) -> Int {
-        ground.u32(child(inner, place) + 20)
-    }
-    private func add(_ more: Int, _ inner: Int, _ place: Int) {
-        let at = child(inner, place) + 20
-        ground.put32(at, ground.u32(at) + more)
+    private func setPrevious(of leaf: Int, to previous: Int) {
+        if leaf != 0 { view.put32(MemberPages.offset(ofPage: leaf) + 8, previous) }
     }
 
-    private func putChild(
-        _ inner: Int, _ place: Int, _ key: UInt64, _ prefix: UInt64, _ page: Int, _ count: Int
+    @inline(__always) func childCount(of inner: Int) -> Int {
+        view.u16(MemberPages.offset(ofPage: inner))
+    }
+    private func setChildCount(of inner: Int, to count: Int) {
+        view.put16(MemberPages.offset(ofPage: inner), count)
+    }
+    @inline(__always) func childOffset(_ inner: Int, at index: Int) -> Int {
+        MemberPages.offset(ofPage: inner) &+ MemberTree.childrenAt &+ index &* MemberTree.childBytes
+    }
+    @inline(__always) func childPage(_ inner: Int, at index: Int) -> Int {
+        view.u32(childOffset(inner, at: index) + 16)
+    }
+    @inline(__always) func childMemberCount(_ inner: Int, at index: Int) -> Int {
+        view.u32(childOffset(inner, at: index) + 20)
+    }
+    private func addToMemberCount(_ more: Int, in inner: Int, at index: Int) {
+        let at = childOffset(inner, at: index) + 20
+        view.put32(at, view.u32(at) + more)
+    }
+
+    private func writeChild(
+        in inner: Int, at index: Int, key: UInt64, prefix: UInt64, page: Int, count: Int
     ) {
-        let at = child(inner, place)
-        ground.put64(at, key)
-        ground.put64(at + 8, prefix)
-        ground.put32(at + 16, page)
-        ground.put32(at + 20, count)
+        let at = childOffset(inner, at: index)
+        view.put64(at, key)
+        view.put64(at + 8, prefix)
+        view.put32(at + 16, page)
+        view.put32(at + 20, count)
     }
 
-    var root: Int { ground.u32(rootAt) }
-    var levels: Int { ground.u32(rootAt + 4) }
+    var root: Int { view.u32(rootAt) }
+    var levels: Int { view.u32(rootAt + 4) }
 
     // MARK: Lookup
 
     /// Finds the leaf where a member is or belongs, and the path to that leaf.
-    func find(_ probe: Probe, _ way: inout Way) {
+    func findLeaf(for probe: SearchKey, path: inout Path) {
         var page = root
         let levels = levels
-        way.depth = levels
+        path.depth = levels
         for level in 0..<levels {
-            let place = place(of: probe, in: page, levelsBelow: levels - level - 1)
-            way.pages[level] = page
-            way.places[level] = place
-            page = self.page(page, place)
+            let child = childIndex(for: probe, in: page, levelsBelow: levels - level - 1)
+            path.pages[level] = page
+            path.indices[level] = child
+            page = self.childPage(page, at: child)
         }
-        way.leaf = page
+        path.leaf = page
     }
 
     /// The last child that starts at or before the probe.
-    private func place(of probe: Probe, in inner: Int, levelsBelow: Int) -> Int {
+    private func childIndex(for probe: SearchKey, in inner: Int, levelsBelow: Int) -> Int {
         var low = 0
-        var high = children(inner)
+        var high = childCount(of: inner)
         while high &- low > 1 {
             let middle = (low &+ high) >> 1
-            let at = child(inner, middle)
-            let key = ground.u64(at)
+            let at = childOffset(inner, at: middle)
+            let key = view.u64(at)
             var isAfter = key > probe.key
             if key == probe.key, isOrdered {
-                let prefix = ground.u64(at + 8)
+                let prefix = view.u64(at + 8)
                 isAfter =
                     prefix == probe.prefix
-                    ? begins(self.page(inner, middle), levelsBelow, after: probe)
+                    ? subtreeStarts(
+                        self.childPage(inner, at: middle), levels: levelsBelow, after: probe)
                     : prefix > probe.prefix
             }
             if isAfter { high = middle } else { low = middle }
@@ -190,48 +200,52 @@ struct MemberTree: ~Escapable {
     }
 
     @inline(never)
-    private func begins(_ page: Int, _ levels: Int, after probe: Probe) -> Bool {
+    private func subtreeStarts(_ page: Int, levels: Int, after probe: SearchKey) -> Bool {
         var page = page
-        for _ in 0..<levels { page = self.page(page, 0) }
-        let first = body(page)
-        let key = MemberForm.orderKey(form.score(ofMember: first))
+        for _ in 0..<levels { page = self.childPage(page, at: 0) }
+        let first = bodyOffset(of: page)
+        let key = MemberEncoding.orderKey(for: encoding.score(ofMember: first))
         if key != probe.key { return key > probe.key }
-        return form.name(first).compare(probe.name) > 0
+        return encoding.name(at: first).compare(probe.name) > 0
     }
 
     /// A member's offset in a leaf, or -1 if it is absent.
-    func place(of name: RawSpan, in leaf: Int) -> Int {
-        let start = body(leaf)
-        return form.find(name, from: start, to: start + bytes(ofLeaf: leaf))?.at ?? -1
+    func offset(of name: RawSpan, in leaf: Int) -> Int {
+        let start = bodyOffset(of: leaf)
+        return encoding.find(name, from: start, to: start + usedBytes(ofLeaf: leaf))?.at ?? -1
     }
 
     /// A member's insertion offset in a leaf of the score tree, and its index in that leaf.
-    func place(of probe: Probe, in leaf: Int) -> (at: Int, index: Int) {
-        form.place(of: probe, from: body(leaf), to: body(leaf) + bytes(ofLeaf: leaf))
+    func position(of probe: SearchKey, in leaf: Int) -> (at: Int, index: Int) {
+        encoding.position(
+            of: probe, from: bodyOffset(of: leaf),
+            to: bodyOffset(of: leaf) + usedBytes(ofLeaf: leaf))
     }
 
     /// The rank of the leaf's first member.
-    func rank(_ way: Way) -> Int {
+    func firstRank(ofLeafAt path: Path) -> Int {
         var rank = 0
-        for level in 0..<way.depth {
-            for place in 0..<way.places[level] { rank += count(way.pages[level], place) }
+        for level in 0..<path.depth {
+            for index in 0..<path.indices[level] {
+                rank += childMemberCount(path.pages[level], at: index)
+            }
         }
         return rank
     }
 
     /// The leaf that holds the member with this rank, and the member's index in that leaf.
-    func leaf(of rank: Int) -> (leaf: Int, index: Int) {
+    func leaf(atRank rank: Int) -> (leaf: Int, index: Int) {
         var page = root
         var left = rank
         for _ in 0..<levels {
-            var place = 0
-            var count = self.count(page, 0)
+            var index = 0
+            var count = self.childMemberCount(page, at: 0)
             while left >= count {
                 left -= count
-                place += 1
-                count = self.count(page, place)
+                index += 1
+                count = self.childMemberCount(page, at: index)
             }
-            page = self.page(page, place)
+            page = self.childPage(page, at: index)
         }
         return (page, left)
     }
@@ -241,150 +255,165 @@ struct MemberTree: ~Escapable {
         var page = root
         var next: UInt64 = 0
         for level in 0..<levels {
-            let place = place(
-                of: Probe(key: hash, name: RawSpan()), in: page, levelsBelow: levels - level - 1)
-            if place + 1 < children(page) { next = ground.u64(child(page, place + 1)) }
-            page = self.page(page, place)
+            let child = childIndex(
+                for: SearchKey(key: hash, name: RawSpan()), in: page,
+                levelsBelow: levels - level - 1)
+            if child + 1 < childCount(of: page) {
+                next = view.u64(childOffset(page, at: child + 1))
+            }
+            page = self.childPage(page, at: child)
         }
         return (page, next)
     }
 
     // MARK: Insertion
 
-    /// Splits pages until the probe's leaf has room for `bytes`. Returns false if there are not
+    /// Splits pages until the probe's leaf has space for `bytes`. Returns false if there are not
     /// enough pages. The tree stays consistent either way.
-    func makeRoom(_ bytes: Int, for probe: Probe, _ way: inout Way) -> Bool {
+    func splitUntilFits(_ bytes: Int, for probe: SearchKey, path: inout Path) -> Bool {
         while true {
-            find(probe, &way)
-            if self.bytes(ofLeaf: way.leaf) + bytes <= MemberTree.bodyMax { return true }
-            guard pages.room >= MemberTree.pagesPerSplit else { return false }
-            split(way, for: probe)
+            findLeaf(for: probe, path: &path)
+            if self.usedBytes(ofLeaf: path.leaf) + bytes <= MemberTree.bodyMax { return true }
+            guard pages.unusedPages >= MemberTree.pagesPerSplit else { return false }
+            splitPage(along: path, for: probe)
         }
     }
 
     /// Updates the member counts on the path to a leaf after an insertion or a removal.
-    func count(_ more: Int, _ way: Way) {
-        for level in 0..<way.depth { add(more, way.pages[level], way.places[level]) }
-        setCount(way.leaf, count(ofLeaf: way.leaf) + more)
+    func adjustCounts(by more: Int, along path: Path) {
+        for level in 0..<path.depth {
+            addToMemberCount(more, in: path.pages[level], at: path.indices[level])
+        }
+        setCount(of: path.leaf, to: count(ofLeaf: path.leaf) + more)
     }
 
     /// Resizes the entry at `at` in a leaf from `old` to `new` bytes.
-    func resize(_ leaf: Int, _ at: Int, from old: Int, to new: Int) {
-        let bytes = bytes(ofLeaf: leaf)
-        ground.move(at + old, to: at + new, body(leaf) + bytes - at - old)
-        setBytes(leaf, bytes + new - old)
+    func resizeEntry(in leaf: Int, at: Int, from old: Int, to new: Int) {
+        let bytes = usedBytes(ofLeaf: leaf)
+        view.move(from: at + old, to: at + new, count: bodyOffset(of: leaf) + bytes - at - old)
+        setUsedBytes(of: leaf, to: bytes + new - old)
     }
 
     /// A split needs a sibling page, and perhaps a new root.
     static let pagesPerSplit = 2
 
-    /// Splits the lowest page on the path whose parent has room for another child.
-    private func split(_ way: Way, for probe: Probe) {
-        var level = way.depth
-        while level > 0, children(way.pages[level - 1]) == MemberTree.childrenMax { level -= 1 }
-        let page = level == way.depth ? way.leaf : way.pages[level]
-        let new = pages.take()
+    /// Splits the lowest page on the path whose parent has space for another child.
+    private func splitPage(along path: Path, for probe: SearchKey) {
+        var level = path.depth
+        while level > 0, childCount(of: path.pages[level - 1]) == MemberTree.childrenMax {
+            level -= 1
+        }
+        let page = level == path.depth ? path.leaf : path.pages[level]
+        let new = pages.allocatePage()
         let part: (key: UInt64, prefix: UInt64, count: Int)
-        if level < way.depth {
-            part = splitInner(page, new, isAtEnd: way.places[level] == MemberTree.childrenMax - 1)
+        if level < path.depth {
+            part = splitInner(
+                page, into: new, isAtEnd: path.indices[level] == MemberTree.childrenMax - 1)
         } else {
-            part = isOrdered ? splitOrdered(page, new, for: probe) : splitHashed(page, new)
+            part =
+                isOrdered
+                ? splitScoreLeaf(page, into: new, for: probe) : splitHashLeaf(page, into: new)
         }
         var parent = 0
-        var place = 0
+        var index = 0
         if level == 0 {
-            parent = pages.take()
-            setChildren(parent, 1)
-            let count = ground.u32(MemberPages.countAt)
-            putChild(parent, 0, 0, 0, page, count)
-            ground.put32(rootAt, parent)
-            ground.put32(rootAt + 4, way.depth + 1)
+            parent = pages.allocatePage()
+            setChildCount(of: parent, to: 1)
+            let count = view.u32(MemberPages.countAt)
+            writeChild(in: parent, at: 0, key: 0, prefix: 0, page: page, count: count)
+            view.put32(rootAt, parent)
+            view.put32(rootAt + 4, path.depth + 1)
         } else {
-            parent = way.pages[level - 1]
-            place = way.places[level - 1]
+            parent = path.pages[level - 1]
+            index = path.indices[level - 1]
         }
-        add(-part.count, parent, place)
-        let count = children(parent)
-        ground.move(
-            child(parent, place + 1), to: child(parent, place + 2),
-            (count - place - 1) * MemberTree.childBytes)
-        putChild(parent, place + 1, part.key, part.prefix, new, part.count)
-        setChildren(parent, count + 1)
-        for half in place...(place + 1) { renewEnd(parent, half, levelsBelow: way.depth - level) }
+        addToMemberCount(-part.count, in: parent, at: index)
+        let count = childCount(of: parent)
+        view.move(
+            from: childOffset(parent, at: index + 1), to: childOffset(parent, at: index + 2),
+            count: (count - index - 1) * MemberTree.childBytes)
+        writeChild(
+            in: parent, at: index + 1, key: part.key, prefix: part.prefix, page: new,
+            count: part.count)
+        setChildCount(of: parent, to: count + 1)
+        for half in index...(index + 1) {
+            updateExpiry(parent, at: half, levelsBelow: path.depth - level)
+        }
     }
 
     /// Moves half of the children to a new page. If the page grows at its end, moves only the last.
     private func splitInner(
-        _ page: Int, _ new: Int, isAtEnd: Bool
+        _ page: Int, into new: Int, isAtEnd: Bool
     ) -> (key: UInt64, prefix: UInt64, count: Int) {
-        let count = children(page)
+        let count = childCount(of: page)
         let left = isAtEnd ? count - 1 : count / 2
-        let first = child(page, left)
-        ground.move(first, to: child(new, 0), (count - left) * MemberTree.childBytes)
-        setChildren(page, left)
-        setChildren(new, count - left)
+        let first = childOffset(page, at: left)
+        view.move(
+            from: first, to: childOffset(new, at: 0), count: (count - left) * MemberTree.childBytes)
+        setChildCount(of: page, to: left)
+        setChildCount(of: new, to: count - left)
         var members = 0
-        for place in 0..<count - left { members += self.count(new, place) }
-        return (ground.u64(first), ground.u64(first + 8), members)
+        for index in 0..<count - left { members += self.childMemberCount(new, at: index) }
+        return (view.u64(first), view.u64(first + 8), members)
     }
 
-    private func link(_ new: Int, behind leaf: Int) {
-        let next = next(leaf)
-        setNext(new, next)
-        setPrevious(new, leaf)
-        setNext(leaf, new)
-        setPrevious(next, new)
+    private func linkLeaf(_ new: Int, after leaf: Int) {
+        let next = nextLeaf(after: leaf)
+        setNext(of: new, to: next)
+        setPrevious(of: new, to: leaf)
+        setNext(of: leaf, to: new)
+        setPrevious(of: next, to: new)
     }
 
     /// Moves the half of the members with the higher hashes to a new leaf.
-    private func splitHashed(
-        _ leaf: Int, _ new: Int
+    private func splitHashLeaf(
+        _ leaf: Int, into new: Int
     ) -> (key: UInt64, prefix: UInt64, count: Int) {
-        let start = body(leaf)
-        let end = start + bytes(ofLeaf: leaf)
-        var least = UInt64.max
-        var most: UInt64 = 0
+        let start = bodyOffset(of: leaf)
+        let end = start + usedBytes(ofLeaf: leaf)
+        var lowest = UInt64.max
+        var highest: UInt64 = 0
         var at = start
         while at < end {
-            let hash = hash(form.name(at))
-            least = min(least, hash)
-            most = max(most, hash)
-            at = form.end(at)
+            let hash = hash(encoding.name(at: at))
+            lowest = min(lowest, hash)
+            highest = max(highest, hash)
+            at = encoding.memberEnd(at: at)
         }
-        invariant(most > least, "the members of a full page have one hash")
-        let middle = least + (most - least) / 2 + 1
-        MemberTree.beginLeaf(ground, MemberPages.offset(new))
-        link(new, behind: leaf)
-        var stay = start
-        var go = body(new)
+        invariant(highest > lowest, "the members of a full page have one hash")
+        let middle = lowest + (highest - lowest) / 2 + 1
+        MemberTree.initializeLeaf(in: view, at: MemberPages.offset(ofPage: new))
+        linkLeaf(new, after: leaf)
+        var keptEnd = start
+        var movedEnd = bodyOffset(of: new)
         var moved = 0
         at = start
         while at < end {
-            let next = form.end(at)
-            if hash(form.name(at)) >= middle {
-                ground.move(at, to: go, next - at)
-                go += next - at
+            let next = encoding.memberEnd(at: at)
+            if hash(encoding.name(at: at)) >= middle {
+                view.move(from: at, to: movedEnd, count: next - at)
+                movedEnd += next - at
                 moved += 1
             } else {
-                ground.move(at, to: stay, next - at)
-                stay += next - at
+                view.move(from: at, to: keptEnd, count: next - at)
+                keptEnd += next - at
             }
             at = next
         }
-        setBytes(leaf, stay - start)
-        setCount(leaf, count(ofLeaf: leaf) - moved)
-        setBytes(new, go - body(new))
-        setCount(new, moved)
+        setUsedBytes(of: leaf, to: keptEnd - start)
+        setCount(of: leaf, to: count(ofLeaf: leaf) - moved)
+        setUsedBytes(of: new, to: movedEnd - bodyOffset(of: new))
+        setCount(of: new, to: moved)
         return (middle, 0, moved)
     }
 
     /// Moves the upper half of the members to a new leaf. If members arrive in order, moves only
     /// the last.
-    private func splitOrdered(
-        _ leaf: Int, _ new: Int, for probe: Probe
+    private func splitScoreLeaf(
+        _ leaf: Int, into new: Int, for probe: SearchKey
     ) -> (key: UInt64, prefix: UInt64, count: Int) {
-        let start = body(leaf)
-        let used = bytes(ofLeaf: leaf)
+        let start = bodyOffset(of: leaf)
+        let used = usedBytes(ofLeaf: leaf)
         var cut = 0
         var before = 0
         var last = start
@@ -396,127 +425,133 @@ struct MemberTree: ~Escapable {
                 before = index
             }
             last = at
-            at = form.end(at)
+            at = encoding.memberEnd(at: at)
             index += 1
         }
-        if next(leaf) == 0, form.comes(last, before: probe) {
+        if nextLeaf(after: leaf) == 0, encoding.memberSorts(at: last, before: probe) {
             cut = last
             before = index - 1
         }
         invariant(cut > start, "a page was split that has one member")
-        MemberTree.beginLeaf(ground, MemberPages.offset(new))
-        link(new, behind: leaf)
+        MemberTree.initializeLeaf(in: view, at: MemberPages.offset(ofPage: new))
+        linkLeaf(new, after: leaf)
         let bytes = start + used - cut
-        ground.move(cut, to: body(new), bytes)
-        setBytes(leaf, cut - start)
-        setCount(leaf, before)
-        setBytes(new, bytes)
-        setCount(new, index - before)
-        let first = separator(body(new))
+        view.move(from: cut, to: bodyOffset(of: new), count: bytes)
+        setUsedBytes(of: leaf, to: cut - start)
+        setCount(of: leaf, to: before)
+        setUsedBytes(of: new, to: bytes)
+        setCount(of: new, to: index - before)
+        let first = separatorKey(ofMemberAt: bodyOffset(of: new))
         return (first.key, first.prefix, index - before)
     }
 
-    private func separator(_ at: Int) -> (key: UInt64, prefix: UInt64) {
-        let first = MemberTree.ordered(form.score(ofMember: at), form.name(at))
+    private func separatorKey(ofMemberAt at: Int) -> (key: UInt64, prefix: UInt64) {
+        let first = MemberTree.scoreKey(encoding.score(ofMember: at), name: encoding.name(at: at))
         return (first.key, first.prefix)
     }
 
     // MARK: Removal
 
     /// Removes a member from a leaf, and merges pages that become sparse.
-    func remove(_ way: Way, at: Int, bytes: Int) {
-        resize(way.leaf, at, from: bytes, to: 0)
-        count(-1, way)
-        if hasEnds { renewEnds(way) }
-        settle(way)
+    func removeMember(along path: Path, at: Int, bytes: Int) {
+        resizeEntry(in: path.leaf, at: at, from: bytes, to: 0)
+        adjustCounts(by: -1, along: path)
+        if hasExpiries { updateExpiries(along: path) }
+        mergeSparsePages(along: path)
     }
 
-    private func settle(_ way: Way) {
-        guard way.depth > 0, bytes(ofLeaf: way.leaf) < MemberTree.bodyMax / 4 else { return }
-        var level = way.depth - 1
-        guard joinLeaf(way.leaf, way.pages[level], way.places[level]) else { return }
-        while level > 0, children(way.pages[level]) < MemberTree.childrenMax / 4 {
-            let inner = way.pages[level]
-            level -= 1
-            guard joinInner(inner, way.pages[level], way.places[level]) else { break }
+    private func mergeSparsePages(along path: Path) {
+        guard path.depth > 0, usedBytes(ofLeaf: path.leaf) < MemberTree.bodyMax / 4 else { return }
+        var level = path.depth - 1
+        guard mergeLeaf(path.leaf, parent: path.pages[level], index: path.indices[level]) else {
+            return
         }
-        while levels > 0, children(root) == 1 {
+        while level > 0, childCount(of: path.pages[level]) < MemberTree.childrenMax / 4 {
+            let inner = path.pages[level]
+            level -= 1
+            guard mergeInner(inner, parent: path.pages[level], index: path.indices[level]) else {
+                break
+            }
+        }
+        while levels > 0, childCount(of: root) == 1 {
             let old = root
-            ground.put32(rootAt, page(old, 0))
-            ground.put32(rootAt + 4, levels - 1)
-            pages.give(old)
+            view.put32(rootAt, childPage(old, at: 0))
+            view.put32(rootAt + 4, levels - 1)
+            pages.releasePages(old)
         }
     }
 
     /// Removes an empty leaf, or merges the leaf with a neighbour. Returns false if it does
     /// neither.
-    private func joinLeaf(_ leaf: Int, _ parent: Int, _ place: Int) -> Bool {
-        if bytes(ofLeaf: leaf) == 0 {
-            drop(leaf, parent, place)
+    private func mergeLeaf(_ leaf: Int, parent: Int, index: Int) -> Bool {
+        if usedBytes(ofLeaf: leaf) == 0 {
+            removeLeaf(leaf, parent: parent, index: index)
             return true
         }
-        // The merged leaf must still have room for a member of any size.
-        let most = MemberTree.bodyMax - MemberTree.memberBytesMax
-        for left in [place, place - 1] where left >= 0 && left + 1 < children(parent) {
-            let one = page(parent, left)
-            let other = page(parent, left + 1)
-            let bytes = self.bytes(ofLeaf: one)
-            let more = self.bytes(ofLeaf: other)
-            guard bytes + more <= most else { continue }
-            ground.move(body(other), to: body(one) + bytes, more)
-            setBytes(one, bytes + more)
+        // The merged leaf must still have space for a member of any size.
+        let limit = MemberTree.bodyMax - MemberTree.memberBytesMax
+        for left in [index, index - 1] where left >= 0 && left + 1 < childCount(of: parent) {
+            let one = childPage(parent, at: left)
+            let other = childPage(parent, at: left + 1)
+            let bytes = self.usedBytes(ofLeaf: one)
+            let more = self.usedBytes(ofLeaf: other)
+            guard bytes + more <= limit else { continue }
+            view.move(from: bodyOffset(of: other), to: bodyOffset(of: one) + bytes, count: more)
+            setUsedBytes(of: one, to: bytes + more)
             let moved = count(ofLeaf: other)
-            setCount(one, count(ofLeaf: one) + moved)
-            add(moved, parent, left)
-            renewEnd(parent, left, levelsBelow: 0)
-            drop(other, parent, left + 1)
+            setCount(of: one, to: count(ofLeaf: one) + moved)
+            addToMemberCount(moved, in: parent, at: left)
+            updateExpiry(parent, at: left, levelsBelow: 0)
+            removeLeaf(other, parent: parent, index: left + 1)
             return true
         }
         return false
     }
 
-    private func drop(_ leaf: Int, _ parent: Int, _ place: Int) {
-        setNext(previous(leaf), next(leaf))
-        setPrevious(next(leaf), previous(leaf))
-        pages.give(leaf)
-        removeChild(parent, place)
+    private func removeLeaf(_ leaf: Int, parent: Int, index: Int) {
+        setNext(of: previousLeaf(before: leaf), to: nextLeaf(after: leaf))
+        setPrevious(of: nextLeaf(after: leaf), to: previousLeaf(before: leaf))
+        pages.releasePages(leaf)
+        removeChild(of: parent, at: index)
     }
 
-    private func joinInner(_ inner: Int, _ parent: Int, _ place: Int) -> Bool {
-        if children(inner) == 0 {
-            pages.give(inner)
-            removeChild(parent, place)
+    private func mergeInner(_ inner: Int, parent: Int, index: Int) -> Bool {
+        if childCount(of: inner) == 0 {
+            pages.releasePages(inner)
+            removeChild(of: parent, at: index)
             return true
         }
-        let most = MemberTree.childrenMax * 3 / 4
-        for left in [place, place - 1] where left >= 0 && left + 1 < children(parent) {
-            let one = page(parent, left)
-            let other = page(parent, left + 1)
-            let count = children(one)
-            let more = children(other)
-            guard count + more <= most else { continue }
-            ground.move(child(other, 0), to: child(one, count), more * MemberTree.childBytes)
+        let limit = MemberTree.childrenMax * 3 / 4
+        for left in [index, index - 1] where left >= 0 && left + 1 < childCount(of: parent) {
+            let one = childPage(parent, at: left)
+            let other = childPage(parent, at: left + 1)
+            let count = childCount(of: one)
+            let more = childCount(of: other)
+            guard count + more <= limit else { continue }
+            view.move(
+                from: childOffset(other, at: 0), to: childOffset(one, at: count),
+                count: more * MemberTree.childBytes)
             // A first child's key is ignored. This child is no longer first, so it needs a valid
             // key.
-            let separator = child(parent, left + 1)
-            ground.put64(child(one, count), ground.u64(separator))
-            if isOrdered { ground.put64(child(one, count) + 8, ground.u64(separator + 8)) }
-            setChildren(one, count + more)
-            renewEnd(parent, left, levelsBelow: 1)
-            add(self.count(parent, left + 1), parent, left)
-            pages.give(other)
-            removeChild(parent, left + 1)
+            let separator = childOffset(parent, at: left + 1)
+            view.put64(childOffset(one, at: count), view.u64(separator))
+            if isOrdered { view.put64(childOffset(one, at: count) + 8, view.u64(separator + 8)) }
+            setChildCount(of: one, to: count + more)
+            updateExpiry(parent, at: left, levelsBelow: 1)
+            addToMemberCount(self.childMemberCount(parent, at: left + 1), in: parent, at: left)
+            pages.releasePages(other)
+            removeChild(of: parent, at: left + 1)
             return true
         }
         return false
     }
 
-    private func removeChild(_ inner: Int, _ place: Int) {
-        let count = children(inner)
-        ground.move(
-            child(inner, place + 1), to: child(inner, place),
-            (count - place - 1) * MemberTree.childBytes)
-        setChildren(inner, count - 1)
+    private func removeChild(of inner: Int, at index: Int) {
+        let count = childCount(of: inner)
+        view.move(
+            from: childOffset(inner, at: index + 1), to: childOffset(inner, at: index),
+            count: (count - index - 1) * MemberTree.childBytes)
+        setChildCount(of: inner, to: count - 1)
     }
 
     // MARK: Moving to other pages
@@ -524,40 +559,46 @@ struct MemberTree: ~Escapable {
     /// Copies the tree into another value's pages, skipping free pages.
     func copy(to other: MemberPages) {
         var last = 0
-        let new = copy(root, levels, to: other, &last)
-        other.ground.put32(rootAt, new)
-        other.ground.put32(rootAt + 4, levels)
+        let new = copySubtree(root, levels: levels, to: other, lastLeaf: &last)
+        other.view.put32(rootAt, new)
+        other.view.put32(rootAt + 4, levels)
     }
 
-    private func copy(_ page: Int, _ levels: Int, to other: MemberPages, _ last: inout Int) -> Int {
-        let new = other.take()
-        let target = MemberPages.offset(new)
-        other.ground.put(target, ground.bytes(MemberPages.offset(page), MemberPages.pageBytes))
+    private func copySubtree(
+        _ page: Int, levels: Int, to other: MemberPages, lastLeaf last: inout Int
+    ) -> Int {
+        let new = other.allocatePage()
+        let target = MemberPages.offset(ofPage: new)
+        other.view.write(
+            at: target,
+            view.bytes(at: MemberPages.offset(ofPage: page), count: MemberPages.pageBytes))
         guard levels == 0 else {
-            for place in 0..<children(page) {
-                let below = copy(self.page(page, place), levels - 1, to: other, &last)
-                other.ground.put32(
-                    target + MemberTree.childrenAt + place * MemberTree.childBytes + 16, below)
+            for index in 0..<childCount(of: page) {
+                let below = copySubtree(
+                    self.childPage(page, at: index), levels: levels - 1, to: other, lastLeaf: &last)
+                other.view.put32(
+                    target + MemberTree.childrenAt + index * MemberTree.childBytes + 16, below)
             }
             return new
         }
-        other.ground.put32(target + 4, 0)
-        other.ground.put32(target + 8, last)
-        if last != 0 { other.ground.put32(MemberPages.offset(last) + 4, new) }
+        other.view.put32(target + 4, 0)
+        other.view.put32(target + 8, last)
+        if last != 0 { other.view.put32(MemberPages.offset(ofPage: last) + 4, new) }
         last = new
         var at = target + MemberTree.bodyAt
-        let end = at + bytes(ofLeaf: page)
-        let form = MemberForm(ground: other.ground, kind: form.kind)
+        let end = at + usedBytes(ofLeaf: page)
+        let encoding = MemberEncoding(view: other.view, kind: encoding.kind)
         while at < end {
-            if other.ground.u8(at) == MemberForm.farMark {
-                let bytes = other.ground.u32(at + 5)
-                let run = other.take(bytes: bytes)
-                other.ground.put(
-                    MemberPages.offset(run),
-                    ground.bytes(MemberPages.offset(other.ground.u32(at + 1)), bytes))
-                other.ground.put32(at + 1, run)
+            if other.view.u8(at) == MemberEncoding.farMark {
+                let bytes = other.view.u32(at + 5)
+                let run = other.allocatePages(bytes: bytes)
+                other.view.write(
+                    at: MemberPages.offset(ofPage: run),
+                    view.bytes(at: MemberPages.offset(ofPage: other.view.u32(at + 1)), count: bytes)
+                )
+                other.view.put32(at + 1, run)
             }
-            at = form.end(at)
+            at = encoding.memberEnd(at: at)
         }
         return new
     }

@@ -11,8 +11,8 @@ import Safety
 @safe
 public struct Members {
     static let pagedMark = 128
-    /// Set in the first byte of a hash once a field has an expiry; see `FieldEnds`.
-    static let endsMark = 64
+    /// Set in the first byte of a hash once a field has an expiry; see FieldExpiryLookup.swift.
+    static let expiriesMark = 64
     static let flatHeadBytes = 2
 
     private let value: UnsafeRawBufferPointer
@@ -25,15 +25,15 @@ public struct Members {
     @inline(__always)
     public init(_ value: UnsafeRawBufferPointer) {
         unsafe self.value = value
-        let ground = unsafe Ground(reading: value.bytes)
-        let first = ground.u8(0)
+        let view = unsafe ByteView(reading: value.bytes)
+        let first = view.u8(0)
         kind = ValueKind(rawValue: UInt8(first & 15)) ?? .set
         isPaged = first & Members.pagedMark != 0
-        count = isPaged ? ground.u32(MemberPages.countAt) : ground.u8(1)
+        count = isPaged ? view.u32(MemberPages.countAt) : view.u8(1)
         bytes =
             isPaged
-            ? Int(truncatingIfNeeded: ground.u64(MemberPages.bytesAt))
-            : ground.count - Members.flatHeadBytes
+            ? Int(truncatingIfNeeded: view.u64(MemberPages.bytesAt))
+            : view.count - Members.flatHeadBytes
     }
 
     /// An empty collection, for a key that does not exist.
@@ -49,13 +49,13 @@ public struct Members {
 
     @unsafe var reader: MemberReader {
         @inline(__always) @_lifetime(immortal) get {
-            let ground = unsafe Ground(.init(mutating: value.baseAddress), count: value.count)
-            let form = MemberForm(ground: ground, kind: kind)
-            return MemberReader(form: form, isPaged: isPaged, count: count)
+            let view = unsafe ByteView(.init(mutating: value.baseAddress), count: value.count)
+            let encoding = MemberEncoding(view: view, kind: kind)
+            return MemberReader(encoding: encoding, isPaged: isPaged, count: count)
         }
     }
 
-    /// The used bytes of the value. The rest is spare room for more members.
+    /// The used bytes of the value. The rest is spare capacity for more members.
     @unsafe
     public var usedBytes: Int { unsafe isPaged ? Self.usedBytes(of: value.bytes) : value.count }
 
@@ -63,7 +63,8 @@ public struct Members {
     @inline(always)
     static func usedBytes(of value: RawSpan) -> Int {
         guard Int(value[0]) & pagedMark != 0 else { return value.count }
-        return MemberPages.valueBytes(Int(value.integer(at: MemberPages.usedAt, as: UInt32.self)))
+        return MemberPages.valueBytes(
+            pages: Int(value.integer(at: MemberPages.usedAt, as: UInt32.self)))
     }
 
     @unsafe @_lifetime(immortal)
@@ -89,26 +90,26 @@ public struct Members {
 
     /// Calls `body` for the members in a range of ranks, forwards or in reverse.
     @unsafe
-    public func each(
+    public func forEach(
         _ ranks: Range<Int>, isReversed: Bool = false, _ body: (Member) -> Void
     ) {
-        unsafe reader.each(ranks, isReversed: isReversed, body)
+        unsafe reader.forEach(ranks, isReversed: isReversed, body)
     }
 
-    /// The number of members with a lower score. `orAt` also counts those with an equal score.
+    /// The number of members with a lower score. `inclusive` also counts those with an equal score.
     @unsafe
-    public func count(before score: Double, orAt: Bool) -> Int {
-        unsafe reader.count(before: score, orAt: orAt)
+    public func count(before score: Double, inclusive: Bool) -> Int {
+        unsafe reader.count(before: score, inclusive: inclusive)
     }
 
-    /// How many members come before a name, assuming that the names are in order. `orAt` includes
-    /// the member of that name.
+    /// How many members come before a name, assuming that the names are in order. `inclusive`
+    /// includes the member of that name.
     @unsafe
-    public func count(before name: RawSpan, orAt: Bool) -> Int {
-        unsafe reader.count(before: name, orAt: orAt)
+    public func count(before name: RawSpan, inclusive: Bool) -> Int {
+        unsafe reader.count(before: name, inclusive: inclusive)
     }
 
-    /// A member's position in the order of `each`.
+    /// A member's position in the order of `forEach`.
     @unsafe
     public func rank(of name: RawSpan) -> Int? {
         unsafe reader.rank(of: name)
@@ -125,17 +126,17 @@ public struct Members {
 
     /// Calls `body` for each expired field until it returns false.
     @unsafe
-    public func eachExpired(at now: Int64, _ body: (Member) -> Bool) {
-        unsafe reader.eachExpired(at: now, body)
+    public func forEachExpired(at now: Int64, _ body: (Member) -> Bool) {
+        unsafe reader.forEachExpired(at: now, body)
     }
 
     /// Whether any field has had an expiry since the hash was made.
     @unsafe
-    public var hasEnds: Bool { unsafe reader.hasEnds }
+    public var hasExpiries: Bool { unsafe reader.hasExpiries }
 
     /// When the first field expires, in milliseconds since 1970; 0 is never.
     @unsafe
-    public var earliestEndMs: Int64 { unsafe reader.earliestEndMs }
+    public var earliestExpiryMs: Int64 { unsafe reader.earliestExpiryMs }
 
     @unsafe @inline(__always)
     public func hasExpired(at now: Int64) -> Bool { unsafe reader.hasExpired(at: now) }

@@ -12,181 +12,182 @@ struct PagedMembers: ~Escapable {
     }
 
     let pages: MemberPages
-    let form: MemberForm
-    let hashed: MemberTree
-    let ordered: MemberTree
+    let encoding: MemberEncoding
+    let hashTree: MemberTree
+    let scoreTree: MemberTree
 
-    @_lifetime(copy ground)
-    init(_ ground: Ground, valueBytes: Int) {
-        pages = MemberPages(ground, valueBytes: valueBytes)
-        form = MemberForm(
-            ground: ground, kind: ValueKind(rawValue: UInt8(ground.u8(0) & 15)) ?? .set)
-        let hashing = KeyHash(seed: ground.u64(MemberPages.seedAt))
-        hashed = MemberTree(
-            pages: pages, form: form, rootAt: MemberPages.hashedAt, hashing: hashing)
-        ordered = MemberTree(
-            pages: pages, form: form, rootAt: MemberPages.orderedAt, hashing: hashing)
+    @_lifetime(copy view)
+    init(_ view: ByteView, valueBytes: Int) {
+        pages = MemberPages(view, valueBytes: valueBytes)
+        encoding = MemberEncoding(
+            view: view, kind: ValueKind(rawValue: UInt8(view.u8(0) & 15)) ?? .set)
+        let hasher = KeyHash(seed: view.u64(MemberPages.seedAt))
+        hashTree = MemberTree(
+            pages: pages, encoding: encoding, rootAt: MemberPages.hashedAt, hasher: hasher)
+        scoreTree = MemberTree(
+            pages: pages, encoding: encoding, rootAt: MemberPages.orderedAt, hasher: hasher)
     }
 
-    var ground: Ground {
-        @inline(__always) @_lifetime(copy self) get { pages.ground }
+    var view: ByteView {
+        @inline(__always) @_lifetime(copy self) get { pages.view }
     }
-    var count: Int { ground.u32(MemberPages.countAt) }
+    var count: Int { view.u32(MemberPages.countAt) }
 
     /// Whether the collection would fit into half of its pages.
     var isSparse: Bool { pages.used > 16 && pages.free * 2 > pages.used }
 
-    private func note(_ members: Int, _ bytes: Int) {
-        if members != 0 { ground.put32(MemberPages.countAt, count + members) }
-        let all = Int(ground.u64(MemberPages.bytesAt)) + bytes
-        ground.put64(MemberPages.bytesAt, UInt64(all))
+    private func adjustTotals(members: Int, bytes: Int) {
+        if members != 0 { view.put32(MemberPages.countAt, count + members) }
+        let all = Int(view.u64(MemberPages.bytesAt)) + bytes
+        view.put64(MemberPages.bytesAt, UInt64(all))
     }
 
     // MARK: Lookup
 
     /// A member's offset, or nil if it is absent.
-    func find(_ name: RawSpan) -> Int? {
-        var way = MemberTree.Way()
-        hashed.find(hashed.hashed(name), &way)
-        let at = hashed.place(of: name, in: way.leaf)
+    func offset(of name: RawSpan) -> Int? {
+        var path = MemberTree.Path()
+        hashTree.findLeaf(for: hashTree.hashKey(for: name), path: &path)
+        let at = hashTree.offset(of: name, in: path.leaf)
         return at < 0 ? nil : at
     }
 
     /// The number of members that sort before `probe` in score order.
-    func rank(before probe: MemberTree.Probe) -> Int {
-        var way = MemberTree.Way()
-        ordered.find(probe, &way)
-        return ordered.rank(way) + ordered.place(of: probe, in: way.leaf).index
+    func rank(before probe: MemberTree.SearchKey) -> Int {
+        var path = MemberTree.Path()
+        scoreTree.findLeaf(for: probe, path: &path)
+        return scoreTree.firstRank(ofLeafAt: path)
+            + scoreTree.position(of: probe, in: path.leaf).index
     }
 
     // MARK: Changing
 
     /// Inserts a member, or replaces the member with the same name.
     func put(_ member: RawSpan) -> Outcome {
-        let new = unsafe MemberForm(ground: Ground(reading: member), kind: form.kind)
-        let name = new.name(0)
+        let new = unsafe MemberEncoding(view: ByteView(reading: member), kind: encoding.kind)
+        let name = new.name(at: 0)
         let isFar = member.count > MemberTree.memberBytesMax
-        let bytes = isFar ? MemberForm.farBytes : member.count
-        let isScored = form.kind == .sortedSet
+        let bytes = isFar ? MemberEncoding.farBytes : member.count
+        let isScored = encoding.kind == .sortedSet
 
-        var way = MemberTree.Way()
-        let probe = hashed.hashed(name)
-        hashed.find(probe, &way)
-        var at = hashed.place(of: name, in: way.leaf)
+        var path = MemberTree.Path()
+        let probe = hashTree.hashKey(for: name)
+        hashTree.findLeaf(for: probe, path: &path)
+        var at = hashTree.offset(of: name, in: path.leaf)
         var old = 0
         var oldScore = 0.0
         if at >= 0 {
-            old = form.end(at) - at
-            if isSame(at, member) { return .done(0, isChanged: false) }
-            if isScored { oldScore = form.score(ofMember: at) }
+            old = encoding.memberEnd(at: at) - at
+            if isMember(at: at, equalTo: member) { return .done(0, isChanged: false) }
+            if isScored { oldScore = encoding.score(ofMember: at) }
         }
 
-        // Make room in the trees first, so that a failure leaves the members unchanged.
-        if hashed.bytes(ofLeaf: way.leaf) + bytes - old > MemberTree.bodyMax {
-            guard hashed.makeRoom(bytes, for: probe, &way)
+        // Reserve space in the trees first, so that a failure leaves the members unchanged.
+        if hashTree.usedBytes(ofLeaf: path.leaf) + bytes - old > MemberTree.bodyMax {
+            guard hashTree.splitUntilFits(bytes, for: probe, path: &path)
             else { return .needs(pages: MemberTree.pagesPerSplit) }
-            if at >= 0 { at = hashed.place(of: name, in: way.leaf) }
+            if at >= 0 { at = hashTree.offset(of: name, in: path.leaf) }
         }
-        let place = isScored ? MemberTree.ordered(new.score(ofMember: 0), name) : probe
-        var orderedWay = MemberTree.Way()
+        let scoreKey = isScored ? MemberTree.scoreKey(new.score(ofMember: 0), name: name) : probe
+        var orderedPath = MemberTree.Path()
         if isScored {
-            guard ordered.makeRoom(bytes, for: place, &orderedWay)
+            guard scoreTree.splitUntilFits(bytes, for: scoreKey, path: &orderedPath)
             else { return .needs(pages: MemberTree.pagesPerSplit) }
         }
         if isFar {
-            let need = MemberPages.run(member.count).pages * (isScored ? 2 : 1)
-            guard pages.room >= need else { return .needs(pages: need) }
+            let need = MemberPages.sizeClass(forBytes: member.count).pages * (isScored ? 2 : 1)
+            guard pages.unusedPages >= need else { return .needs(pages: need) }
         }
 
-        let before = at < 0 ? 0 : form.length(at)
+        let before = at < 0 ? 0 : encoding.encodedSize(ofMemberAt: at)
         if isScored, at >= 0 {
-            removeOrdered(MemberTree.ordered(oldScore, name))
-            ordered.find(place, &orderedWay)
+            removeFromScoreTree(MemberTree.scoreKey(oldScore, name: name))
+            scoreTree.findLeaf(for: scoreKey, path: &orderedPath)
         }
         if at < 0 {
-            at = hashed.body(way.leaf) + hashed.bytes(ofLeaf: way.leaf)
-            hashed.count(1, way)
+            at = hashTree.bodyOffset(of: path.leaf) + hashTree.usedBytes(ofLeaf: path.leaf)
+            hashTree.adjustCounts(by: 1, along: path)
         } else {
-            free(at)
+            freeOverflowPages(ofMemberAt: at)
         }
-        hashed.resize(way.leaf, at, from: old, to: bytes)
+        hashTree.resizeEntry(in: path.leaf, at: at, from: old, to: bytes)
         write(member, at: at)
         if isScored {
-            let at = ordered.place(of: place, in: orderedWay.leaf).at
-            ordered.count(1, orderedWay)
-            ordered.resize(orderedWay.leaf, at, from: 0, to: bytes)
+            let at = scoreTree.position(of: scoreKey, in: orderedPath.leaf).at
+            scoreTree.adjustCounts(by: 1, along: orderedPath)
+            scoreTree.resizeEntry(in: orderedPath.leaf, at: at, from: 0, to: bytes)
             write(member, at: at)
         }
-        if new.endMs(ofMember: 0) != 0 { ground.put8(0, ground.u8(0) | Members.endsMark) }
-        if hashed.hasEnds { hashed.renewEnds(way) }
-        note(old == 0 ? 1 : 0, member.count - before)
+        if new.expiry(ofMember: 0) != 0 { view.put8(0, view.u8(0) | Members.expiriesMark) }
+        if hashTree.hasExpiries { hashTree.updateExpiries(along: path) }
+        adjustTotals(members: old == 0 ? 1 : 0, bytes: member.count - before)
         return .done(old == 0 ? 1 : 0, isChanged: true)
     }
 
     func remove(_ name: RawSpan) -> Outcome {
-        var way = MemberTree.Way()
-        hashed.find(hashed.hashed(name), &way)
-        let at = hashed.place(of: name, in: way.leaf)
+        var path = MemberTree.Path()
+        hashTree.findLeaf(for: hashTree.hashKey(for: name), path: &path)
+        let at = hashTree.offset(of: name, in: path.leaf)
         guard at >= 0 else { return .done(0, isChanged: false) }
-        if form.kind == .sortedSet {
-            removeOrdered(MemberTree.ordered(form.score(ofMember: at), name))
+        if encoding.kind == .sortedSet {
+            removeFromScoreTree(MemberTree.scoreKey(encoding.score(ofMember: at), name: name))
         }
-        let bytes = form.length(at)
-        free(at)
-        hashed.remove(way, at: at, bytes: form.end(at) - at)
-        note(-1, -bytes)
+        let bytes = encoding.encodedSize(ofMemberAt: at)
+        freeOverflowPages(ofMemberAt: at)
+        hashTree.removeMember(along: path, at: at, bytes: encoding.memberEnd(at: at) - at)
+        adjustTotals(members: -1, bytes: -bytes)
         return .done(-1, isChanged: true)
     }
 
-    private func removeOrdered(_ probe: MemberTree.Probe) {
-        var way = MemberTree.Way()
-        ordered.find(probe, &way)
-        let at = ordered.place(of: probe, in: way.leaf).at
+    private func removeFromScoreTree(_ probe: MemberTree.SearchKey) {
+        var path = MemberTree.Path()
+        scoreTree.findLeaf(for: probe, path: &path)
+        let at = scoreTree.position(of: probe, in: path.leaf).at
         invariant(
-            at < ordered.body(way.leaf) + ordered.bytes(ofLeaf: way.leaf),
+            at < scoreTree.bodyOffset(of: path.leaf) + scoreTree.usedBytes(ofLeaf: path.leaf),
             "a member of a sorted set is not in its order")
-        free(at)
-        ordered.remove(way, at: at, bytes: form.end(at) - at)
+        freeOverflowPages(ofMemberAt: at)
+        scoreTree.removeMember(along: path, at: at, bytes: encoding.memberEnd(at: at) - at)
     }
 
-    private func isSame(_ at: Int, _ member: RawSpan) -> Bool {
-        guard form.length(at) == member.count else { return false }
-        return ground.isEqual(form.near(at), member)
+    private func isMember(at: Int, equalTo member: RawSpan) -> Bool {
+        guard encoding.encodedSize(ofMemberAt: at) == member.count else { return false }
+        return view.isEqual(at: encoding.dataOffset(at: at), to: member)
     }
 
     /// Frees the separate pages of a long member.
-    private func free(_ at: Int) {
-        guard ground.u8(at) == MemberForm.farMark else { return }
-        pages.give(ground.u32(at + 1), bytes: ground.u32(at + 5))
+    private func freeOverflowPages(ofMemberAt at: Int) {
+        guard view.u8(at) == MemberEncoding.farMark else { return }
+        pages.releasePages(view.u32(at + 1), bytes: view.u32(at + 5))
     }
 
     private func write(_ member: RawSpan, at: Int) {
         guard member.count > MemberTree.memberBytesMax else {
-            return ground.put(at, member)
+            return view.write(at: at, member)
         }
-        let run = pages.take(bytes: member.count)
-        ground.put(MemberPages.offset(run), member)
-        ground.put8(at, MemberForm.farMark)
-        ground.put32(at + 1, run)
-        ground.put32(at + 5, member.count)
+        let run = pages.allocatePages(bytes: member.count)
+        view.write(at: MemberPages.offset(ofPage: run), member)
+        view.put8(at, MemberEncoding.farMark)
+        view.put32(at + 1, run)
+        view.put32(at + 5, member.count)
     }
 
     // MARK: Moving
 
     /// Copies all members into another value of the same length, skipping free pages.
-    func copy(to ground: Ground, valueBytes: Int) {
-        ground.put(0, self.ground.bytes(0, MemberPages.headBytes))
+    func copy(to view: ByteView, valueBytes: Int) {
+        view.write(at: 0, self.view.bytes(at: 0, count: MemberPages.headBytes))
         for at in stride(from: MemberPages.usedAt, to: MemberPages.bytesAt, by: 8) {
-            ground.put64(at, 0)
+            view.put64(at, 0)
         }
         for at in stride(from: MemberPages.bytesAt + 8, to: MemberPages.headBytes, by: 8) {
-            ground.put64(at, 0)
+            view.put64(at, 0)
         }
-        let other = MemberPages(ground, valueBytes: valueBytes)
-        hashed.copy(to: other)
-        if hashed.hasEnds {
-            ground.put64(MemberPages.earliestEndAt, self.ground.u64(MemberPages.earliestEndAt))
+        let other = MemberPages(view, valueBytes: valueBytes)
+        hashTree.copy(to: other)
+        if hashTree.hasExpiries {
+            view.put64(MemberPages.earliestExpiryAt, self.view.u64(MemberPages.earliestExpiryAt))
         }
-        if form.kind == .sortedSet { ordered.copy(to: other) }
+        if encoding.kind == .sortedSet { scoreTree.copy(to: other) }
     }
 }

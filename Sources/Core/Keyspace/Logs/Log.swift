@@ -44,19 +44,19 @@ struct LogState: BitwiseCopyable {
     var retention = LogRetention()
     var idleMs: Int64 = 0
     var status: UInt64 = 0
-    /// Bit 0: closed. Bit 1: a guest has added the limit on bytes, or has deleted an entry since.
-    /// Bits 16 to 31: the tag of the parts.
+    /// Bit 0: closed. Bit 1: a non-owner has added the limit on bytes, or has deleted an entry
+    /// since. Bits 16 to 31: the tag of the parts.
     private var flags: UInt64 = 0
     private var partsID = Stamp(rawValue: 0)
     /// Where the oldest entry is. If `firstPage` is `tailPage`, it is in the tail.
     var firstPage: UInt64 = 1
     var firstPageStamp = Stamp(rawValue: 0)
-    var firstPlace = 0
+    var firstPosition = 0
     /// The number that the tail gets when it is sealed.
     var tailPage: UInt64 = 1
     var lastPageStamp = Stamp(rawValue: 0)
 
-    static var words: Int { 23 }
+    static var wordCount: Int { 23 }
 
     var end: LogOffset {
         get { LogOffset(stamp: endStamp, ordinal: UInt32(truncatingIfNeeded: endOrdinal)) }
@@ -81,14 +81,14 @@ struct LogState: BitwiseCopyable {
     var hasOwnersByteLimit: Bool { retention.bytes > 0 && flags & 2 == 0 }
 
     /// A deleted entry keeps its memory, but leaves `bytes`. So the owner's limit no longer bounds
-    /// what guests can make her pay for.
-    mutating func noteDeletionByGuest() {
+    /// the memory that other users can add to the owner's quota.
+    mutating func recordDeletionByNonOwner() {
         if retention.bytes > 0 { flags |= 2 }
     }
 
-    mutating func set(_ new: LogRetention, byGuest isGuest: Bool) {
+    mutating func setRetention(_ new: LogRetention, byNonOwner isNonOwner: Bool) {
         if new.bytes != retention.bytes {
-            flags = isGuest && !hasOwnersByteLimit ? flags | 2 : flags & ~2
+            flags = isNonOwner && !hasOwnersByteLimit ? flags | 2 : flags & ~2
         }
         retention = new
     }
@@ -110,7 +110,7 @@ struct LogState: BitwiseCopyable {
 ///   4  u16  length of the note; u16 0
 ///   8  u32  length of the tail
 ///  12       `LogState`
-/// 196       content type, note, tail, spare room
+/// 196       content type, note, tail, spare capacity
 /// ```
 ///
 /// The tail holds the newest entries. Older ones are in pages; see `LogParts`.
@@ -118,7 +118,7 @@ struct LogState: BitwiseCopyable {
     let value: UnsafeRawBufferPointer
 
     static var stateAt: Int { 12 }
-    static var fixedBytes: Int { unsafe stateAt + 8 * LogState.words }
+    static var fixedBytes: Int { unsafe stateAt + 8 * LogState.wordCount }
     public static var contentTypeBytesMax: Int { 1024 }
     public static var noteBytesMax: Int { 2048 }
 
@@ -146,8 +146,10 @@ struct LogState: BitwiseCopyable {
     public var idleMs: Int64 { unsafe state.idleMs }
     /// `status` and `note` belong to the protocol that made the log.
     public var status: UInt64 { unsafe state.status }
-    public var note: UnsafeRawBufferPointer { unsafe part(noteAt, length(at: 4)) }
-    public var contentType: UnsafeRawBufferPointer { unsafe part(Self.fixedBytes, length(at: 2)) }
+    public var note: UnsafeRawBufferPointer { unsafe slice(at: noteAt, count: lengthField(at: 4)) }
+    public var contentType: UnsafeRawBufferPointer {
+        unsafe slice(at: Self.fixedBytes, count: lengthField(at: 2))
+    }
 
     public var firstPage: UInt64 { unsafe state.firstPage }
     public var parts: LogParts? { unsafe hasParts ? state.parts : nil }
@@ -156,11 +158,11 @@ struct LogState: BitwiseCopyable {
 
     /// Whether a read should renew the sliding expiry. A write sets it a little too late, so that
     /// most reads need not.
-    public func needsRenewal(_ expiresAt: Int64, at now: Int64) -> Bool {
+    public func needsExpiryRenewal(_ expiresAt: Int64, at now: Int64) -> Bool {
         unsafe idleMs > 0 && expiresAt - now < idleMs
     }
 
-    static func expiry(idleMs: Int64, at now: Int64) -> Int64 {
+    static func slidingExpiry(idleMs: Int64, at now: Int64) -> Int64 {
         now + min(idleMs, Stamp.millisecondsMax) + min(idleMs / 20, 60_000)
     }
 
@@ -180,17 +182,17 @@ struct LogState: BitwiseCopyable {
         return head
     }
 
-    var noteAt: Int { unsafe Self.fixedBytes + length(at: 2) }
-    var tailAt: Int { unsafe noteAt + length(at: 4) }
+    var noteAt: Int { unsafe Self.fixedBytes + lengthField(at: 2) }
+    var tailAt: Int { unsafe noteAt + lengthField(at: 4) }
     var tailBytes: Int { Int(unsafe value.loadUnaligned(fromByteOffset: 8, as: UInt32.self)) }
-    var tail: UnsafeRawBufferPointer { unsafe part(tailAt, tailBytes) }
+    var tail: UnsafeRawBufferPointer { unsafe slice(at: tailAt, count: tailBytes) }
     var usedBytes: Int { unsafe tailAt + tailBytes }
 
-    private func length(at place: Int) -> Int {
-        Int(unsafe value.loadUnaligned(fromByteOffset: place, as: UInt16.self))
+    private func lengthField(at offset: Int) -> Int {
+        Int(unsafe value.loadUnaligned(fromByteOffset: offset, as: UInt16.self))
     }
 
-    private func part(_ start: Int, _ count: Int) -> UnsafeRawBufferPointer {
+    private func slice(at start: Int, count: Int) -> UnsafeRawBufferPointer {
         unsafe UnsafeRawBufferPointer(rebasing: value[start..<start + count])
     }
 

@@ -1,10 +1,10 @@
 /// Where a reader of a log begins.
-public enum LogPlace: Equatable, Sendable {
+public enum LogSeekTarget: Equatable, Sendable {
     case start, end
     case after(LogOffset)
     /// Before the first entry with a greater offset, whether the log has this one or not.
     case beyond(LogOffset)
-    /// Before the last entries. Finding the place walks over them.
+    /// Before the last entries. The seek walks over them.
     case last(Int)
     /// Before the first entry with this id or a greater one.
     case from(LogID)
@@ -14,7 +14,7 @@ public enum LogPlace: Equatable, Sendable {
     case since(ms: Int64)
 }
 
-/// A place between two entries of a log. It is valid until the keyspace changes; a reader that
+/// A position between two entries of a log. It is valid until the keyspace changes; a reader that
 /// continues later keeps only `offset`.
 ///
 /// It is safe because each call that reads the log through it needs an `unsafe` mark.
@@ -31,28 +31,32 @@ public enum LogPlace: Equatable, Sendable {
         case paused
     }
 
-    /// A reader passes this many deleted entries in a fraction of a millisecond.
+    /// A reader skips this many deleted entries in a fraction of a millisecond.
     public static var holesPerStep: Int { 10_000 }
 
     public internal(set) var state = State.ready
-    /// The offset of this place. `previous` does not update it.
+    /// The offset of this position. `previousEntry` does not update it.
     public internal(set) var offset: LogOffset
     public var holesLeft = Int.max
     /// The reader wants no entry beyond this id, so a deleted one there ends the search.
     public var boundID: LogID?
     let log: Log
     var page: LogPage
-    var place: Int
+    var position: Int
 
-    /// The place of the oldest entry in this page that is not trimmed.
-    @unsafe var lowest: Int { unsafe page.number == log.state.firstPage ? log.state.firstPlace : 0 }
+    /// The position of the oldest entry in this page that is not trimmed.
+    @unsafe var lowestPosition: Int {
+        unsafe page.number == log.state.firstPage ? log.state.firstPosition : 0
+    }
 
     /// This cursor, moved forward past the entries with smaller ids. nil: that leads to another page.
-    @unsafe public func advanced(to id: LogID) -> LogCursor? {
-        guard place < page.count, unsafe id <= page.entry(before: page.count).id else { return nil }
+    @unsafe public func advancedWithinPage(to id: LogID) -> LogCursor? {
+        guard position < page.count, unsafe id <= page.entry(before: page.count).id else {
+            return nil
+        }
         var cursor = self
-        while case let entry = unsafe page.entry(at: cursor.place), entry.id < id {
-            cursor.place += entry.size
+        while case let entry = unsafe page.entry(at: cursor.position), entry.id < id {
+            cursor.position += entry.size
             cursor.offset = entry.offset
         }
         return cursor
@@ -69,12 +73,12 @@ public enum LogPlace: Equatable, Sendable {
     }
 }
 
-/// Why `readBack` has stopped.
+/// Why `readBackward` has stopped.
 public enum BackwardReadEnd: Equatable, Sendable {
     /// The log has no older entry.
     case start
     case more
-    /// The read has passed `holesMax` deleted entries, the oldest of them at this offset.
+    /// The read has skipped `holesMax` deleted entries, the oldest of them at this offset.
     case holes(downTo: LogOffset)
     /// A page has not reached this node.
     case missingPage
@@ -85,10 +89,10 @@ public enum BackwardReadEnd: Equatable, Sendable {
 
 /// Reading logs. Nothing here allocates, unless it fills an array.
 extension Keyspace {
-    public mutating func seek(_ log: Log, _ place: LogPlace) -> LogCursor {
+    public mutating func seek(_ log: Log, to target: LogSeekTarget) -> LogCursor {
         var cursor = unsafe LogCursor(
-            offset: log.end, log: log, page: log.tailPage, place: log.tailBytes)
-        switch place {
+            offset: log.end, log: log, page: log.tailPage, position: log.tailBytes)
+        switch target {
         case .end, .after(unsafe log.end): break
         case .start, .after(unsafe log.start), .last(unsafe log.count...):
             cursor.offset = unsafe log.start
@@ -97,10 +101,10 @@ extension Keyspace {
                 break
             }
             cursor.page = first
-            cursor.place = unsafe log.state.firstPlace
+            cursor.position = unsafe log.state.firstPosition
         case .after(let offset):
             if unsafe offset > log.start, unsafe offset < log.end {
-                unsafe search(&cursor) { $0.offset <= offset }
+                unsafe seekBackward(&cursor) { $0.offset <= offset }
             }
             if cursor.state == .ready, cursor.offset != offset {
                 cursor.state = unsafe offset > log.end ? .ahead : .gone
@@ -108,25 +112,25 @@ extension Keyspace {
             cursor.offset = offset
         case .last(let count):
             cursor.holesLeft = LogCursor.holesPerStep
-            for _ in 0..<max(0, count) { _ = unsafe previous(&cursor) }
+            for _ in 0..<max(0, count) { _ = unsafe previousEntry(&cursor) }
             if cursor.state == .paused { cursor.state = .ready }
             cursor.holesLeft = .max
             var before = cursor
-            cursor.offset = unsafe stepBack(&before)?.offset ?? log.start
+            cursor.offset = unsafe stepBackward(&before)?.offset ?? log.start
             cursor.state = before.state
         case .beyond(let offset):
-            if unsafe offset <= log.start { return unsafe seek(log, .start) }
-            unsafe search(&cursor) { $0.offset <= offset }
-        case .from(let id): unsafe search(&cursor) { $0.id < id }
-        case .since(let ms): unsafe search(&cursor) { $0.timeMs < ms }
-        case .through(let id): unsafe search(&cursor) { $0.id <= id }
+            if unsafe offset <= log.start { return unsafe seek(log, to: .start) }
+            unsafe seekBackward(&cursor) { $0.offset <= offset }
+        case .from(let id): unsafe seekBackward(&cursor) { $0.id < id }
+        case .since(let ms): unsafe seekBackward(&cursor) { $0.timeMs < ms }
+        case .through(let id): unsafe seekBackward(&cursor) { $0.id <= id }
         }
         return cursor
     }
 
     /// The next entry; nil at the end, or if the cursor's state is not `ready`.
-    @unsafe public mutating func next(_ cursor: inout LogCursor) -> LogEntry? {
-        while let entry = unsafe step(&cursor) {
+    @unsafe public mutating func nextEntry(_ cursor: inout LogCursor) -> LogEntry? {
+        while let entry = unsafe stepForward(&cursor) {
             if !entry.isHole { return entry }
             if let bound = cursor.boundID, entry.id >= bound { break }
             cursor.skipHole()
@@ -134,8 +138,8 @@ extension Keyspace {
         return nil
     }
 
-    @unsafe public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
-        while let entry = unsafe stepBack(&cursor) {
+    @unsafe public mutating func previousEntry(_ cursor: inout LogCursor) -> LogEntry? {
+        while let entry = unsafe stepBackward(&cursor) {
             if !entry.isHole { return entry }
             if let bound = cursor.boundID, entry.id <= bound { break }
             cursor.skipHole()
@@ -145,12 +149,12 @@ extension Keyspace {
 
     /// How many entries follow an offset. Counting walks over them, so it stops after about a
     /// millisecond, at 100,000. nil: a page has not reached this node.
-    public mutating func count(in log: Log, after offset: LogOffset) -> Int? {
+    public mutating func entryCount(in log: Log, after offset: LogOffset) -> Int? {
         if unsafe offset <= log.start { return unsafe log.count }
-        var cursor = unsafe seek(log, .end)
+        var cursor = unsafe seek(log, to: .end)
         cursor.holesLeft = LogCursor.holesPerStep
         var count = 0
-        while count < 100_000, let entry = unsafe previous(&cursor), entry.offset > offset {
+        while count < 100_000, let entry = unsafe previousEntry(&cursor), entry.offset > offset {
             count += 1
         }
         return cursor.state == .missing ? nil : count
@@ -158,15 +162,15 @@ extension Keyspace {
 
     /// Adds the newest entries before an offset to `entries`, newest first. It stops at `limit`, or
     /// before an entry that would exceed `bytesMax` and is not the first.
-    public mutating func readBack(
+    public mutating func readBackward(
         _ log: Log, before offset: LogOffset, limit: Int, bytesMax: Int,
         into entries: inout [LogEntry]
     ) -> BackwardReadEnd {
-        var cursor = unsafe seek(log, .end)
-        unsafe search(&cursor) { $0.offset < offset }
+        var cursor = unsafe seek(log, to: .end)
+        unsafe seekBackward(&cursor) { $0.offset < offset }
         var bytes = 0
         var holeCount = 0
-        while let entry = unsafe stepBack(&cursor) {
+        while let entry = unsafe stepBackward(&cursor) {
             if entry.isHole {
                 holeCount += 1
                 if holeCount == BackwardReadEnd.holesMax { return .holes(downTo: entry.offset) }
@@ -181,75 +185,77 @@ extension Keyspace {
 
     /// The next entries in the form that `LogWrite.copied` takes: at least one, if there is one up to
     /// `last`, and no more once `bytesMax` is reached.
-    @unsafe public mutating func copyLog(
+    @unsafe public mutating func copyEncodedEntries(
         _ cursor: inout LogCursor, through last: LogOffset, bytesMax: Int
     ) -> [UInt8] {
         var copy: [UInt8] = []
-        while copy.count < bytesMax, cursor.offset < last, let entry = unsafe step(&cursor) {
+        while copy.count < bytesMax, cursor.offset < last, let entry = unsafe stepForward(&cursor) {
             unsafe copy.append(
-                contentsOf: cursor.page.entries[cursor.place - entry.size..<cursor.place])
+                contentsOf: cursor.page.entries[cursor.position - entry.size..<cursor.position])
         }
         return copy
     }
 
-    /// Passes the next entry or hole.
-    @unsafe mutating func step(_ cursor: inout LogCursor) -> LogEntry? {
+    /// Steps over the next entry or hole.
+    @unsafe mutating func stepForward(_ cursor: inout LogCursor) -> LogEntry? {
         guard cursor.state == .ready else { return nil }
-        while cursor.place == cursor.page.count {
+        while cursor.position == cursor.page.count {
             guard unsafe cursor.page.number < cursor.log.state.tailPage else { return nil }
             guard let next = unsafe page(cursor.page.number + 1, of: cursor.log) else {
                 return cursor.stop(.missing)
             }
             cursor.page = next
-            cursor.place = 0
+            cursor.position = 0
         }
-        let entry = unsafe cursor.page.entry(at: cursor.place)
-        cursor.place += entry.size
+        let entry = unsafe cursor.page.entry(at: cursor.position)
+        cursor.position += entry.size
         cursor.offset = entry.offset
         return entry
     }
 
-    @unsafe mutating func stepBack(_ cursor: inout LogCursor) -> LogEntry? {
+    @unsafe mutating func stepBackward(_ cursor: inout LogCursor) -> LogEntry? {
         guard cursor.state == .ready else { return nil }
-        while unsafe cursor.place == cursor.lowest {
+        while unsafe cursor.position == cursor.lowestPosition {
             guard unsafe cursor.page.number > cursor.log.state.firstPage else { return nil }
             guard
                 let before = unsafe page(
-                    cursor.page.number - 1, cursor.page.previous, of: cursor.log)
+                    cursor.page.number - 1, stamp: cursor.page.previous, of: cursor.log)
             else { return cursor.stop(.missing) }
             cursor.page = before
-            cursor.place = before.count
+            cursor.position = before.count
         }
-        let entry = unsafe cursor.page.entry(before: cursor.place)
-        cursor.place -= entry.size
+        let entry = unsafe cursor.page.entry(before: cursor.position)
+        cursor.position -= entry.size
         return entry
     }
 
-    /// Moves a cursor from the end back to the place after the last entry that `isBefore`.
-    @unsafe private mutating func search(_ cursor: inout LogCursor, _ isBefore: (LogEntry) -> Bool)
-    {
+    /// Moves a cursor from the end back to the position after the last entry that `isBefore`.
+    @unsafe private mutating func seekBackward(
+        _ cursor: inout LogCursor, toLastWhere isBefore: (LogEntry) -> Bool
+    ) {
         let log = unsafe cursor.log
         let first = unsafe log.state.firstPage
-        @unsafe func isTooLate(_ page: LogPage) -> Bool {
+        @unsafe func isPastTarget(_ page: LogPage) -> Bool {
             unsafe page.number > first && (page.count == 0 || !isBefore(page.entry(at: 0)))
         }
-        while unsafe isTooLate(cursor.page) {
+        while unsafe isPastTarget(cursor.page) {
             let late = cursor.page
-            if late.farNumber > first, let far = unsafe page(late.farNumber, late.far, of: log),
-                unsafe isTooLate(far)
+            if late.farNumber > first,
+                let far = unsafe page(late.farNumber, stamp: late.far, of: log),
+                unsafe isPastTarget(far)
             {
                 cursor.page = far
-            } else if let before = unsafe page(late.number - 1, late.previous, of: log) {
+            } else if let before = unsafe page(late.number - 1, stamp: late.previous, of: log) {
                 cursor.page = before
             } else {
                 return cursor.state = .missing
             }
         }
-        cursor.place = cursor.page.count
-        while unsafe cursor.place > cursor.lowest {
-            let entry = unsafe cursor.page.entry(before: cursor.place)
+        cursor.position = cursor.page.count
+        while unsafe cursor.position > cursor.lowestPosition {
+            let entry = unsafe cursor.page.entry(before: cursor.position)
             if isBefore(entry) { return cursor.offset = entry.offset }
-            cursor.place -= entry.size
+            cursor.position -= entry.size
         }
         cursor.offset = unsafe log.start
     }

@@ -3,7 +3,7 @@ import Glibc
 /// A change to the head of a log, as the journal and the cluster carry it in a splice.
 ///
 /// ```
-/// place        1 + the place in the tail of an entry that becomes a hole; 0: none
+/// offset       1 + the position in the tail of an entry that becomes a hole; 0: none
 /// removed      bytes that leave the front of the tail
 /// countChange  1 + the length of a new note; 0: the note stays
 /// inserted     u32 with a bit for each word of `LogState` that changes, these words, the note,
@@ -20,7 +20,7 @@ import Glibc
     private var entries: UnsafeRawBufferPointer
 
     /// The most bytes before the entries.
-    static var headBytesMax: Int { unsafe 4 + 8 * LogState.words + Log.noteBytesMax }
+    static var headBytesMax: Int { unsafe 4 + 8 * LogState.wordCount + Log.noteBytesMax }
 
     /// nil: the splice does not fit the log.
     @unsafe init?(_ splice: ListSplice, of log: Log) {
@@ -29,9 +29,9 @@ import Glibc
         if bytes.count >= 4 { mask = unsafe bytes.loadUnaligned(as: UInt32.self) }
         let noteAt = unsafe bytes.isEmpty ? 0 : 4 + 8 * mask.nonzeroBitCount
         let entriesAt = noteAt + max(0, splice.countChange - 1)
-        guard entriesAt <= bytes.count, mask >> LogState.words == 0,
+        guard entriesAt <= bytes.count, mask >> LogState.wordCount == 0,
             unsafe splice.countChange <= Log.noteBytesMax + 1,
-            unsafe max(splice.place, splice.removed) <= log.tailBytes
+            unsafe max(splice.offset, splice.removed) <= log.tailBytes
         else { return nil }
         unsafe note = UnsafeRawBufferPointer(rebasing: bytes[noteAt..<entriesAt])
         unsafe entries = UnsafeRawBufferPointer(rebasing: bytes[entriesAt...])
@@ -42,45 +42,45 @@ import Glibc
         from old: LogState, to new: LogState, note: UnsafeRawBufferPointer?,
         before end: UnsafeMutableRawPointer
     ) -> Int {
-        var place = unsafe end - (note?.count ?? 0)
-        if let note = unsafe note { unsafe place.fill(from: note) }
+        var pointer = unsafe end - (note?.count ?? 0)
+        if let note = unsafe note { unsafe pointer.copyBytes(from: note) }
         var mask: UInt32 = 0
         unsafe withUnsafeBytes(of: old) { old in
             unsafe withUnsafeBytes(of: new) { new in
-                for word in (0..<LogState.words).reversed() {
+                for word in (0..<LogState.wordCount).reversed() {
                     let value = unsafe new.load(fromByteOffset: 8 * word, as: UInt64.self)
                     guard unsafe value != old.load(fromByteOffset: 8 * word, as: UInt64.self)
                     else { continue }
                     mask |= 1 << UInt32(word)
-                    unsafe place -= 8
-                    unsafe place.storeBytes(of: value, as: UInt64.self)
+                    unsafe pointer -= 8
+                    unsafe pointer.storeBytes(of: value, as: UInt64.self)
                 }
             }
         }
-        unsafe (place - 4).storeBytes(of: mask, as: UInt32.self)
-        return unsafe end - place + 4
+        unsafe (pointer - 4).storeBytes(of: mask, as: UInt32.self)
+        return unsafe end - pointer + 4
     }
 
-    private func noteBytes(after log: Log) -> Int {
+    private func newNoteBytes(for log: Log) -> Int {
         unsafe splice.countChange > 0 ? note.count : log.note.count
     }
 
     /// The length of all entries of the log, which is word 1 of its state.
-    @unsafe func bytes(after log: Log) -> Int {
+    @unsafe func newEntryBytes(for log: Log) -> Int {
         guard mask & 2 != 0 else { return unsafe log.bytes }
         return unsafe splice.inserted.loadUnaligned(
             fromByteOffset: 4 + 8 * Int(mask & 1), as: Int.self)
     }
 
-    func usedBytes(after log: Log) -> Int {
-        unsafe log.noteAt + noteBytes(after: log) + log.tailBytes - splice.removed + entries.count
+    func newUsedBytes(for log: Log) -> Int {
+        unsafe log.noteAt + newNoteBytes(for: log) + log.tailBytes - splice.removed + entries.count
     }
 
     /// Writes the changed head to `start`, which may be where it is.
-    func write(_ log: Log, to start: UnsafeMutableRawPointer) {
+    func writeEdited(_ log: Log, to start: UnsafeMutableRawPointer) {
         let old = unsafe log.value.baseAddress.unsafelyUnwrapped
         let noteAt = unsafe log.noteAt
-        let noteBytes = unsafe noteBytes(after: log)
+        let noteBytes = unsafe newNoteBytes(for: log)
         let kept = unsafe log.tailBytes - splice.removed
         let keptAt = unsafe log.tailAt + splice.removed
         let tail = unsafe start + noteAt + noteBytes
@@ -91,42 +91,42 @@ import Glibc
         if unsafe old + keptAt != UnsafeRawPointer(tail) {
             unsafe memmove(tail, old + keptAt, kept)
         }
-        if splice.place > splice.removed {
-            let flags = unsafe tail + (splice.place - 1 - splice.removed)
+        if splice.offset > splice.removed {
+            let flags = unsafe tail + (splice.offset - 1 - splice.removed)
             unsafe flags.storeBytes(
                 of: flags.load(as: UInt8.self) | LogEntry.Flag.hole, as: UInt8.self)
         }
-        unsafe (start + noteAt).fill(from: note)
-        unsafe (tail + kept).fill(from: entries)
+        unsafe (start + noteAt).copyBytes(from: note)
+        unsafe (tail + kept).copyBytes(from: entries)
         unsafe Log.writeLengths(
             type: noteAt - Log.fixedBytes, note: noteBytes, tail: kept + entries.count, to: start)
         var left = mask
-        var place = 4
+        var position = 4
         while left != 0 {
             unsafe start.storeBytes(
-                of: splice.inserted.loadUnaligned(fromByteOffset: place, as: UInt64.self),
+                of: splice.inserted.loadUnaligned(fromByteOffset: position, as: UInt64.self),
                 toByteOffset: Log.stateAt + 8 * left.trailingZeroBitCount, as: UInt64.self)
             left = left & (left - 1)
-            place = place + 8
+            position = position + 8
         }
     }
 }
 
 extension UnsafeMutableRawPointer {
-    func fill(from bytes: UnsafeRawBufferPointer) {
+    func copyBytes(from bytes: UnsafeRawBufferPointer) {
         guard let start = bytes.baseAddress else { return }
         unsafe copyMemory(from: start, byteCount: bytes.count)
     }
 }
 
-/// The head of a log is changed in place while its block has room.
+/// The head of a log is changed in place while its block has space.
 extension Keyspace {
     /// Applies an edit that `plan` has made.
     @unsafe @inline(never)
     mutating func editLog(_ command: borrowing Command, at now: Int64) -> Reply {
-        unsafe begin(expecting: roomForLogEdit(command.splice))
-        let ref = unsafe liveOrTombstone(command.key, at: now)
-        // Making room for a page may have evicted the head.
+        unsafe beginWrite(expecting: expectedBytes(forLogEdit: command.splice))
+        let ref = unsafe findLiveOrTombstone(command.key, at: now)
+        // Freeing memory for a page may have evicted the head.
         guard ref != 0, case let live = unsafe records[ref], unsafe live.kind == .log,
             let edit = unsafe LogEdit(command.splice, of: Log(live))
         else { return unsafe Reply(.outOfMemory) }
@@ -134,78 +134,86 @@ extension Keyspace {
         let base = head.stamp
         head.version = min(head.version + 1, Record.versionMax)
         head.stamp = clock.next(at: now)
-        head.expiresAt = unsafe expiry(command.expiry, live)
-        guard let record = unsafe make(edit, head, command.key, over: ref)
+        head.expiresAt = unsafe resolveExpiry(command.expiry, live: live)
+        guard let record = unsafe writeLogEdit(edit, head: head, key: command.key, over: ref)
         else { return unsafe Reply(.outOfMemory) }
-        let position = unsafe note(.updated, record, version: head.version, stamp: head.stamp)
-        unsafe logNotes.pointee.before.position = position
+        let position = unsafe recordChange(
+            .updated, record, version: head.version, stamp: head.stamp)
+        unsafe logBookkeeping.pointee.before.position = position
         spliced = SplicedChange(position: position, base: base, splice: command.splice)
         return unsafe Reply(.updated, record, position: position)
     }
 
-    @unsafe func roomForLogEdit(_ splice: ListSplice) -> Int {
+    @unsafe func expectedBytes(forLogEdit splice: ListSplice) -> Int {
         unsafe 2 * (LogPlan.pageBytes + splice.inserted.count)
     }
 
     /// Applies an edit from the journal or from another node.
     mutating func applyLogEdit(
-        _ incoming: borrowing Incoming, _ splice: ListSplice, over ref: Ref, isJournaled: Bool
-    ) -> Applied {
-        guard let edit = unsafe LogEdit(splice, of: Log(records[ref])) else { return .changed }
+        _ incoming: borrowing IncomingRecord, splice: ListSplice, over ref: Ref, isJournaled: Bool
+    ) -> ApplyResult {
+        guard let edit = unsafe LogEdit(splice, of: Log(records[ref])) else { return .baseMismatch }
         var head = unsafe records[ref].head
         head.stamp = unsafe incoming.stamp
         head.version = unsafe min(incoming.version, Record.versionMax)
-        guard let record = unsafe make(edit, head, incoming.key, over: ref) else {
+        guard let record = unsafe writeLogEdit(edit, head: head, key: incoming.key, over: ref)
+        else {
             return .outOfMemory
         }
-        unsafe logNotes.pointee.before.position = note(
+        unsafe logBookkeeping.pointee.before.position = recordChange(
             .updated, record, version: head.version, stamp: head.stamp, journaled: isJournaled)
-        return .taken
+        return .applied
     }
 
-    private mutating func make(
-        _ edit: LogEdit, _ head: Record.Head, _ key: Key, over ref: Ref
+    private mutating func writeLogEdit(
+        _ edit: LogEdit, head: Record.Head, key: Key, over ref: Ref
     ) -> Record? {
         let live = unsafe records[ref]
         let log = unsafe Log(live)
-        unsafe remember(log)
-        let used = unsafe edit.usedBytes(after: log)
-        // A long log will soon fill its room again. A short one gives it back.
+        unsafe saveLogState(beforeChangeOf: log)
+        let used = unsafe edit.newUsedBytes(for: log)
+        // A long log will soon fill its capacity again. A short one gives it back.
         let wanted = unsafe max(
-            used + used / 2, min(edit.bytes(after: log) / 16, LogPlan.pageBytes))
+            used + used / 2, min(edit.newEntryBytes(for: log) / 16, LogPlan.pageBytes))
         let keepsExpiry = unsafe head.expiresAt == live.expiresAt
         if unsafe used <= live.valueCount, unsafe live.valueCount <= 2 * wanted,
-            unsafe keepsExpiry ? live.has(Record.Flag.created) : live.hasRoomForExpiry
+            unsafe keepsExpiry ? live.hasFlag(Record.Flag.created) : live.hasExpiryFields
         {
-            if !keepsExpiry { _ = unsafe end(ref, of: key, at: head.expiresAt) }
-            unsafe age(max(0, used - log.usedBytes) + Record.fixedBytes)
-            unsafe edit.write(log, to: .init(mutating: live.value.baseAddress.unsafelyUnwrapped))
-            unsafe live.renew(head.stamp, head.version, recency)
+            if !keepsExpiry { _ = unsafe setExpiry(ref, of: key, to: head.expiresAt) }
+            unsafe advanceRecency(writtenBytes: max(0, used - log.usedBytes) + Record.fixedBytes)
+            unsafe edit.writeEdited(
+                log, to: .init(mutating: live.value.baseAddress.unsafelyUnwrapped))
+            unsafe live.update(stamp: head.stamp, version: head.version, recency: recency)
             return unsafe live
         }
-        let room = unsafe min(wanted, max(used + used / 8, log.tailAt + LogPlan.pageBytes))
-        let new = unsafe storeFilled(head, key.hash, key.bytes, valueBytes: room, over: ref) {
-            unsafe edit.write(log, to: $0)
+        let capacity = unsafe min(wanted, max(used + used / 8, log.tailAt + LogPlan.pageBytes))
+        let new = unsafe storeUsingFill(
+            head, hash: key.hash, key: key.bytes, valueBytes: capacity, over: ref
+        ) {
+            unsafe edit.writeEdited(log, to: $0)
         }
         return unsafe new == 0 ? nil : records[new]
     }
 
-    /// Remembers a log that is about to change, for `log(before:)`.
-    mutating func remember(_ log: Log?) {
-        unsafe logNotes.pointee.before = (0, log?.end ?? .zero, log?.isClosed ?? false)
+    /// Remembers a log that is about to change, for `logState(before:)`.
+    mutating func saveLogState(beforeChangeOf log: Log?) {
+        unsafe logBookkeeping.pointee.before = (0, log?.end ?? .zero, log?.isClosed ?? false)
     }
 
-    /// Brackets a put of a whole log. `log(before:)` could not tell it from a change of expiry.
+    /// Brackets a put of a whole log. `logState(before:)` could not tell it from a change of
+    /// expiry.
     public mutating func setCopyingLog(_ isCopying: Bool) {
-        unsafe logNotes.pointee.isCopying = isCopying
+        unsafe logBookkeeping.pointee.isCopying = isCopying
     }
 
     /// The end of a log before the last change, which has updated it, and whether it was closed.
-    @unsafe public mutating func log(before change: Change) -> (end: LogOffset, wasClosed: Bool) {
-        let before = unsafe logNotes.pointee.before
+    @unsafe public mutating func logState(before change: Change) -> (
+        end: LogOffset, wasClosed: Bool
+    ) {
+        let before = unsafe logBookkeeping.pointee.before
         if before.position == change.position { return (before.end, before.wasClosed) }
         let log = unsafe Log(change.record)
-        let isCopy = unsafe logNotes.pointee.isCopying
+        let isCopy = unsafe logBookkeeping.pointee.isCopying
         return unsafe change.isCreation || isCopy ? (.zero, false) : (log.end, log.isClosed)
     }
 }

@@ -5,7 +5,7 @@ import Safety
 /// ```
 /// u8      flags
 /// u64     stamp of the append
-/// number  place within the append, unless it is 0
+/// number  index within the append, unless it is 0
 /// number  milliseconds of the id, unless they are the stamp's
 /// number  sequence of the id
 /// number  length, and the bytes
@@ -33,7 +33,7 @@ import Safety
 
     enum Flag {
         static var fields: UInt8 { 1 }
-        /// The entry was deleted. It keeps its place until it is trimmed.
+        /// The entry was deleted. It keeps its space until it is trimmed.
         static var hole: UInt8 { 2 }
         static var ordinal: UInt8 { 4 }
         static var milliseconds: UInt8 { 8 }
@@ -47,13 +47,13 @@ import Safety
 
     /// The entry that begins at `start`.
     init(in all: RawSpan, at start: Int) {
-        var place = start + 9
-        func number() -> UInt64 {
+        var position = start + 9
+        func readVarint() -> UInt64 {
             var value: UInt64 = 0
             var shift: UInt64 = 0
             while true {
-                let byte = all[place]
-                place += 1
+                let byte = all[position]
+                position += 1
                 value |= UInt64(byte & 127) &<< shift
                 if byte < 128 { return value }
                 shift += 7
@@ -61,80 +61,80 @@ import Safety
         }
         let flags = all[start]
         let stamp = Stamp(rawValue: all.integer(at: start + 1, as: UInt64.self))
-        let ordinal = flags & Flag.ordinal == 0 ? 0 : number()
-        let ms = flags & Flag.milliseconds == 0 ? UInt64(stamp.milliseconds) : number()
-        let sequence = number()
-        let count = Int(number())
+        let ordinal = flags & Flag.ordinal == 0 ? 0 : readVarint()
+        let ms = flags & Flag.milliseconds == 0 ? UInt64(stamp.milliseconds) : readVarint()
+        let sequence = readVarint()
+        let count = Int(readVarint())
         self.flags = flags
         offset = LogOffset(stamp: stamp, ordinal: UInt32(truncatingIfNeeded: ordinal))
         id = LogID(ms, sequence)
-        unsafe bytes = all.extracting(place..<place + count).unsafeBuffer
-        size = place + count - start + Self.numberBytes(place + count - start)
+        unsafe bytes = all.extracting(position..<position + count).unsafeBuffer
+        size = position + count - start + Self.varintBytes(position + count - start)
     }
 
     /// The entry that ends at `end`.
     init(in all: RawSpan, before end: Int) {
-        var place = end
+        var position = end
         var length = 0
         var shift = 0
         repeat {
-            place -= 1
-            length |= Int(all[place] & 127) &<< shift
+            position -= 1
+            length |= Int(all[position] & 127) &<< shift
             shift += 7
-        } while all[place] >= 128
-        self.init(in: all, at: place - length)
+        } while all[position] >= 128
+        self.init(in: all, at: position - length)
     }
 
-    private static func numberBytes(_ number: Int) -> Int {
+    private static func varintBytes(_ number: Int) -> Int {
         (70 - (number | 1).leadingZeroBitCount) / 7
     }
 
-    /// Encodes an entry, and returns its length. `start` has room for `overheadBytesMax` bytes more
-    /// than the entry's own.
+    /// Encodes an entry, and returns its length. `start` has space for `overheadBytesMax` bytes
+    /// more than the entry's own.
     static func write(
-        _ entry: NewLogEntry, _ offset: LogOffset, _ id: LogID, to start: UnsafeMutableRawPointer
+        _ entry: UnwrittenLogEntry, offset: LogOffset, id: LogID, to start: UnsafeMutableRawPointer
     ) -> Int {
-        var place = 9
-        func put(_ number: UInt64) {
+        var position = 9
+        func writeVarint(_ number: UInt64) {
             var rest = number
             repeat {
                 let byte = UInt8(rest & 127) | (rest < 128 ? 0 : 128)
-                unsafe start.storeBytes(of: byte, toByteOffset: place, as: UInt8.self)
-                place += 1
+                unsafe start.storeBytes(of: byte, toByteOffset: position, as: UInt8.self)
+                position += 1
                 rest >>= 7
             } while rest > 0
         }
         var flags = entry.kind.rawValue
         if offset.ordinal != 0 {
             flags |= Flag.ordinal
-            put(UInt64(offset.ordinal))
+            writeVarint(UInt64(offset.ordinal))
         }
         if id.ms != offset.stamp.milliseconds {
             flags |= Flag.milliseconds
-            put(id.ms)
+            writeVarint(id.ms)
         }
-        put(id.sequence)
+        writeVarint(id.sequence)
         let count = unsafe entry.bytes.count
-        put(UInt64(count))
+        writeVarint(UInt64(count))
         unsafe start.storeBytes(of: flags, as: UInt8.self)
         unsafe start.storeBytes(of: offset.stamp.rawValue, toByteOffset: 1, as: UInt64.self)
         if let bytes = unsafe entry.bytes.baseAddress {
-            unsafe (start + place).copyMemory(from: bytes, byteCount: count)
+            unsafe (start + position).copyMemory(from: bytes, byteCount: count)
         }
-        let length = place + count
-        place = length
-        put(UInt64(length))
+        let length = position + count
+        position = length
+        writeVarint(UInt64(length))
         var trailer = unsafe UnsafeMutableRawBufferPointer(
-            start: start + length, count: place - length)
+            start: start + length, count: position - length)
         unsafe trailer.reverse()
-        return place
+        return position
     }
 }
 
 /// An entry that is to be appended. Its bytes are the caller's, and must not lie in the arena.
 ///
 /// It is safe because each call that reads its borrowed bytes needs an `unsafe` mark.
-@safe public struct NewLogEntry {
+@safe public struct UnwrittenLogEntry {
     public enum ID: Equatable, Sendable {
         /// The time of the append, or else the next id after the log's last.
         case automatic

@@ -1,6 +1,6 @@
 import Safety
 
-/// A place in a log: the place after one entry.
+/// A position in a log: the position after one entry.
 ///
 /// It is the stamp of the append, and the entry's number within that append. No node gives a stamp
 /// twice, so an offset can never name another entry, whatever was deleted or lost in between. As
@@ -25,14 +25,14 @@ public struct LogOffset: Comparable, Hashable, Sendable, BitwiseCopyable {
         self.ordinal = ordinal
     }
 
-    /// nil: the text has another shape. Digits that no stamp has give `max`.
+    /// nil: the text has another format. Digits that no stamp has give `max`.
     public init?(_ text: RawSpan) {
         guard text.count == Self.textBytes, text[16] == UInt8(ascii: "_") else { return nil }
         var high: UInt64 = 0
         var low: UInt64 = 0
-        for place in 0..<16 {
-            let one = text[place] &- 0x30
-            let other = text[17 + place] &- 0x30
+        for digit in 0..<16 {
+            let one = text[digit] &- 0x30
+            let other = text[17 + digit] &- 0x30
             guard one < 10, other < 10 else { return nil }
             high = high * 10 + UInt64(one)
             low = low * 10 + UInt64(other)
@@ -51,9 +51,9 @@ public struct LogOffset: Comparable, Hashable, Sendable, BitwiseCopyable {
         var low = (stamp.rawValue & 0xF_FFFF) * Self.ordinals + UInt64(ordinal)
         let text = unsafe UnsafeMutableRawBufferPointer(start: start, count: Self.textBytes)
         unsafe text[16] = UInt8(ascii: "_")
-        for place in (0..<16).reversed() {
-            unsafe text[place] = 0x30 + UInt8(high % 10)
-            unsafe text[17 + place] = 0x30 + UInt8(low % 10)
+        for digit in (0..<16).reversed() {
+            unsafe text[digit] = 0x30 + UInt8(high % 10)
+            unsafe text[17 + digit] = 0x30 + UInt8(low % 10)
             high = high / 10
             low = low / 10
         }

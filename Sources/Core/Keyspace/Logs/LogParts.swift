@@ -53,11 +53,11 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
         return tag
     }
 
-    /// Calls `body` with the key that ends in `rest`.
+    /// Calls `body` with the key that ends in `suffix`.
     public func withKey<Result>(
-        _ kind: Kind, _ rest: RawSpan = RawSpan(), _ body: (RawSpan) -> Result
+        _ kind: Kind, suffix: RawSpan = RawSpan(), _ body: (RawSpan) -> Result
     ) -> Result {
-        invariant(rest.count <= Self.sideNameBytesMax, "the name of a part is too long")
+        invariant(suffix.count <= Self.sideNameBytesMax, "the name of a part is too long")
         return unsafe withUnsafeTemporaryAllocation(byteCount: Key.bytesMax, alignment: 8) { key in
             unsafe key[0] = kind.rawValue
             unsafe key[1] = UInt8(ascii: "{")
@@ -65,9 +65,9 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
             unsafe key[4] = UInt8(ascii: "}")
             unsafe key.storeBytes(of: id.rawValue.bigEndian, toByteOffset: 5, as: UInt64.self)
             unsafe UnsafeMutableRawBufferPointer(rebasing: key[Self.prefixBytes...])
-                .copyMemory(from: rest.unsafeBuffer)
+                .copyMemory(from: suffix.unsafeBuffer)
             return unsafe body(
-                UnsafeRawBufferPointer(rebasing: key[..<(Self.prefixBytes + rest.count)]).bytes)
+                UnsafeRawBufferPointer(rebasing: key[..<(Self.prefixBytes + suffix.count)]).bytes)
         }
     }
 
@@ -75,7 +75,7 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
         ofPage number: UInt64, _ stamp: Stamp, _ body: (RawSpan) -> Result
     ) -> Result {
         unsafe withUnsafeBytes(of: (number.bigEndian, stamp.rawValue.bigEndian)) {
-            unsafe withKey(.page, $0.bytes, body)
+            unsafe withKey(.page, suffix: $0.bytes, body)
         }
     }
 
@@ -104,9 +104,11 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
     var farNumber: UInt64 { number & (number - 1) }
     var count: Int { unsafe entries.count }
 
-    @unsafe func entry(at place: Int) -> LogEntry { unsafe LogEntry(in: entries.bytes, at: place) }
-    @unsafe func entry(before place: Int) -> LogEntry {
-        unsafe LogEntry(in: entries.bytes, before: place)
+    @unsafe func entry(at position: Int) -> LogEntry {
+        unsafe LogEntry(in: entries.bytes, at: position)
+    }
+    @unsafe func entry(before position: Int) -> LogEntry {
+        unsafe LogEntry(in: entries.bytes, before: position)
     }
 }
 
@@ -118,17 +120,17 @@ extension Log {
 
 /// What a keyspace remembers about its logs.
 ///
-/// It is safe because it only stores `lender`, and each use of that is marked.
-@safe struct LogNotes {
+/// It is safe because it only stores `draftSource`, and each use of that is marked.
+@safe struct LogBookkeeping {
     /// In a draft: the keyspace that has the parts which the draft has not borrowed.
-    var lender: UnsafeMutablePointer<Keyspace>? = nil
+    var draftSource: UnsafeMutablePointer<Keyspace>? = nil
     /// The log as it was before the change at `position`.
     var before = (position: CommitPosition(0), end: LogOffset.zero, wasClosed: false)
     /// A whole log is being put at a key, so all its entries are new there.
     var isCopying = false
     /// The parts of logs whose heads have just gone. Those beyond `endedMax` are found by a scan.
     var ended: [LogParts] = []
-    /// When to look for parts that must go, in milliseconds since 1970.
+    /// When to look for obsolete parts, in milliseconds since 1970.
     var sweepDueMs = Int64.max
     /// All members of the cluster have every write up to this stamp.
     var horizon = Stamp(rawValue: 0)
@@ -139,28 +141,28 @@ extension Log {
 /// Finding the parts of logs.
 extension Keyspace {
     /// The record or the tombstone of a part.
-    public mutating func lastPart(_ key: RawSpan) -> Record? {
-        let name = unsafe Key(LogParts.table, key.unsafeBuffer, hashing)
-        return unsafe lastVersion(of: name)
-            ?? logNotes.pointee.lender?.pointee.lastVersion(of: name)
+    public mutating func recordOrTombstone(forPart key: RawSpan) -> Record? {
+        let name = unsafe Key(LogParts.table, key.unsafeBuffer, hasher: hasher)
+        return unsafe recordOrTombstone(for: name)
+            ?? logBookkeeping.pointee.draftSource?.pointee.recordOrTombstone(for: name)
     }
 
-    public mutating func anchor(of parts: LogParts) -> Record? {
-        let record = unsafe parts.withKey(.anchor) { unsafe lastPart($0) }
+    public mutating func anchorRecord(of parts: LogParts) -> Record? {
+        let record = unsafe parts.withKey(.anchor) { unsafe recordOrTombstone(forPart: $0) }
         return unsafe record?.isTombstone == false ? record : nil
     }
 
-    public mutating func side(_ name: RawSpan, of log: Log) -> Record? {
+    public mutating func sideRecord(_ name: RawSpan, of log: Log) -> Record? {
         guard name.count <= LogParts.sideNameBytesMax else { return nil }
-        let record = unsafe log.parts?.withKey(.side, name) {
-            unsafe lastPart($0)
+        let record = unsafe log.parts?.withKey(.side, suffix: name) {
+            unsafe recordOrTombstone(forPart: $0)
         }
         return unsafe record?.isTombstone == false ? record : nil
     }
 
-    mutating func page(_ number: UInt64, _ stamp: Stamp, of log: Log) -> LogPage? {
+    mutating func page(_ number: UInt64, stamp: Stamp, of log: Log) -> LogPage? {
         let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
-            unsafe lastPart($0)
+            unsafe recordOrTombstone(forPart: $0)
         }
         guard let record = unsafe record, unsafe !record.isTombstone else { return nil }
         let value = unsafe RawSpan(unsafeBuffer: record.value)
@@ -174,13 +176,14 @@ extension Keyspace {
     mutating func page(_ number: UInt64, of log: Log) -> LogPage? {
         var found = unsafe log.tailPage
         if number < found.number, unsafe number == log.state.firstPage {
-            return unsafe page(number, log.state.firstPageStamp, of: log)
+            return unsafe page(number, stamp: log.state.firstPageStamp, of: log)
         }
         while found.number > number {
             let isFar = found.far.rawValue != 0 && found.farNumber >= number
             guard
                 let next = unsafe page(
-                    isFar ? found.farNumber : found.number - 1, isFar ? found.far : found.previous,
+                    isFar ? found.farNumber : found.number - 1,
+                    stamp: isFar ? found.far : found.previous,
                     of: log)
             else { return nil }
             found = next
@@ -189,67 +192,72 @@ extension Keyspace {
     }
 
     /// Whether every write up to this stamp has arrived, so that what is absent will never come.
-    public mutating func isSettled(_ stamp: Stamp) -> Bool {
-        if let lender = unsafe logNotes.pointee.lender {
-            return unsafe lender.pointee.isSettled(stamp)
+    public mutating func hasAllWrites(upTo stamp: Stamp) -> Bool {
+        if let draftSource = unsafe logBookkeeping.pointee.draftSource {
+            return unsafe draftSource.pointee.hasAllWrites(upTo: stamp)
         }
-        return unsafe clock.origin == 0 || stamp <= logNotes.pointee.horizon
+        return unsafe clock.origin == 0 || stamp <= logBookkeeping.pointee.horizon
     }
 
     /// Whether a page is gone for good. One side of a partition may have deleted it, while the
     /// other side wrote the head that has won.
-    mutating func isLost(page number: UInt64, _ stamp: Stamp, of log: Log) -> Bool {
+    mutating func isLost(page number: UInt64, stamp: Stamp, of log: Log) -> Bool {
         let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
-            unsafe lastPart($0)
+            unsafe recordOrTombstone(forPart: $0)
         }
-        return unsafe record?.isTombstone ?? isSettled(stamp)
+        return unsafe record?.isTombstone ?? hasAllWrites(upTo: stamp)
     }
 
     /// Makes a draft read the parts of logs from the keyspace that it stands for.
-    public mutating func readParts(from lender: UnsafeMutablePointer<Keyspace>?) {
-        unsafe logNotes.pointee.lender = lender
+    public mutating func setDraftSource(_ draftSource: UnsafeMutablePointer<Keyspace>?) {
+        unsafe logBookkeeping.pointee.draftSource = draftSource
     }
 
     /// Copies a part into this draft before it is changed. False: the draft is full.
-    public mutating func borrowPart(_ key: Key, at now: Int64) -> Bool {
-        guard let lender = unsafe logNotes.pointee.lender, unsafe lastVersion(of: key) == nil else {
+    public mutating func copyPartIntoDraft(_ key: Key, at now: Int64) -> Bool {
+        guard let draftSource = unsafe logBookkeeping.pointee.draftSource,
+            unsafe recordOrTombstone(for: key) == nil
+        else {
             return true
         }
-        return unsafe borrow(key, from: &lender.pointee, at: now)
+        return unsafe copyIntoDraft(key, from: &draftSource.pointee, at: now)
     }
 
-    // MARK: Parts that must go
+    // MARK: Obsolete parts
 
-    /// When the owner of the keyspace should next look for parts that must go; `.max` is never.
+    /// When the owner of the keyspace should next look for obsolete parts; `.max` is never.
     public var sweepDueMs: Int64 {
-        mutating get { unsafe logNotes.pointee.sweepDueMs }
+        mutating get { unsafe logBookkeeping.pointee.sweepDueMs }
         set {
-            unsafe logNotes.pointee.sweepDueMs = newValue
-            nextTaskMs = min(newValue, nextFieldEndMs)
+            unsafe logBookkeeping.pointee.sweepDueMs = newValue
+            nextTaskMs = min(newValue, nextFieldExpiryMs)
         }
     }
 
     @inline(never)
-    mutating func noteEnd(of log: Log) {
+    mutating func schedulePartCleanup(of log: Log) {
         // Without the variable, here and below, Swift 6.3 crashes when it builds for ThreadSanitizer.
-        let notes = unsafe logNotes
-        guard let parts = unsafe log.parts, unsafe notes.pointee.ended.count < LogNotes.endedMax
+        let bookkeeping = unsafe logBookkeeping
+        guard let parts = unsafe log.parts,
+            unsafe bookkeeping.pointee.ended.count < LogBookkeeping.endedMax
         else { return }
-        unsafe notes.pointee.ended.append(parts)
+        unsafe bookkeeping.pointee.ended.append(parts)
         sweepDueMs = 0
     }
 
     /// The parts of a log whose head was deleted, expired or evicted.
-    public mutating func nextEndedLog() -> LogParts? {
-        let notes = unsafe logNotes
-        return unsafe notes.pointee.ended.popLast()
+    public mutating func popEndedLog() -> LogParts? {
+        let bookkeeping = unsafe logBookkeeping
+        return unsafe bookkeeping.pointee.ended.popLast()
     }
 
-    public var hasEndedLogs: Bool { mutating get { unsafe !logNotes.pointee.ended.isEmpty } }
+    public var hasEndedLogs: Bool { mutating get { unsafe !logBookkeeping.pointee.ended.isEmpty } }
 
     /// The oldest part that a log no longer needs. A log that has ended has no `firstPage`, and
     /// needs none. The anchor comes last, so that a restart finds the rest.
-    public mutating func needlessPart(of parts: LogParts, before firstPage: UInt64?) -> Record? {
+    public mutating func oldestObsoletePart(of parts: LogParts, before firstPage: UInt64?)
+        -> Record?
+    {
         if let page = unsafe firstPart(.page, of: parts),
             unsafe LogParts.pageNumber(ofKey: page.key.bytes) < firstPage ?? .max
         {
@@ -261,8 +269,8 @@ extension Keyspace {
 
     public mutating func firstPart(_ kind: LogParts.Kind, of parts: LogParts) -> Record? {
         unsafe parts.withKey(kind) { prefix in
-            var found = list(LogParts.table, prefix: prefix, after: RawSpan(), steps: 1)
-            return unsafe next(&found, at: .min)
+            var found = beginListing(LogParts.table, prefix: prefix, after: RawSpan(), steps: 1)
+            return unsafe nextRecord(&found, at: .min)
         }
     }
 }

@@ -38,7 +38,7 @@ public struct LogTrim: Sendable {
     public var lastID: LogID?
     public var addedCount: UInt64?
     public var deletedIDMax: LogID?
-    /// Entries of another log, from `copyLog`. They keep their offsets and ids.
+    /// Entries of another log, from `copyEncodedEntries`. They keep their offsets and ids.
     public var copied = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The id of an entry to delete.
     public var deleted: LogID?
@@ -47,8 +47,9 @@ public struct LogTrim: Sendable {
     /// Whether the write counts as a use, which renews a sliding expiry.
     public var renews = true
 
-    public init(_ key: Key, by principal: Principal = .anonymous, reach: OwnerSet? = nil) {
-        command = unsafe Command(.put, key, by: principal, reach: reach, expiry: .keep)
+    public init(_ key: Key, by principal: Principal = .anonymous, writableOwners: OwnerSet? = nil) {
+        command = unsafe Command(
+            .put, key, by: principal, writableOwners: writableOwners, expiry: .keep)
     }
 
     public var key: Key { unsafe command.key }

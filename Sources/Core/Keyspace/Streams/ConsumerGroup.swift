@@ -39,7 +39,9 @@ public struct ConsumerGroup {
             self.activeMs = activeMs
         }
 
-        var member: [UInt8] { Part.named(Part.consumer, name) + seenMs.packed + activeMs.packed }
+        var member: [UInt8] {
+            Part.encode(Part.consumer, name: name) + seenMs.packed + activeMs.packed
+        }
     }
 
     /// An entry that was delivered and is not acknowledged yet.
@@ -60,7 +62,7 @@ public struct ConsumerGroup {
             let numbers = deliveredMs.packed + deliveries.packed
             return [Part.pending] + id.packed + numbers + consumer
         }
-        var ownedMember: [UInt8] { Part.named(Part.owned, consumer) + id.packed }
+        var ownedMember: [UInt8] { Part.encode(Part.owned, name: consumer) + id.packed }
     }
 
     private enum Part {
@@ -69,7 +71,7 @@ public struct ConsumerGroup {
         static let pending: UInt8 = 2
         static let owned: UInt8 = 3
 
-        static func named(_ part: UInt8, _ name: [UInt8]) -> [UInt8] {
+        static func encode(_ part: UInt8, name: [UInt8]) -> [UInt8] {
             var bytes = [part]
             bytes.reserveCapacity(name.count + 20)
             for byte in name {
@@ -85,7 +87,7 @@ public struct ConsumerGroup {
     /// The log's side record that lists its groups, as a sorted set of their names.
     public static var directoryName: [UInt8] { [UInt8(ascii: "G")] }
     /// The name of a group's side record.
-    public static func sideName(_ group: [UInt8]) -> [UInt8] { [UInt8(ascii: "g")] + group }
+    public static func sideRecordName(for group: [UInt8]) -> [UInt8] { [UInt8(ascii: "g")] + group }
 
     private let members: Members
 
@@ -103,22 +105,25 @@ public struct ConsumerGroup {
     // MARK: Consumers
 
     @unsafe
-    public var consumerCount: Int { unsafe rank([Part.pending]) - 1 }
+    public var consumerCount: Int { unsafe lowerBound(of: [Part.pending]) - 1 }
 
     @unsafe
-    public func consumer(_ name: [UInt8]) -> Consumer? {
-        unsafe first(withPrefix: Part.named(Part.consumer, name)).map(Self.consumer)
+    public func consumer(named name: [UInt8]) -> Consumer? {
+        unsafe firstMember(withPrefix: Part.encode(Part.consumer, name: name)).map(
+            Self.decodeConsumer)
     }
 
     /// In the order of their names.
     @unsafe
     public var consumers: [Consumer] {
         var all: [Consumer] = []
-        unsafe members.each(1..<rank([Part.pending])) { all.append(Self.consumer(Array($0.name))) }
+        unsafe members.forEach(1..<lowerBound(of: [Part.pending])) {
+            all.append(Self.decodeConsumer(Array($0.name)))
+        }
         return all
     }
 
-    private static func consumer(_ member: [UInt8]) -> Consumer {
+    private static func decodeConsumer(_ member: [UInt8]) -> Consumer {
         var name: [UInt8] = []
         var at = 1
         while member[at] != 0 || member[at + 1] != 0 {
@@ -133,8 +138,8 @@ public struct ConsumerGroup {
     // MARK: Pending entries
 
     @unsafe
-    public func pending(_ id: LogID) -> Pending? {
-        unsafe first(withPrefix: [Part.pending] + id.packed).map(Self.pending)
+    public func pendingEntry(_ id: LogID) -> Pending? {
+        unsafe firstMember(withPrefix: [Part.pending] + id.packed).map(Self.decodePending)
     }
 
     /// Where the pending entries between two ids are, of one consumer or of all.
@@ -142,31 +147,31 @@ public struct ConsumerGroup {
     public func pendingRanks(
         of consumer: [UInt8]? = nil, from first: LogID = .zero, through last: LogID = .max
     ) -> Range<Int> {
-        let prefix = consumer.map { Part.named(Part.owned, $0) } ?? [Part.pending]
-        let start = unsafe rank(prefix + first.packed)
+        let prefix = consumer.map { Part.encode(Part.owned, name: $0) } ?? [Part.pending]
+        let start = unsafe lowerBound(of: prefix + first.packed)
         // In a member, the id is followed by nothing, or by a time that is not negative.
-        return unsafe start..<max(start, rank(prefix + last.packed + [0xFF]))
+        return unsafe start..<max(start, lowerBound(of: prefix + last.packed + [0xFF]))
     }
 
     /// Passes pending entries to `body` in the order of their ids, until it returns false.
     @unsafe
-    public func eachPending(_ ranks: Range<Int>, _ body: (Pending) -> Bool) {
+    public func forEachPending(_ ranks: Range<Int>, _ body: (Pending) -> Bool) {
         var rest = ranks
-        var goesOn = true
-        while goesOn, !rest.isEmpty {
-            unsafe members.each(rest.prefix(64)) {
-                guard goesOn else { return }
+        var shouldContinue = true
+        while shouldContinue, !rest.isEmpty {
+            unsafe members.forEach(rest.prefix(64)) {
+                guard shouldContinue else { return }
                 let member = Array($0.name)
                 let found =
                     unsafe member[0] == Part.pending
-                    ? Self.pending(member) : pending(LogID(packed: member.suffix(16)))
-                if let found { goesOn = body(found) }
+                    ? Self.decodePending(member) : pendingEntry(LogID(packed: member.suffix(16)))
+                if let found { shouldContinue = body(found) }
             }
             rest = rest.dropFirst(64)
         }
     }
 
-    private static func pending(_ member: [UInt8]) -> Pending {
+    private static func decodePending(_ member: [UInt8]) -> Pending {
         Pending(
             id: LogID(packed: member[1...]), consumer: Array(member[33...]),
             deliveredMs: Int64(packed: member[17...]), deliveries: Int64(packed: member[25...]))
@@ -174,12 +179,12 @@ public struct ConsumerGroup {
 
     // MARK: Searching
 
-    @unsafe private func rank(_ name: [UInt8]) -> Int {
-        unsafe members.count(before: name.bytes, orAt: false)
+    @unsafe private func lowerBound(of name: [UInt8]) -> Int {
+        unsafe members.count(before: name.bytes, inclusive: false)
     }
 
-    @unsafe private func first(withPrefix prefix: [UInt8]) -> [UInt8]? {
-        let rank = unsafe rank(prefix)
+    @unsafe private func firstMember(withPrefix prefix: [UInt8]) -> [UInt8]? {
+        let rank = unsafe lowerBound(of: prefix)
         guard rank < members.count else { return nil }
         let member = unsafe Array(members.member(at: rank).name)
         return member.starts(with: prefix) ? member : nil
@@ -209,15 +214,15 @@ public struct GroupEdits {
 
     public mutating func replace(member old: [UInt8]?, with new: [UInt8]?) {
         if old == new { return }
-        if let new { add(new, isRemoval: false) }
-        if let old { add(old, isRemoval: true) }
+        if let new { appendEdit(new, isRemoval: false) }
+        if let old { appendEdit(old, isRemoval: true) }
     }
 
-    private mutating func add(_ member: [UInt8], isRemoval: Bool) {
-        let most = MemberEdits.bytesMax(name: member.count)
-        unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { room in
-            var edits = unsafe MemberEdits(in: room)
-            if isRemoval { edits.remove(member.bytes) } else { edits.put(member.bytes, 0) }
+    private mutating func appendEdit(_ member: [UInt8], isRemoval: Bool) {
+        let bytesMax = MemberEdits.bytesMax(name: member.count)
+        unsafe withUnsafeTemporaryAllocation(byteCount: bytesMax, alignment: 8) { buffer in
+            var edits = unsafe MemberEdits(in: buffer)
+            if isRemoval { edits.remove(member.bytes) } else { edits.put(member.bytes, score: 0) }
             unsafe bytes.append(contentsOf: edits.bytes)
         }
     }

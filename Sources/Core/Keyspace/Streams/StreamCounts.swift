@@ -20,7 +20,7 @@ public struct StreamCounts: Sendable {
     }
 
     /// How many entries were ever added up to an id. It is known only at the ends of the stream.
-    public func added(upTo id: LogID) -> Int64? {
+    public func entriesAdded(upTo id: LogID) -> Int64? {
         if added == 0 || id == lastID { return added }
         if id > lastID { return nil }
         if length == 0 { return added }
@@ -30,7 +30,7 @@ public struct StreamCounts: Sendable {
 
     /// A group's count of read entries after it has read the entry `id`.
     public func entriesRead(_ before: Int64?, afterReading id: LogID) -> Int64? {
-        guard let before, before < .max, !hasHoles(from: id) else { return added(upTo: id) }
+        guard let before, before < .max, !hasHoles(from: id) else { return entriesAdded(upTo: id) }
         return before + 1
     }
 
@@ -38,7 +38,7 @@ public struct StreamCounts: Sendable {
     public func lag(entriesRead: Int64?, after id: LogID) -> Int64? {
         if added == 0 { return 0 }
         let counted = hasHoles(from: id) ? nil : entriesRead
-        return (counted ?? added(upTo: id)).map { added - $0 }
+        return (counted ?? entriesAdded(upTo: id)).map { added - $0 }
     }
 
     private func hasHoles(from id: LogID) -> Bool {

@@ -11,7 +11,7 @@ struct HashBuckets<Link: ChainLink> {
 
     /// The first link that may have this hash.
     @inline(__always)
-    func first(_ hash: UInt64) -> SlotID<Link> { heads[bucket(hash)] }
+    func first(forHash hash: UInt64) -> SlotID<Link> { heads[bucketIndex(forHash: hash)] }
 
     /// Adds a link that was just inserted into `links`.
     mutating func link(_ id: SlotID<Link>, in links: inout Slab<Link>) {
@@ -20,7 +20,7 @@ struct HashBuckets<Link: ChainLink> {
     }
 
     mutating func unlink(_ id: SlotID<Link>, in links: inout Slab<Link>) {
-        let bucket = bucket(links[id].hash)
+        let bucket = bucketIndex(forHash: links[id].hash)
         if heads[bucket] == id {
             heads[bucket] = links[id].next
             return
@@ -31,12 +31,12 @@ struct HashBuckets<Link: ChainLink> {
     }
 
     @inline(__always)
-    private func bucket(_ hash: UInt64) -> Int {
+    private func bucketIndex(forHash hash: UInt64) -> Int {
         Int(truncatingIfNeeded: hash ^ hash >> 32) & (heads.count - 1)
     }
 
     private mutating func prepend(_ id: SlotID<Link>, in links: inout Slab<Link>) {
-        let bucket = bucket(links[id].hash)
+        let bucket = bucketIndex(forHash: links[id].hash)
         links[id].next = heads[bucket]
         heads[bucket] = id
     }

@@ -10,7 +10,7 @@ import Safety
 /// of its clients wants: it compares the bytes before it delivers.
 public struct InterestIndex: ~Copyable {
     /// When a topic's last subscriber left, and its neighbours in the list of abandoned topics.
-    struct Absence: BitwiseCopyable {
+    struct Abandonment: BitwiseCopyable {
         var leftMs: UInt64
         var earlier: SlotID<Entry>
         var later = SlotID<Entry>.null
@@ -30,9 +30,9 @@ public struct InterestIndex: ~Copyable {
         /// All changes of the topic after this one were recorded.
         var since: UInt64
 
-        /// Valid while `count` is 0. It lies in the place of `shards`.
-        var absence: Absence {
-            get { unsafe unsafeBitCast(shards, to: Absence.self) }
+        /// Valid while `count` is 0. It shares the memory of `shards`.
+        var abandonment: Abandonment {
+            get { unsafe unsafeBitCast(shards, to: Abandonment.self) }
             set { shards = unsafe unsafeBitCast(newValue, to: ShardSet.self) }
         }
     }
@@ -42,46 +42,46 @@ public struct InterestIndex: ~Copyable {
         /// The shards that have subscribers.
         public internal(set) var shards = ShardSet()
         /// The change has subscribers now.
-        public internal(set) var hasListeners = false
+        public internal(set) var hasSubscribers = false
         /// A subscriber exists, or left so recently that it may reconnect and ask for the change.
         public internal(set) var isWanted = false
     }
 
     /// The most topics that are kept for returning subscribers (3 MiB). Above the limit, the topic
     /// that was abandoned first is dropped.
-    public static let leftMax = 65_536
+    public static let abandonedMax = 65_536
     /// The memory of a topic: its entry, and its part of the buckets.
     private static let topicBytes = MemoryLayout<Entry>.stride + 8
 
-    private let hashing: KeyHash
+    private let hasher: KeyHash
     private var entries: Slab<Entry>
     private var buckets = HashBuckets<Entry>()
     private var prefixes = PrefixLengths()
-    private var leftCount = 0
-    private let leftCountMax: Int
-    private var firstLeft = SlotID<Entry>.null
-    private var lastLeft = SlotID<Entry>.null
+    private var abandonedCount = 0
+    private let abandonedCountMax: Int
+    private var firstAbandoned = SlotID<Entry>.null
+    private var lastAbandoned = SlotID<Entry>.null
 
-    public init(hashing: KeyHash, lingeringBytesMax: Int = .max) {
-        self.hashing = hashing
-        leftCountMax = min(Self.leftMax, lingeringBytesMax / Self.topicBytes)
+    public init(hasher: KeyHash, lingeringBytesMax: Int = .max) {
+        self.hasher = hasher
+        abandonedCountMax = min(Self.abandonedMax, lingeringBytesMax / Self.topicBytes)
         entries = Slab(countMax: Int(Int32.max))
 
     }
 
     /// The number of topics with subscribers.
-    public var count: Int { entries.count - leftCount }
+    public var count: Int { entries.count - abandonedCount }
 
     /// The memory of the topics that are kept for returning subscribers.
-    public var lingeringBytes: Int { leftCount &* Self.topicBytes }
+    public var lingeringBytes: Int { abandonedCount &* Self.topicBytes }
 
     /// No topic has subscribers or is kept for returning ones.
     public var isEmpty: Bool { entries.count == 0 }
 
     /// Adds a shard's subscription to a topic. `seq` is the number of the latest change.
-    public mutating func add(_ topic: Topic, of shard: Int, after seq: UInt64) {
+    public mutating func addSubscription(_ topic: Topic, of shard: Int, after seq: UInt64) {
         let mark = topic.mark
-        var id = find(topic.hash, topic.table, mark)
+        var id = find(hash: topic.hash, table: topic.table, mark: mark)
         if id == .null {
             let entry = Entry(
                 table: topic.table, hash: topic.hash, shards: ShardSet(), mark: mark, since: seq)
@@ -90,7 +90,7 @@ public struct InterestIndex: ~Copyable {
             if !topic.isKey { prefixes.add(topic.table, length: topic.key.count) }
             id = new
         } else if entries[id].count == 0 {
-            takeOutOfLeft(id)
+            unlinkAbandoned(id)
             entries[id].shards = ShardSet()
         }
         entries[id].shards.insert(shard)
@@ -98,106 +98,110 @@ public struct InterestIndex: ~Copyable {
     }
 
     /// Removes a shard's subscription. `isLast` means that the shard has no other for this topic.
-    public mutating func remove(_ topic: Topic, of shard: Int, isLast: Bool, at nowMs: UInt64) {
-        let id = find(topic.hash, topic.table, topic.mark)
+    public mutating func removeSubscription(
+        _ topic: Topic, of shard: Int, isLast: Bool, at nowMs: UInt64
+    ) {
+        let id = find(hash: topic.hash, table: topic.table, mark: topic.mark)
         guard id != .null else { return }
         guard entries[id].count > 0 else { return }
         entries[id].count -= 1
         if isLast { entries[id].shards.remove(shard) }
         guard entries[id].count == 0 else { return }
-        entries[id].absence = Absence(leftMs: nowMs, earlier: lastLeft)
-        if lastLeft == .null {
-            firstLeft = id
+        entries[id].abandonment = Abandonment(leftMs: nowMs, earlier: lastAbandoned)
+        if lastAbandoned == .null {
+            firstAbandoned = id
         } else {
-            entries[lastLeft].absence.later = id
+            entries[lastAbandoned].abandonment.later = id
         }
-        lastLeft = id
-        leftCount += 1
-        if leftCount > leftCountMax { forget(firstLeft) }
+        lastAbandoned = id
+        abandonedCount += 1
+        if abandonedCount > abandonedCountMax { dropTopic(firstAbandoned) }
     }
 
-    /// Says that one of a topic's subscriptions is a feed, which `listeners` does not count.
-    public mutating func countFeed(of topic: Topic, begins: Bool) {
-        let id = find(topic.hash, topic.table, topic.mark)
+    /// Records that one of a topic's subscriptions is a feed, which `subscriberCount` does not
+    /// count.
+    public mutating func adjustFeedCount(of topic: Topic, isAdded: Bool) {
+        let id = find(hash: topic.hash, table: topic.table, mark: topic.mark)
         guard id != .null else { return }
-        entries[id].feedCount &+= begins ? 1 : .max
+        entries[id].feedCount &+= isAdded ? 1 : .max
     }
 
     /// Whether a topic has subscribers, or is kept for returning ones.
-    public func knows(_ topic: Topic) -> Bool {
-        find(topic.hash, topic.table, topic.mark) != .null
+    public func contains(_ topic: Topic) -> Bool {
+        find(hash: topic.hash, table: topic.table, mark: topic.mark) != .null
     }
 
-    /// Drops up to `most` topics whose last subscriber left before `timeMs`.
-    public mutating func forget(leftBefore timeMs: UInt64, most: Int) {
-        var left = most
-        while left > 0, firstLeft != .null, entries[firstLeft].absence.leftMs < timeMs {
-            forget(firstLeft)
+    /// Drops up to `limit` topics whose last subscriber left before `timeMs`.
+    public mutating func dropAbandonedTopics(before timeMs: UInt64, limit: Int) {
+        var left = limit
+        while left > 0, firstAbandoned != .null, entries[firstAbandoned].abandonment.leftMs < timeMs
+        {
+            dropTopic(firstAbandoned)
             left -= 1
         }
     }
 
-    private mutating func forget(_ id: SlotID<Entry>) {
-        takeOutOfLeft(id)
+    private mutating func dropTopic(_ id: SlotID<Entry>) {
+        unlinkAbandoned(id)
         buckets.unlink(id, in: &entries)
         let entry = entries[id]
         if entry.mark != Topic.keyMark { prefixes.remove(entry.table, length: Int(entry.mark)) }
         entries.remove(id)
     }
 
-    private mutating func takeOutOfLeft(_ id: SlotID<Entry>) {
-        let entry = entries[id].absence
+    private mutating func unlinkAbandoned(_ id: SlotID<Entry>) {
+        let entry = entries[id].abandonment
         if entry.earlier == .null {
-            firstLeft = entry.later
+            firstAbandoned = entry.later
         } else {
-            entries[entry.earlier].absence.later = entry.later
+            entries[entry.earlier].abandonment.later = entry.later
         }
         if entry.later == .null {
-            lastLeft = entry.earlier
+            lastAbandoned = entry.earlier
         } else {
-            entries[entry.later].absence.earlier = entry.earlier
+            entries[entry.later].abandonment.earlier = entry.earlier
         }
-        leftCount -= 1
+        abandonedCount -= 1
     }
 
     /// Looks up the shards that subscribe to changes of this key.
     @inline(__always)
-    public func interest(in table: TableNumber, _ hash: UInt64, _ key: RawSpan) -> Interest {
+    public func interestedShards(in table: TableNumber, hash: UInt64, key: RawSpan) -> Interest {
         var found = Interest()
-        visit(table, hash, key) {
+        forEachMatchingTopic(in: table, hash: hash, key: key) {
             let entry = entries[$0]
             found.isWanted = true
             guard entry.count > 0 else { return }
             found.shards.formUnion(entry.shards)
-            found.hasListeners = true
+            found.hasSubscribers = true
         }
         return found
     }
 
     /// The sequence number after which all changes of the topic were recorded; nil if they were not
     /// recorded.
-    public func since(_ topic: Topic) -> UInt64? {
+    public func recordedAfterSeq(for topic: Topic) -> UInt64? {
         var since: UInt64? = nil
         let hash = topic.isKey ? topic.hash : nil
-        visit(topic.table, hash, topic.key.bytes) {
+        forEachMatchingTopic(in: topic.table, hash: hash, key: topic.key.bytes) {
             since = min(since ?? UInt64.max, entries[$0].since)
         }
         return since
     }
 
-    /// Notes that a change of this key was not recorded, so it cannot be replayed to a subscriber.
-    public mutating func passOver(
-        _ table: TableNumber, _ hash: UInt64, _ key: RawSpan, _ seq: UInt64
+    /// Marks a change of this key as unrecorded, so it cannot be replayed to a subscriber.
+    public mutating func markUnrecorded(
+        in table: TableNumber, hash: UInt64, key: RawSpan, seq: UInt64
     ) {
         var covering: [SlotID<Entry>] = []
-        visit(table, hash, key) { covering.append($0) }
+        forEachMatchingTopic(in: table, hash: hash, key: key) { covering.append($0) }
         for id in covering { entries[id].since = seq }
     }
 
     /// How many subscriptions receive a change of this key.
-    public func listeners(of table: TableNumber, _ hash: UInt64, _ key: RawSpan) -> Int {
+    public func subscriberCount(in table: TableNumber, hash: UInt64, key: RawSpan) -> Int {
         var count = 0
-        visit(table, hash, key) {
+        forEachMatchingTopic(in: table, hash: hash, key: key) {
             count += Int(entries[$0].count) - Int(entries[$0].feedCount)
         }
         return count
@@ -205,32 +209,32 @@ public struct InterestIndex: ~Copyable {
 
     /// Visits the topics that cover a key. If `hash` is nil, `key` is a prefix.
     @inline(__always)
-    private func visit(
-        _ table: TableNumber, _ hash: UInt64?, _ key: RawSpan, _ body: (SlotID<Entry>) -> Void
+    private func forEachMatchingTopic(
+        in table: TableNumber, hash: UInt64?, key: RawSpan, _ body: (SlotID<Entry>) -> Void
     ) {
         if entries.count == 0 { return }
         if let hash {
-            let id = find(hash, table, Topic.keyMark)
+            let id = find(hash: hash, table: table, mark: Topic.keyMark)
             if id != .null { body(id) }
         }
-        guard prefixes.has(table) else { return }
-        var prefix = PrefixHash(hashing, table)
-        var taken = 0
+        guard prefixes.hasPrefixes(in: table) else { return }
+        var prefix = PrefixHash(hasher, table)
+        var hashedBytes = 0
         var length = 0
-        while let next = prefixes.next(table, from: length, to: key.count) {
-            while taken < next {
-                prefix.add(key[taken])
-                taken += 1
+        while let next = prefixes.nextLength(in: table, from: length, through: key.count) {
+            while hashedBytes < next {
+                prefix.add(key[hashedBytes])
+                hashedBytes += 1
             }
-            let id = find(prefix.value, table, UInt16(next))
+            let id = find(hash: prefix.value, table: table, mark: UInt16(next))
             if id != .null { body(id) }
             length = next + 1
         }
     }
 
     @inline(__always)
-    private func find(_ hash: UInt64, _ table: TableNumber, _ mark: UInt16) -> SlotID<Entry> {
-        var id = buckets.first(hash)
+    private func find(hash: UInt64, table: TableNumber, mark: UInt16) -> SlotID<Entry> {
+        var id = buckets.first(forHash: hash)
         while id != .null {
             if entries[id].hash == hash && entries[id].table == table && entries[id].mark == mark {
                 return id

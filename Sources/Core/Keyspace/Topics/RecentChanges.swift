@@ -62,7 +62,7 @@ public struct RecentChanges: ~Copyable {
     /// An in-place view of a change. Valid until the next `trim`.
     ///
     /// It is safe because each call that reads its bytes needs an `unsafe` mark.
-    @safe public struct Look {
+    @safe public struct EntryView {
         public let entry: Entry
         public let key: UnsafeRawBufferPointer
         public let text: UnsafeRawBufferPointer
@@ -120,22 +120,22 @@ public struct RecentChanges: ~Copyable {
             addSegment(size)
         }
         let last = segments.count - 1
-        let place = unsafe segments[last].base + segments[last].used
+        let address = unsafe segments[last].base + segments[last].used
         segments[last].used += size
         segments[last].lastSeq = lastSeq
-        unsafe place.storeBytes(of: entry, as: Entry.self)
-        return unsafe place + MemoryLayout<Entry>.size
+        unsafe address.storeBytes(of: entry, as: Entry.self)
+        return unsafe address + MemoryLayout<Entry>.size
     }
 
     /// Counts a change that is not recorded.
-    public mutating func passOver() -> UInt64 {
+    public mutating func countUnrecordedChange() -> UInt64 {
         lastSeq += 1
         return lastSeq
     }
 
     /// Drops all changes. Later changes are not even counted, so no subscriber can resume from a
     /// position up to here.
-    public mutating func forgetAll() {
+    public mutating func removeAll() {
         for segment in segments { unsafe segment.base.deallocate() }
         firstSegment += segments.count
         segments = []
@@ -160,7 +160,7 @@ public struct RecentChanges: ~Copyable {
     }
 
     /// Drops the oldest fully published segments while the size exceeds `bytesMax`.
-    public mutating func trim(told seq: UInt64) {
+    public mutating func trim(publishedThrough seq: UInt64) {
         while heldBytes > bytesMax, let first = segments.first, first.lastSeq <= seq {
             forgottenSeq = first.lastSeq
             heldBytes -= first.capacity
@@ -189,44 +189,44 @@ public struct RecentChanges: ~Copyable {
     /// is in the future.
     public func cursor(after seq: UInt64) -> Cursor? {
         guard seq >= forgottenSeq, seq <= lastSeq else { return nil }
-        guard let place = segments.firstIndex(where: { $0.lastSeq > seq }) else { return end }
-        var cursor = Cursor(segment: firstSegment + place, offset: 0)
-        while let look = look(&cursor) {
-            if look.entry.seq > seq { break }
-            advance(&cursor, over: look)
+        guard let index = segments.firstIndex(where: { $0.lastSeq > seq }) else { return end }
+        var cursor = Cursor(segment: firstSegment + index, offset: 0)
+        while let change = peek(at: &cursor) {
+            if change.entry.seq > seq { break }
+            advance(&cursor, over: change)
         }
         return cursor
     }
 
     /// Whether the cursor's segment is still kept.
-    public func holds(_ cursor: Cursor) -> Bool { cursor.segment >= firstSegment }
+    public func contains(_ cursor: Cursor) -> Bool { cursor.segment >= firstSegment }
 
     /// The change at a cursor, or nil after the last change. At the end of a segment the cursor
     /// moves to the next.
-    public func look(_ cursor: inout Cursor) -> Look? {
-        var place = cursor.segment - firstSegment
-        invariant(place >= 0, "a change is looked for that is not here any more")
-        while place < segments.count, cursor.offset == segments[place].used {
-            guard place + 1 < segments.count else { return nil }
-            place += 1
+    public func peek(at cursor: inout Cursor) -> EntryView? {
+        var index = cursor.segment - firstSegment
+        invariant(index >= 0, "a change is looked for that is not here any more")
+        while index < segments.count, cursor.offset == segments[index].used {
+            guard index + 1 < segments.count else { return nil }
+            index += 1
             cursor.segment += 1
             cursor.offset = 0
         }
-        guard place < segments.count else { return nil }
+        guard index < segments.count else { return nil }
         invariant(
-            cursor.offset + MemoryLayout<Entry>.size <= segments[place].used,
+            cursor.offset + MemoryLayout<Entry>.size <= segments[index].used,
             "a cursor is outside its segment")
-        let start = unsafe segments[place].base + cursor.offset
+        let start = unsafe segments[index].base + cursor.offset
         let entry = unsafe start.load(as: Entry.self)
         let key = unsafe start + MemoryLayout<Entry>.size
-        return unsafe Look(
+        return unsafe EntryView(
             entry: entry,
             key: UnsafeRawBufferPointer(start: key, count: Int(entry.keyCount)),
             text: UnsafeRawBufferPointer(
                 start: key + Int(entry.keyCount), count: Int(entry.textCount)))
     }
 
-    public func advance(_ cursor: inout Cursor, over look: Look) {
-        cursor.offset += look.entry.size
+    public func advance(_ cursor: inout Cursor, over change: EntryView) {
+        cursor.offset += change.entry.size
     }
 }

@@ -17,16 +17,16 @@ public struct Topic: Sendable {
         self.key = key
     }
 
-    public init(_ table: TableNumber, isKey: Bool, _ key: [UInt8], _ hashing: KeyHash) {
+    public init(_ table: TableNumber, isKey: Bool, _ key: [UInt8], hasher: KeyHash) {
         let hash =
             isKey
-            ? hashing.hash(table, key.bytes)
-            : PrefixHash(hashing, table, key.bytes).value
+            ? hasher.hash(table, key.bytes)
+            : PrefixHash(hasher, table: table, prefix: key.bytes).value
         self.init(table, isKey: isKey, hash: hash, key)
     }
 
     /// Whether the topic matches this key.
-    public func covers(_ table: TableNumber, _ hash: UInt64, _ other: RawSpan) -> Bool {
+    public func matches(table: TableNumber, hash: UInt64, key other: RawSpan) -> Bool {
         guard table == self.table else { return false }
         guard isKey else { return other.begins(with: key.bytes) }
         return hash == self.hash && other.equals(key.bytes)

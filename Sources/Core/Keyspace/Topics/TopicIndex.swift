@@ -5,8 +5,8 @@ public typealias SubscriptionID = SlotID<TopicIndex.Subscription>
 
 /// The topics that this shard's connections subscribe to, each with its subscriptions.
 ///
-/// Both are plain data in slabs, so a change finds its listeners without an allocation, and an idle
-/// listener costs a topic and a subscription.
+/// Both are plain data in slabs, so a change finds its subscribers without an allocation, and an
+/// idle subscriber costs a topic and a subscription.
 public struct TopicIndex: ~Copyable {
     public struct Entry: ChainLink, BitwiseCopyable {
         /// The key or prefix, or its address if it does not fit. One allocation per topic would
@@ -68,14 +68,14 @@ public struct TopicIndex: ~Copyable {
         public var stateBits: UInt32 = 0
     }
 
-    private let hashing: KeyHash
+    private let hasher: KeyHash
     private var entries: Slab<Entry>
     private var buckets = HashBuckets<Entry>()
     private var prefixes = PrefixLengths()
     @usableFromInline var subscriptions: Slab<Subscription>
 
-    public init(hashing: KeyHash, subscriptionsMax: Int) {
-        self.hashing = hashing
+    public init(hasher: KeyHash, subscriptionsMax: Int) {
+        self.hasher = hasher
         entries = Slab(countMax: subscriptionsMax)
         subscriptions = Slab(countMax: subscriptionsMax)
     }
@@ -95,9 +95,10 @@ public struct TopicIndex: ~Copyable {
     }
 
     /// Adds a subscription; nil at the limit.
-    public mutating func subscribe(_ topic: Topic, _ streamNumber: UInt32) -> SubscriptionID? {
+    public mutating func subscribe(to topic: Topic, streamNumber: UInt32) -> SubscriptionID? {
         guard subscriptions.count < subscriptions.countMax else { return nil }
-        let known = find(topic.hash, topic.table, topic.mark, topic.key.bytes)
+        let known = find(
+            hash: topic.hash, table: topic.table, mark: topic.mark, key: topic.key.bytes)
         guard let entry = known ?? add(topic),
             let id = subscriptions.insert(Subscription(topic: entry, streamNumber: streamNumber))
         else { invariantBroken("there are more topics than subscriptions") }
@@ -134,7 +135,7 @@ public struct TopicIndex: ~Copyable {
     }
 
     /// Whether a subscription is to one key, and not to a prefix.
-    public func isOfKey(_ subscription: SubscriptionID) -> Bool {
+    public func isSingleKey(_ subscription: SubscriptionID) -> Bool {
         entries[subscriptions[subscription].topic].isKey
     }
 
@@ -143,26 +144,31 @@ public struct TopicIndex: ~Copyable {
     }
 
     /// Whether this is the only subscription of its topic.
-    public func isLast(_ subscription: SubscriptionID) -> Bool {
+    public func isOnlySubscription(_ subscription: SubscriptionID) -> Bool {
         subscriptions[subscription].previous == subscription
     }
 
-    // MARK: Finding listeners
+    // MARK: Finding subscribers
 
     /// All topics that match a key: the key's own topic, then prefixes, shortest first.
-    public func matches(_ table: TableNumber, _ hash: UInt64, _ key: RawSpan) -> [TopicID] {
+    public func matchingTopics(in table: TableNumber, hash: UInt64, key: RawSpan) -> [TopicID] {
         var found: [TopicID] = []
-        if let own = find(hash, table, Topic.keyMark, key) { found.append(own) }
-        guard prefixes.has(table) else { return found }
-        var prefix = PrefixHash(hashing, table)
-        var taken = 0
+        if let own = find(hash: hash, table: table, mark: Topic.keyMark, key: key) {
+            found.append(own)
+        }
+        guard prefixes.hasPrefixes(in: table) else { return found }
+        var prefix = PrefixHash(hasher, table)
+        var hashedBytes = 0
         var length = 0
-        while let next = prefixes.next(table, from: length, to: key.count) {
-            while taken < next {
-                prefix.add(key[taken])
-                taken += 1
+        while let next = prefixes.nextLength(in: table, from: length, through: key.count) {
+            while hashedBytes < next {
+                prefix.add(key[hashedBytes])
+                hashedBytes += 1
             }
-            if let id = find(prefix.value, table, UInt16(next), key.extracting(first: next)) {
+            if let id = find(
+                hash: prefix.value, table: table, mark: UInt16(next),
+                key: key.extracting(first: next))
+            {
                 found.append(id)
             }
             length = next + 1
@@ -188,10 +194,10 @@ public struct TopicIndex: ~Copyable {
         unsafe entry.longKey?.deallocate()
     }
 
-    private func find(_ hash: UInt64, _ table: TableNumber, _ mark: UInt16, _ key: RawSpan)
+    private func find(hash: UInt64, table: TableNumber, mark: UInt16, key: RawSpan)
         -> TopicID?
     {
-        var id = buckets.first(hash)
+        var id = buckets.first(forHash: hash)
         while id != .null {
             let entry = entries[id]
             let isAlike = entry.hash == hash && entry.table == table && entry.mark == mark

@@ -71,7 +71,8 @@ enum HookRoutes {
         let isList = route == .hooks || route == .allHooks
         let hookName = isList ? [] : name
         var order = HookOrder(
-            verb: .get, id: isOfAll ? hookName : HookRecord.id(principal.user, hookName),
+            verb: .get,
+            id: isOfAll ? hookName : HookRecord.id(user: principal.user, name: hookName),
             caller: caller, isOfAll: isOfAll)
         guard isList || isOfAll || HookBody.isName(name) else {
             throw RequestRefusal(
@@ -210,7 +211,7 @@ enum HookRoutes {
             guard shard.store.makePushKey() else {
                 return then(&shard, "The key for Web Push could not be stored: see /ready")
             }
-            shard.store.syncBeforeRevealing()
+            shard.store.holdRepliesUntilSynced()
             shard.afterReceipts { then(&$0, $1.isMajority ? nil : Shard.unconfirmed) }
         }
     }

@@ -54,9 +54,9 @@ enum RevocationRoute {
             revocation.sparesPrivileged = !caller.mayAdminister
             let owners = shard.store.owners
             shard.log.info(
-                "tokens revoked", ("user", owners.label(of: revocation.user)),
+                "tokens revoked", ("user", owners.displayName(of: revocation.user)),
                 ("devices", revocation.session == revocation.user ? "all" : "one"),
-                ("by", owners.label(of: owners.identifier(of: caller.principal.rawValue))),
+                ("by", owners.displayName(of: owners.identifier(of: caller.principal.rawValue))),
                 ("as", caller.mayAdminister ? "admin" : "backend"))
             revoke(revocation, connection, shape, on: &shard)
         } catch {
@@ -118,7 +118,7 @@ enum RevocationRoute {
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
         let text = JSONText([
-            "message": "Revoked", "known": shard.store.owners.has(revocation.user),
+            "message": "Revoked", "known": shard.store.owners.contains(revocation.user),
         ])
         shard.deliverInOrder(ticket) {
             $1.replyBody($2, .ok, .none, .json(text.bytes), on: &$0)

@@ -32,7 +32,7 @@ final class BackupResponse: ResponseProducer {
         guard owedHead == nil || shard.hasReplyRoom(connection) else {
             return shard.makeRunnable(connection)
         }
-        switch gathered?.nextBlock(on: &shard) ?? backup.next() {
+        switch gathered?.nextBlock(on: &shard) ?? backup.takeNextBlock() {
         case .waiting: return
         case .failed(let reason):
             shard.log.error("backup failed", ("error", reason))
@@ -49,10 +49,10 @@ final class BackupResponse: ResponseProducer {
             guard shard.append(connection, bytes.bytes, isNeeded: true) else {
                 return shard.close(connection)
             }
-            if gathered != nil { backup.noteProgress() }
+            if gathered != nil { backup.recordProgress() }
             guard isLast else { return }
             shard.log.info("backup", ("bytes", totalBytes))
-            shard.store.durability.recordBackup(shard.log)
+            shard.store.durability.recordBackup(log: shard.log)
             cancel(for: connection, on: &shard)
         }
     }

@@ -79,7 +79,7 @@ final class Backups {
                     shard.log.warn("backup lacks files that no living node has", ("files", lost))
                 }
                 backup.lostFiles = lost
-                backup.start(at: shard.turn.nowMs)
+                backup.fixStartPoint(at: shard.turn.nowMs)
             })
     }
 

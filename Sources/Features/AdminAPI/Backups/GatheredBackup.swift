@@ -12,7 +12,7 @@ final class BackupPart {
     var flow: Flow?
     /// Known once the snapshot has ended.
     var totalBytes: Int?
-    var next = LiveBackup.Next.waiting
+    var next = LiveBackup.ReadResult.waiting
     /// The other node has asked for the next block.
     var isWanted = true
 
@@ -24,11 +24,11 @@ final class BackupPart {
     /// Takes what this node's backup has ready.
     func poll() {
         guard let backup, case .waiting = next else { return }
-        next = backup.next()
+        next = backup.takeNextBlock()
         if case .block(_, let bytes, _) = next { totalBytes = bytes }
     }
 
-    func take() -> LiveBackup.Next {
+    func take() -> LiveBackup.ReadResult {
         defer { next = .waiting }
         return next
     }
@@ -42,10 +42,10 @@ final class BackupPart {
             shard.close(flow)
         case .message(let bytes, let tag):
             var read = Unpacker(bytes)
-            let total = read.take(Int.self)
+            let total = read.read(Int.self)
             let isLast = tag == PartMessage.lastBlock.rawValue
             totalBytes = total
-            next = .block(read.takeBytes(), totalBytes: total, isLast: isLast)
+            next = .block(read.readBytes(), totalBytes: total, isLast: isLast)
             if isLast { shard.close(flow) }
         }
     }
@@ -96,7 +96,7 @@ final class GatheredBackup {
         return gathered
     }
 
-    func nextBlock(on shard: inout Shard) -> LiveBackup.Next {
+    func nextBlock(on shard: inout Shard) -> LiveBackup.ReadResult {
         let parts = self.parts
         parts[0].poll()
         for part in parts { if case .failed = part.next { return part.next } }
@@ -110,7 +110,7 @@ final class GatheredBackup {
             let sized = parts.compactMap { part in part.totalBytes.map { (part.label.encoded, $0) }
             }
             guard sized.count == parts.count else { return .waiting }
-            (frames, totalBytes) = BackupWriter.frames(around: sized)
+            (frames, totalBytes) = BackupWriter.framing(around: sized)
         }
         let place = current
         let part = parts[current]

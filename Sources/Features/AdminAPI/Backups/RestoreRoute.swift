@@ -44,7 +44,9 @@ enum RestoreRoute {
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         let options = shard.configuration
         let rules = RestoredOptions.required.map { $0.rule(forValue: options[$0]) }
-        shard.runOnAllShards(SingleStep { $0.store.keyspace.count(of: ReservedTable.accounts) }) {
+        shard.runOnAllShards(
+            SingleStep { $0.store.keyspace.recordCount(of: ReservedTable.accounts) }
+        ) {
             shard, accounts in
             shard.findAnyRecord { shard, result in
                 let refusal: Outcome

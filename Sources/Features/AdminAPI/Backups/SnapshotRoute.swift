@@ -15,7 +15,7 @@ enum SnapshotRoute {
         guard let slot = shard.reserveSlot() else {
             return connection.replyError(shape, .serviceUnavailable, .tooBusy, on: &shard)
         }
-        guard snapshotter.request(at: shard.turn.nowMs) else {
+        guard snapshotter.requestSnapshot(at: shard.turn.nowMs) else {
             return connection.replyError(
                 shape, .conflict, "A snapshot is being taken, or failed a moment ago", on: &shard)
         }

@@ -88,9 +88,10 @@ final class Download {
     private func mayGoOn(on shard: inout Shard) -> Bool {
         client.refresh(on: &shard)
         guard let table = FileTable.open(on: &shard) else { return false }
-        let access = shard.store.reading(table, client.who.caller(atMs: shard.turn.wallMs))
+        let access = shard.store.readAccess(
+            to: table, for: client.who.caller(atMs: shard.turn.wallMs))
         let key = path.bytes
-        return unsafe access.admits(key.bytes)
+        return unsafe access.mayDiscover(key.bytes)
     }
 
     /// Adds the next piece to a connection's output. Call it again when output has left, and from `onReady`.

@@ -84,8 +84,9 @@ extension FileCall {
     {
         let access =
             use == .read
-            ? shard.store.reading(table, caller) : shard.store.writing(table, caller)
-        return unsafe isPrefix ? access.admits(prefix: key.bytes) : access.admits(key.bytes)
+            ? shard.store.readAccess(to: table, for: caller)
+            : shard.store.writeAccess(to: table, for: caller)
+        return unsafe isPrefix ? access.mayList(prefix: key.bytes) : access.mayDiscover(key.bytes)
     }
 
     /// `admits`, and fails the call if it does not.
@@ -96,7 +97,8 @@ extension FileCall {
         let rules = shard.store.rules(of: table)
         let why =
             use == .read
-            ? Store.mayNotRead(rules, caller) : Store.mayNotWrite(rules, caller)
+            ? Store.readRefusalReason(under: rules, for: caller)
+            : Store.writeRefusalReason(under: rules, for: caller)
         fail(caller.isSignedIn ? .forbidden("\(why)") : .signedOut)
         return false
     }

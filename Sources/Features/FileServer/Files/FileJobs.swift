@@ -84,12 +84,14 @@ struct FileLookup: ShardJob {
         var isSafe = true
         func find(_ key: ArraySlice<UInt8>) -> FileRecord? {
             unsafe key.withUnsafeBytes { bytes in
-                let key = unsafe Key(table, bytes, shard.store.keyspace.hashing)
+                let key = unsafe Key(table, bytes, hasher: shard.store.keyspace.hasher)
                 guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
                 else {
                     return nil
                 }
-                if unsafe shard.store.commitPoint.mustDelay(record) { isSafe = false }
+                if unsafe shard.store.commitPoint.mustDelayReply(revealing: record) {
+                    isSafe = false
+                }
                 return unsafe FileRecord(record)
             }
         }
@@ -100,7 +102,7 @@ struct FileLookup: ShardJob {
             path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
         }
         // No reply reveals a write before it is safe.
-        guard !isSafe, unsafe shard.store.journal?.unsafeValue.trouble == nil else {
+        guard !isSafe, unsafe shard.store.journal?.unsafeValue.diskProblem == nil else {
             return .done(place)
         }
         walk = PrefixWalk(table, prefix: folderKey)
@@ -126,21 +128,23 @@ struct FolderScan: ShardJob {
     let after: [UInt8]
 
     func step(on shard: inout Shard) -> JobStep<Found> {
-        let access = shard.store.reading(table, caller)
+        let access = shard.store.readAccess(to: table, for: caller)
         var found = Found(end: after)
         for _ in 0..<Self.stepsMax {
             guard var last = found.end else { break }
             // No key has the byte 0xFF, so this is behind all that the folder contains.
             if !isDeep, last.count > prefix.count, last.last == FilePath.slash { last.append(0xFF) }
             let (record, examined) = unsafe prefix.withUnsafeBytes { prefix in
-                var page = unsafe shard.store.keyspace.list(
+                var page = unsafe shard.store.keyspace.beginListing(
                     table, prefix: prefix.bytes, after: last.bytes, steps: 1)
-                return unsafe (shard.store.keyspace.next(&page, at: shard.turn.wallMs), page.last)
+                return unsafe (
+                    shard.store.keyspace.nextRecord(&page, at: shard.turn.wallMs), page.last
+                )
             }
             found.end = unsafe examined.map { unsafe Array($0.key) }
             guard let record = unsafe record, let key = found.end else { continue }
             guard !isDeep, let slash = key[prefix.count...].firstIndex(of: FilePath.slash) else {
-                if isDeep || key != prefix, unsafe access.covers(record),
+                if isDeep || key != prefix, unsafe access.permits(record),
                     let copy = unsafe FileRecord(record)
                 {
                     found.records.append(copy)
@@ -149,7 +153,7 @@ struct FolderScan: ShardJob {
             }
             let folderKey = Array(key[...slash])
             found.end = folderKey
-            guard unsafe access.admits(prefix: folderKey.bytes) else {
+            guard unsafe access.mayList(prefix: folderKey.bytes) else {
                 continue
             }
             let bare = FileRecord(

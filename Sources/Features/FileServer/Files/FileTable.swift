@@ -83,7 +83,7 @@ private struct FileScan: ShardJob {
                 value: isThere && record.kind == .json ? Array(record.value) : nil,
                 origin: record.stamp.origin)
         }
-        shard.store.watch(files: walk.table) { unsafe note($0.record, $0.kind == .updated) }
+        shard.store.watchFiles(in: walk.table) { unsafe note($0.record, $0.kind == .updated) }
         unsafe walk.advance(in: &shard.store, steps: 128) { unsafe note($0, true) }
         return walk.isAtEnd ? .done(true) : .more
     }
@@ -99,9 +99,9 @@ private struct JournalSync: ShardJob {
         guard let journal = shard.store.journal, shard.turn.nowMs < endMs else {
             return .done(false)
         }
-        unsafe journal.unsafeValue.wantSync(upTo: position, from: 0)
+        unsafe journal.unsafeValue.requestSync(upTo: position, from: 0)
         let isCommitted = shard.store.uncommitted.allSatisfy { $0.position > position }
-        return unsafe isCommitted && journal.unsafeValue.covers(position, from: 0)
+        return unsafe isCommitted && journal.unsafeValue.isSynced(upTo: position, from: 0)
             ? .done(true) : .waits
     }
 }

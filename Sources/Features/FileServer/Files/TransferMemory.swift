@@ -27,17 +27,18 @@ final class TransferMemory {
 
     /// Reserves further bytes, or returns the refusal.
     func reserve(_ bytes: Int) -> FileFailure? {
-        if bytes == 0 || own.grow(by: bytes, isIndivisible: true) { return nil }
+        if bytes == 0 || own.tryGrow(by: bytes, isIndivisible: true) { return nil }
         let overShare = "Your transfers use your whole share of --client-memory: try again later"
         return .unavailable(own.isOverShare ? overShare : "\(Outcome.tooMuchHeld)")
     }
 
     func pieceSize(after moved: Int) -> Int {
         let size = moved < 1 << 20 ? 0 : moved < 16 << 20 ? 128 << 10 : 1 << 20
-        guard size > pieceBytes, memory.hasRoom(max(16 * size, memory.bytesMax / 4 * 3)) else {
+        guard size > pieceBytes, memory.hasCapacity(for: max(16 * size, memory.bytesMax / 4 * 3))
+        else {
             return pieceBytes
         }
-        if growth.grow(by: 2 * (size - pieceBytes)) { pieceBytes = size }
+        if growth.tryGrow(by: 2 * (size - pieceBytes)) { pieceBytes = size }
         return pieceBytes
     }
 
@@ -59,7 +60,7 @@ final class TransferMemory {
         let memory = TransferMemory(size: size, for: payer, in: shard.clientMemory)
         shard.replyMemory.dropUnusedTexts(for: 2 * memory.pieceBytes + extra)
         guard let refusal = memory.reserve(2 * memory.pieceBytes + extra) else { return memory }
-        if !memory.own.isOverShare { shard.replyMemory.callForRoom() }
+        if !memory.own.isOverShare { shard.replyMemory.signalMemoryPressure() }
         shard.inbox.later { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
         return nil
     }

@@ -234,7 +234,7 @@ enum FileRoutes {
         guard files.hasStarted, !files.hasFailed else {
             return connection.replyError(shape, .notFound, "This node has no files", on: &shard)
         }
-        guard memory.take(FileStore.pieceBytes, for: .backend) else {
+        guard memory.tryAcquire(FileStore.pieceBytes, for: .backend) else {
             return connection.replyError(
                 shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld), on: &shard)
         }
@@ -247,7 +247,7 @@ enum FileRoutes {
         files.onWorker {
             let piece = files.piece(of: id, at: offset)
             reply(piece.map { .success(port.seal($0, answering: question)) } ?? .failure(.notFound))
-            memory.give(FileStore.pieceBytes, from: .backend)
+            memory.release(FileStore.pieceBytes, from: .backend)
         }
     }
 }

@@ -77,7 +77,7 @@ struct ChannelCensus: ShardJob {
     static func serve(_ flow: Flow, _ request: [UInt8], on shard: inout Shard) {
         var read = Unpacker(request)
         let query = Census.Query(from: &read)
-        guard read.isWhole else { return shard.close(flow) }
+        guard read.isValid else { return shard.close(flow) }
         takeOwn(query, on: &shard) { shard, census in
             shard.send(census.packed, on: flow)
             shard.close(flow)

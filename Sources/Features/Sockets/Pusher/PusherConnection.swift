@@ -47,7 +47,8 @@ final class PusherConnection: StreamTranslator {
     func begin(refusing refusal: PusherClose?, on shard: inout Shard) {
         session.pusher = self
         let listener = Streams.Listener(
-            credential: Credential(caller: .node(.pusher)), network: session.address.network)
+            credential: Credential(caller: .nodeComponent(.pusher)),
+            network: session.address.network)
         guard !shard.isLoading,
             Translation.openStream(connection, translatedBy: self, listener, on: &shard)
         else {
@@ -126,7 +127,7 @@ final class PusherConnection: StreamTranslator {
         }
         let memory = held ?? StreamMemory.memory(for: stream, on: &shard)
         held = memory
-        return memory.grow(by: more)
+        return memory.tryGrow(by: more)
     }
 
     private func carryOut(

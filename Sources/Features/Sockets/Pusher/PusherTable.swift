@@ -16,7 +16,7 @@ enum PusherTable {
     /// Carries out work on a key, wherever it lives. `then` gets nil if there is no room for it.
     static func submit(
         _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
-        as caller: Caller = .node(.pusher), on shard: inout Shard,
+        as caller: Caller = .nodeComponent(.pusher), on shard: inout Shard,
         then: @escaping (inout Shard, WorkAnswer?) -> Void
     ) {
         guard let table = number(on: &shard) else { return then(&shard, nil) }

@@ -87,7 +87,8 @@ extension WebSocketSession {
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = request.ifMatch?.unsafeBuffer
         unsafe work.ifNoneMatch = request.ifNoneMatch?.unsafeBuffer
-        guard let table = shard.store.table(request.table, for: caller, writes: work.grows) else {
+        guard let table = shard.store.resolveTable(request.table, for: caller, writes: work.grows)
+        else {
             return unsafe answerWithoutTable(request, work, on: &shard)
         }
         unsafe work.address(to: table, on: shard)
@@ -166,7 +167,9 @@ extension WebSocketSession {
             if confirmsAbsence(request, on: &shard) { return }
             return sendError(id: request.id, .notFound, .noSuchTable, on: &shard)
         }
-        if let table, unsafe !shard.store.reading(table, caller).admits(prefix: request.prefix) {
+        if let table,
+            unsafe !shard.store.readAccess(to: table, for: caller).mayList(prefix: request.prefix)
+        {
             let topic = Streams.Wanted(table: table, isKey: false, key: Array(request.prefix))
             return sendRefusal(id: request.id, of: topic, to: caller, on: &shard)
         }

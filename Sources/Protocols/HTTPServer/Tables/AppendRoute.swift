@@ -29,7 +29,8 @@ enum AppendRoute {
         } catch {
             return connection.replyError(shape, error.status, error.message, on: &shard)
         }
-        guard let table = shard.store.table(path.table, for: work.caller, writes: true) else {
+        guard let table = shard.store.resolveTable(path.table, for: work.caller, writes: true)
+        else {
             return unsafe connection.replyOutcome(
                 shape, shard.tableRefusal(Array(path.table), work), on: &shard)
         }

@@ -115,7 +115,7 @@ final class BatchAppend {
                 status: .contentTooLarge,
                 message: .valueTooLong(body.value.count, max: valueBytesMax))
         }
-        guard let table = shard.store.table(name, for: caller, writes: true) else {
+        guard let table = shard.store.resolveTable(name, for: caller, writes: true) else {
             let outcome = shard.store.tableRefusal(name, caller)
             let topic = TopicText.of(table: Array(name), key: [], isKey: false)
             let message = unsafe outcome.error ?? ""
@@ -154,7 +154,7 @@ final class BatchAppend {
             if inFlight == 0 { finish(on: &shard) }
             return
         }
-        shard.replyMemory.payer = held.payer
+        shard.replyMemory.tenant = held.tenant
         guard phase == .readingKeys else { return submitKeys(from: connection, on: &shard) }
         do {
             try readKeys(on: &shard)
@@ -167,12 +167,12 @@ final class BatchAppend {
     private func scheduleStep(on shard: inout Shard) {
         hasStep = true
         items.beginStep()
-        shard.schedule(.job(step), as: .bulk, for: held.payer)
+        shard.schedule(.job(step), as: .bulk, for: held.tenant)
     }
 
     private func readKeys(on shard: inout Shard) throws(RequestRefusal) {
         let fault = items.continueCheck(
-            hashing: shard.store.keyspace.hashing, scratch: shard.requestScratch)
+            hashing: shard.store.keyspace.hasher, scratch: shard.requestScratch)
         if let fault {
             let text = items.body
             throw .bad(fault.message(in: text.bytes))
@@ -328,7 +328,7 @@ final class BatchAppend {
         }
         if result.status == .serviceUnavailable, troubleSinceMs == nil { troubleSinceMs = nowMs }
         let lackingBytes = items.body.count + reply.memoryBytes - held.count
-        if lackingBytes > 0 { _ = held.grow(by: lackingBytes, isNeeded: true) }
+        if lackingBytes > 0 { _ = held.tryGrow(by: lackingBytes, isNeeded: true) }
     }
 
     private func finish(on shard: inout Shard) {
@@ -353,8 +353,8 @@ final class BatchAppend {
     {
         guard bytes > held.count else { return }
         shard.replyMemory.dropUnusedTexts(for: bytes - held.count)
-        if held.grow(by: bytes - held.count) { return }
-        shard.replyMemory.callForRoom()
+        if held.tryGrow(by: bytes - held.count) { return }
+        shard.replyMemory.signalMemoryPressure()
         throw RequestRefusal(status: .serviceUnavailable, message: ErrorText(Outcome.tooMuchHeld))
     }
 }

@@ -50,7 +50,8 @@ public enum KeyRoute {
             return connection.replyError(shape, refusal.status, refusal.message, on: &shard)
         }
         guard
-            let table = shard.store.table(path.table, for: work.caller, writes: work.kind == .put)
+            let table = shard.store.resolveTable(
+                path.table, for: work.caller, writes: work.kind == .put)
         else {
             return unsafe work.kind == .put
                 ? connection.replyOutcome(
@@ -83,7 +84,7 @@ public enum KeyRoute {
     static func lacksValidToken(
         _ request: borrowing Request, toRead table: TableNumber, on shard: inout Shard
     ) -> Bool {
-        shard.store.reading(table, .nobody).reach == .nothing
+        shard.store.readAccess(to: table, for: .nobody).reach == .nothing
             && Authorization.authenticate(of: request, on: &shard) != .nobody
     }
 
@@ -143,7 +144,7 @@ public enum KeyRoute {
         _ work: inout TableWork, to table: TableNumber, _ connection: Connection,
         _ request: borrowing Request, on shard: inout Shard
     ) {
-        unsafe work.address(to: table, shard.store.keyspace.hashing)
+        unsafe work.address(to: table, shard.store.keyspace.hasher)
         unsafe Authorization.addLocalRights(&work, connection, request, on: &shard)
     }
 

@@ -66,8 +66,8 @@ public enum Listings {
     private static func startListing(
         _ connection: Connection, _ listing: Listing, of table: TableNumber, on shard: inout Shard
     ) {
-        let isPublic = shard.store.rules(of: table).showsOnlyPublic(
-            to: listing.credential.caller(atMs: shard.turn.wallMs))
+        let isPublic = shard.store.rules(of: table).canReadOnlyPublicRecords(
+            listing.credential.caller(atMs: shard.turn.wallMs))
         listing.table = table
         listing.isCompressible = listing.receiver == nil && isPublic
         if shard.store.tables[table].isConfigured { listing.isConfigured = true }
@@ -305,7 +305,7 @@ public enum Listings {
         let more = gathered - listing.heldBytes
         if more >= ReplyMemory.copiedBytesMax {
             // The text is copied once more when it is sent.
-            guard shard.replyMemory.reserve(2 * more) else { return true }
+            guard shard.replyMemory.tryAcquire(2 * more) else { return true }
             listing.heldBytes = gathered
         }
         return listing.gathered.count >= Listing.gatheredBytesMax
@@ -365,7 +365,7 @@ public enum Listings {
         }
         // Two copies of a part are held at most: the one that grows and the one that is sent.
         guard coding != .identity, hasMore || count >= ShardSettings.compressedListBytesMin,
-            shard.replyMemory.reserve(2 * ListingPage.bytesMax)
+            shard.replyMemory.tryAcquire(2 * ListingPage.bytesMax)
         else { return }
         HTTPReplyHead.writeField("Content-Encoding", coding.name, into: &writer)
         listing.heldBytes = ListingPage.bytesMax
@@ -533,16 +533,16 @@ public enum Listings {
     ) -> ListingPage? {
         guard shard.replyMemory.admits(ListingPage.bytesMax) else { return nil }
         let isAsked = unsafe groups.map { unsafe shard.store.filter($0, in: table) }
-        let access = shard.store.reading(table, caller)
+        let access = shard.store.readAccess(to: table, for: caller)
         var page = ListingPage()
-        page.tableCount = shard.store.keyspace.count(of: table)
-        var scan = shard.store.keyspace.list(
+        page.tableCount = shard.store.keyspace.recordCount(of: table)
+        var scan = shard.store.keyspace.beginListing(
             table, prefix: prefix.bytes, after: after.bytes, steps: ShardSettings.walkStepsMax)
         var last: Record?
         while !page.isFull,
-            let record = unsafe shard.store.keyspace.next(&scan, at: shard.turn.wallMs)
+            let record = unsafe shard.store.keyspace.nextRecord(&scan, at: shard.turn.wallMs)
         {
-            if unsafe isAsked?(record) != false, unsafe access.covers(record),
+            if unsafe isAsked?(record) != false, unsafe access.permits(record),
                 unsafe !add(record, of: table, withRecords: withRecords, to: &page, on: &shard)
             {
                 // These records are sent now. The next page brings the rest.
@@ -571,7 +571,7 @@ public enum Listings {
         var long: SharedBytes? = nil
         if withRecords {
             switch unsafe shard.store.render(
-                .record, record, of: table, .text, mayWait: true,
+                .record, record: record, of: table, as: .text, mayWait: true,
                 measure: { unsafe RecordText.byteCount(record, owner: owner) },
                 write: { unsafe RecordText.write(record, owner: owner, into: &$0) })
             {
@@ -626,7 +626,7 @@ public enum Listings {
 
     static func receiveList(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         let head = message.head(as: Message.List.self)
-        shard.replyMemory.payer = head.payer
+        shard.replyMemory.tenant = head.payer
         var body = message.body(after: head)
         let prefix = body.take(head.prefixCount)
         let after = body.take(head.afterCount)

@@ -85,7 +85,7 @@ enum ManyKeysRoutes {
         }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
-        let table = shard.store.table(name, for: work.caller, writes: kind == .store)
+        let table = shard.store.resolveTable(name, for: work.caller, writes: kind == .store)
         let unknownTable = table == nil && kind == .read ? Array(name) : nil
         guard table != nil || unknownTable.map({ shard.isSpread(named: $0) }) == true else {
             return unsafe kind == .store
@@ -98,8 +98,8 @@ enum ManyKeysRoutes {
         unsafe Authorization.addLocalRights(&work, connection, request, on: &shard)
         let held = HeldBytes(countedIn: shard.clientMemory, for: shard.payer(of: connection))
         shard.replyMemory.dropUnusedTexts(for: request.bodySpan.count)
-        guard held.grow(by: request.bodySpan.count) else {
-            shard.replyMemory.callForRoom()
+        guard held.tryGrow(by: request.bodySpan.count) else {
+            shard.replyMemory.signalMemoryPressure()
             return connection.replyError(
                 shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld), on: &shard)
         }
@@ -114,7 +114,7 @@ enum ManyKeysRoutes {
         many.unknownTable = unknownTable
         if shard.store.mapView != nil { many.token = shard.clientToken(of: connection) }
         checkManyKeys(
-            many, memory: HeldBytes(countedIn: shard.clientMemory, for: held.payer), on: &shard)
+            many, memory: HeldBytes(countedIn: shard.clientMemory, for: held.tenant), on: &shard)
     }
 
     /// Reads the whole body before any key is touched. A long body takes several turns, and
@@ -125,7 +125,7 @@ enum ManyKeysRoutes {
         let items = request.items
         let bytesBefore = memory.count
         if let refusal = items.continueCheck(
-            hashing: shard.store.keyspace.hashing, scratch: shard.requestScratch)
+            hashing: shard.store.keyspace.hasher, scratch: shard.requestScratch)
         {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
             let body = items.body
@@ -133,8 +133,8 @@ enum ManyKeysRoutes {
             return finish(request, on: &shard)
         }
         if items.isChecked { return continueManyKeys(request, on: &shard) }
-        guard memory.grow(by: items.checkBytes - bytesBefore) else {
-            shard.replyMemory.callForRoom()
+        guard memory.tryGrow(by: items.checkBytes - bytesBefore) else {
+            shard.replyMemory.signalMemoryPressure()
             request.refusal = (.serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
             return finish(request, on: &shard)
         }
@@ -152,7 +152,7 @@ enum ManyKeysRoutes {
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
     private static func continueManyKeys(_ request: ManyKeysRequest, on shard: inout Shard) {
-        shard.replyMemory.payer = request.held.payer
+        shard.replyMemory.tenant = request.held.tenant
         while true {
             while !request.items.isAtEnd, request.refusal == nil,
                 request.window.count < ManyKeysRequest.windowMax
@@ -218,7 +218,7 @@ enum ManyKeysRoutes {
             }
         }
         unsafe work.key = key.unsafeBuffer
-        work.hash = shard.store.keyspace.hashing.hash(work.table, key)
+        work.hash = shard.store.keyspace.hasher.hash(work.table, key)
         let slot = request.window.count
         let target = shard.store.shard(of: key, in: work.table)
         // Requests like this one may hold all slots, and would wait for each other.
@@ -321,7 +321,7 @@ enum ManyKeysRoutes {
         switch (request.kind, status) {
         case (.read, .ok):
             if let long {
-                request.held.refer(to: long)
+                request.held.charge(for: long)
                 request.window[slot].append(LongPart(long))
             } else if count(request, 2 * body.count, on: &shard) {
                 // Counted twice: the text grows by doubling, or is copied once more to be sent.
@@ -348,8 +348,8 @@ enum ManyKeysRoutes {
         -> Bool
     {
         shard.replyMemory.dropUnusedTexts(for: bytes)
-        guard request.held.grow(by: bytes) else {
-            shard.replyMemory.callForRoom()
+        guard request.held.tryGrow(by: bytes) else {
+            shard.replyMemory.signalMemoryPressure()
             request.refusal = (.serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
             return false
         }
@@ -367,16 +367,18 @@ enum ManyKeysRoutes {
             request.answer.append(UInt8(ascii: "}"))
         }
         // The reply reveals this shard's own writes, which may still wait for the disk.
-        if unsafe request.work.needsSync { shard.store.syncBeforeRevealing() }
+        if unsafe request.work.needsSync { shard.store.holdRepliesUntilSynced() }
         let position = request.position
         let ticket = request.ticket
-        if shard.store.commitPoint.mustDelay(position), let (status, error) = refusal {
+        if shard.store.commitPoint.mustDelayReply(revealing: position),
+            let (status, error) = refusal
+        {
             error.withBytes {
                 let outcome = unsafe Outcome(
                     status: status, body: .message($0.unsafeBuffer), position: position)
                 unsafe shard.postAnswer(outcome, to: shard.number, ticket: ticket)
             }
-        } else if shard.store.commitPoint.mustDelay(position) {
+        } else if shard.store.commitPoint.mustDelayReply(revealing: position) {
             shard.delayAnswer(.ok, request.answer, revealing: position, ticket: ticket)
         } else {
             if unsafe shard.store.isSpread(request.work.table) {

@@ -45,7 +45,7 @@ public enum OwnRecordRoutes {
         guard let table = shard.ownTable(of: user) else {
             return connection.replyError(shape, .insufficientStorage, .tooManyTables, on: &shard)
         }
-        unsafe work.address(to: table, shard.store.keyspace.hashing)
+        unsafe work.address(to: table, shard.store.keyspace.hasher)
         work.isHead = shape.contains(.headOnly)
         let submitted = unsafe shard.submit(
             work, from: connection, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
@@ -81,7 +81,8 @@ public enum OwnRecordRoutes {
             return (.contentTooLarge, .valueTooLong(count, max: shard.store.limits.valueBytesMax))
         }
         if let type = request.value(of: .contentType) {
-            guard let number = shard.store.contentTypes.number(of: type, for: work.caller) else {
+            guard let number = shard.store.contentTypes.findOrAddNumber(of: type, for: work.caller)
+            else {
                 return (
                     .unsupportedMediaType,
                     "The content type is over 255 bytes, or you already use 256 content types"
@@ -101,7 +102,7 @@ public enum OwnRecordRoutes {
     ) -> ByteWriter {
         var writer = unsafe connection.beginReply(shape, status, on: &shard)
         HTTPReplyHead.writeFieldName("Content-Type", into: &writer)
-        writer.write(shard.store.contentTypes.text(type))
+        writer.write(shard.store.contentTypes.text(of: type))
         HTTPReplyHead.writeField("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.writeField(
             "Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)

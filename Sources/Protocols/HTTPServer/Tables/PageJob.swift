@@ -44,10 +44,10 @@ struct GatheredPage: GatheredAnswer {
     }
 
     init(from read: inout Unpacker) {
-        entries = (0..<read.takeCount(bytesMin: 8)).map { _ in (read.takeBytes(), read.takeBytes())
+        entries = (0..<read.readCount(bytesMin: 8)).map { _ in (read.readBytes(), read.readBytes())
         }
-        end = read.takeFlag() ? read.takeBytes() : nil
-        tableCount = read.take(Int.self)
+        end = read.readFlag() ? read.readBytes() : nil
+        tableCount = read.read(Int.self)
     }
 
     func pack(into packer: inout Packer) {
@@ -107,7 +107,7 @@ struct PageJob: GatherJob {
             let caller = shard.takeCaller(&read, for: flow)
         else { return nil }
         return Self(
-            table: table, caller: caller, prefix: read.takeBytes(), after: read.takeBytes(),
-            withRecords: read.takeFlag())
+            table: table, caller: caller, prefix: read.readBytes(), after: read.readBytes(),
+            withRecords: read.readFlag())
     }
 }

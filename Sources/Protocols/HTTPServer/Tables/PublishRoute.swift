@@ -20,7 +20,8 @@ enum PublishRoute {
         if let refusal = unsafe KeyRoute.prepareWrite(&work, request, on: &shard) {
             return connection.replyError(shape, refusal.status, refusal.message, on: &shard)
         }
-        guard let table = shard.store.table(path.table, for: work.caller, writes: true) else {
+        guard let table = shard.store.resolveTable(path.table, for: work.caller, writes: true)
+        else {
             return unsafe connection.replyOutcome(
                 shape, shard.tableRefusal(Array(path.table), work), on: &shard)
         }

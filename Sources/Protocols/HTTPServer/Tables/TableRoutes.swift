@@ -39,7 +39,9 @@ public enum TableRoutes {
             if isOwn { shard.countUse(by: caller, isServed: false) }
             connection.replyError(shape, .badRequest, ErrorText(message), on: &shard)
         case .query(let query):
-            if let table, unsafe !shard.store.reading(table, caller).admits(prefix: query.prefix) {
+            if let table,
+                unsafe !shard.store.readAccess(to: table, for: caller).mayList(prefix: query.prefix)
+            {
                 if isOwn { shard.countUse(by: caller, isServed: false) }
                 return caller.isSignedIn
                     ? connection.replyError(
@@ -92,7 +94,7 @@ public enum TableRoutes {
                     "File records are on every node, and file contents are spread without this rule",
                     on: &shard)
             }
-            let rule = shard.store.spreadRule(of: table)
+            let rule = shard.store.isSpreadByRule(of: table)
             if settings.spread == rule,
                 shard.store.mapView == nil || shard.store.isSpread(table) == rule
             {
@@ -126,12 +128,17 @@ public enum TableRoutes {
         on shard: inout Shard
     ) -> (status: HTTPStatus, message: StaticString)? {
         let access =
-            deletes ? shard.store.writing(table, caller) : shard.store.reading(table, caller)
-        if unsafe access.admits(prefix: prefix) { return nil }
+            deletes
+            ? shard.store.writeAccess(to: table, for: caller)
+            : shard.store.readAccess(to: table, for: caller)
+        if unsafe access.mayList(prefix: prefix) { return nil }
         guard caller.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
         let rules = shard.store.rules(of: table)
         return (
-            .forbidden, deletes ? Store.mayNotWrite(rules, caller) : Store.mayNotRead(rules, caller)
+            .forbidden,
+            deletes
+                ? Store.writeRefusalReason(under: rules, for: caller)
+                : Store.readRefusalReason(under: rules, for: caller)
         )
     }
 
@@ -158,12 +165,14 @@ public enum TableRoutes {
     ) {
         var writer = shard.requestScratch
         let name =
-            unsafe shard.store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
+            unsafe shard.store.tables.name(of: table)
+            ?? UnsafeRawBufferPointer(start: nil, count: 0)
         unsafe TableSettingsBody.write(
             name.bytes, rules: shard.store.tables[table].rules,
             consistency: shard.store.consistency(of: table),
-            spread: shard.store.spreadRule(of: table),
-            logs: shard.store.logsRule(of: table), retention: shard.store.retention(of: table),
+            spread: shard.store.isSpreadByRule(of: table),
+            logs: shard.store.logConsistency(of: table),
+            retention: shard.store.retention(of: table),
             into: &writer)
         connection.replyJSON(shape, writer.bytes(), on: &shard)
     }
@@ -174,7 +183,7 @@ public enum TableRoutes {
         _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber,
         _ settings: TableSettings, on shard: inout Shard
     ) {
-        let changesLogs = settings.logs.map { $0 != shard.store.logsRule(of: table) } ?? false
+        let changesLogs = settings.logs.map { $0 != shard.store.logConsistency(of: table) } ?? false
         if changesLogs, !shard.clusterNodes.allSatisfy(\.isAlive) {
             return unsafe connection.replyOutcome(shape, Shard.needsAllNodes, on: &shard)
         }
@@ -208,7 +217,7 @@ public enum TableRoutes {
         let value = [UInt8](capacity: TableSettingsBody.rulesBytesMax) {
             TableSettingsBody.writeStored(info, into: &$0)
         }
-        let name = unsafe shard.store.tables.name(table).map { unsafe Array($0) } ?? []
+        let name = unsafe shard.store.tables.name(of: table).map { unsafe Array($0) } ?? []
         shard.pinLease()
         shard.store(name, value, in: ReservedTable.settings) { shard, answer in
             shard.unpinLease()
@@ -229,9 +238,10 @@ public enum TableRoutes {
     private static func settingsStored(
         _ ticket: UInt64, _ table: TableNumber, _ settings: TableSettings, on shard: inout Shard
     ) {
-        let makesLogsStrong = settings.logs == .strong && shard.store.logsRule(of: table) != .strong
-        shard.store.registry.change(table, settings)
-        shard.store.registry.update(&shard.store.tables)
+        let makesLogsStrong =
+            settings.logs == .strong && shard.store.logConsistency(of: table) != .strong
+        shard.store.registry.changeSettings(of: table, to: settings)
+        shard.store.registry.refreshCopy(&shard.store.tables)
         // An idle shard must end the streams that the new rules deny.
         shard.nodeState.wakeAll()
         let reply = { (shard: inout Shard, isKnown: Bool) in

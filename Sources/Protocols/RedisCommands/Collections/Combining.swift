@@ -105,7 +105,7 @@ extension Call {
     func beginGathering(_ walk: inout MembersWalk, _ kind: ValueKind) {
         guard !walk.hasBegun else { return }
         walk.hasBegun = true
-        scratch.members.begin(kind, seed: Randomness.uint64())
+        scratch.members.reset(to: kind, seed: Randomness.uint64())
     }
 
     private func parseSets() -> Operands? {

@@ -45,7 +45,7 @@ extension Call {
             if let field = unsafe Members(record.value).find(words[place]),
                 field.isExpired(at: store.wallMs)
             {
-                _ = unsafe store.expire([field.name.unsafeBuffer], of: record)
+                _ = unsafe store.expireFields([field.name.unsafeBuffer], of: record)
             }
         }
     }
@@ -101,7 +101,7 @@ extension Call {
         let fromMs = facts.command == .httl || facts.command == .hpttl ? store.wallMs : 0
         out.beginArray(places.count)
         for place in places {
-            switch unsafe fields.find(words[place])?.endMs {
+            switch unsafe fields.find(words[place])?.expiresAtMs {
             case nil: out.writeInteger(FieldReply.missing.rawValue)
             case 0?: out.writeInteger(FieldReply.endless.rawValue)
             case let endMs?: out.writeInteger((endMs - fromMs - 1) / unitMs + 1)
@@ -143,7 +143,7 @@ extension Call {
             guard let field = unsafe fields.find(words[place]) else { return .missing }
             let address = unsafe Int(bitPattern: field.name.unsafeBuffer.baseAddress)
             if addresses.contains(address) { return endMs.map(decide) ?? .missing }
-            let reply = decide(field.endMs)
+            let reply = decide(field.expiresAtMs)
             guard reply == .changed || reply == .deleted else { return reply }
             addresses.insert(address)
             unsafe chosen.append((field.name.unsafeBuffer, field.value.unsafeBuffer))
@@ -159,7 +159,7 @@ extension Call {
             for place in unsafe chosen.indices {
                 let field = unsafe chosen[place]
                 if let endMs {
-                    unsafe edits.put(field.name.bytes, field.value.bytes, endMs: endMs)
+                    unsafe edits.put(field.name.bytes, value: field.value.bytes, expiresAtMs: endMs)
                 } else {
                     unsafe edits.remove(field.name.bytes)
                 }

@@ -35,7 +35,7 @@ extension Call {
         let before = fields.count
         var edits = unsafe MemberEdits(in: editsRoom(from: 2))
         for place in stride(from: 2, to: words.count, by: 2) {
-            edits.put(words[place], words[place + 1])
+            edits.put(words[place], value: words[place + 1])
         }
         guard let after = edit(words[1], .hash, edits, .hset) else { return }
         if facts.command == .hset { out.writeInteger(after - before) } else { out.writeOK() }
@@ -47,7 +47,7 @@ extension Call {
             return replyUnchanged(words[1])
         }
         var edits = unsafe MemberEdits(in: editsRoom(from: 2))
-        edits.put(words[2], words[3])
+        edits.put(words[2], value: words[3])
         if edit(words[1], .hash, edits, .hset) != nil {
             out.writeInteger(1)
         }
@@ -75,7 +75,7 @@ extension Call {
         var value: Int64 = 0
         var endMs: Int64 = 0
         if let field = unsafe fields.find(words[2]) {
-            endMs = field.endMs
+            endMs = field.expiresAtMs
             guard let number = RESPNumber.parseInteger(field.value) else {
                 return out.writeError("ERR hash value is not an integer")
             }
@@ -91,7 +91,7 @@ extension Call {
     private func setField(_ value: RawSpan, endMs: Int64, _ event: KeyEvent) -> Bool {
         let bytes = MemberEdits.bytesMax(name: words[2].count, value: value.count)
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
-        edits.put(words[2], value, endMs: endMs)
+        edits.put(words[2], value: value, expiresAtMs: endMs)
         return edit(words[1], .hash, edits, event) != nil
     }
 
@@ -104,7 +104,7 @@ extension Call {
         var value: RESPNumber.Long = 0
         var endMs: Int64 = 0
         if let field = unsafe fields.find(words[2]) {
-            endMs = field.endMs
+            endMs = field.expiresAtMs
             guard let number = RESPNumber.parseLongDouble(field.value) else {
                 return out.writeError("ERR hash value is not a float")
             }

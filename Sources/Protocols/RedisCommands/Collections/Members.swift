@@ -37,7 +37,7 @@ extension Call {
             return block.count > 0 ? unsafe RecordBlock.read(block).0 : nil
         }
         guard key.count <= Key.bytesMax else { return nil }
-        let key = unsafe Key(table, key.unsafeBuffer, store.keyspace.hashing)
+        let key = unsafe Key(table, key.unsafeBuffer, hasher: store.keyspace.hasher)
         return unsafe store.keyspace.get(key, at: store.wallMs).map {
             unsafe Value($0.kind, $0.value)
         }
@@ -57,7 +57,7 @@ extension Call {
 
     @unsafe
     func editsRoom(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
-        return unsafe scratch.value.take(bytes)
+        return unsafe scratch.value.reserve(bytes)
     }
 
     /// The reply to a command that changes nothing. A client that may not change the key must learn
@@ -76,7 +76,7 @@ extension Call {
     ) -> Int? {
         var command = unsafe command(.splice, key, value: Value(kind, noBytes))
         unsafe command.splice.inserted = edits.bytes
-        command.isSequel = isSequel
+        command.isContinuation = isSequel
         guard let reply = unsafe outcome(ofWriting: command, event: event) else { return nil }
         guard reply.status != .deleted else {
             note(.del, key)

@@ -8,7 +8,8 @@ import Wire
 public struct MembersWalk {
     /// A step ends once its members have this many bytes.
     static let stepBytesMax = 256 * 1024
-    /// A step that counts bytes visits at most this many members, because `each` cannot stop early.
+    /// A step that counts bytes visits at most this many members, because `forEach` cannot stop
+    /// early.
     private static let measuredMembersMax = 1024
 
     /// How many members the command may still visit before the next pause.
@@ -39,7 +40,7 @@ public struct MembersWalk {
     /// COPY: the options, which only the first step parses.
     var copyOptions: CopyOptions?
     /// COPY and RENAME: the position up to which a list has been copied.
-    var cursor = ListCursor(place: 0, index: 0)
+    var cursor = ListCursor(offset: 0, index: 0)
     /// COPY and RENAME: when the source expires; 0 if it does not.
     var sourceExpiresAt: Int64 = 0
     /// XRANGE and XREVRANGE: the id of the next entry.
@@ -57,7 +58,7 @@ public struct MembersWalk {
     ) -> Bool {
         guard limitsBytes, members.bytes > bytesMax else {
             let (part, isLast) = next(ranks, isReversed: isReversed)
-            unsafe members.each(part, isReversed: isReversed, body)
+            unsafe members.forEach(part, isReversed: isReversed, body)
             return isLast
         }
         steps = min(steps, Self.measuredMembersMax)
@@ -87,8 +88,9 @@ public struct MembersWalk {
         var ahead = self
         var count = 0
         var bytes = 0
-        unsafe members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed)
-        {
+        unsafe members.forEach(
+            ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed
+        ) {
             guard bytes < bytesMax else { return }
             count += 1
             bytes += $0.name.count + $0.value.count

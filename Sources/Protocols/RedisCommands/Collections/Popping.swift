@@ -72,12 +72,14 @@ extension Call {
 
     /// Writes elements to the reply and removes them from the list. If that fails, the error
     /// replaces the whole reply.
-    @unsafe func popIntoReply(_ count: Int, from list: ListForm, _ key: RawSpan, fromFront: Bool) {
+    @unsafe func popIntoReply(
+        _ count: Int, from list: ListEncoding, _ key: RawSpan, fromFront: Bool
+    ) {
         var place = fromFront ? 0 : list.used
         if count > 1, list.used > store.limits.valueBytesMax {
             var end = place
             for _ in 0..<count {
-                end = unsafe fromFront ? list.element(at: end).1 : list.place(before: end)
+                end = unsafe fromFront ? list.element(at: end).1 : list.offset(before: end)
             }
             guard ensureRoomToCopy(abs(end - place)) else { return }
         }
@@ -87,7 +89,7 @@ extension Call {
                 unsafe out.writeBulk(bytes)
                 place = next
             } else {
-                place = unsafe list.place(before: place)
+                place = unsafe list.offset(before: place)
                 unsafe out.writeBulk(list.element(at: place).bytes)
             }
         }

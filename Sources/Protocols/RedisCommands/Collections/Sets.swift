@@ -71,7 +71,7 @@ extension Call {
         guard mayOverwrite(words[1]), mayOverwrite(words[2]) else {
             return out.writeError(RedisError.noPermission)
         }
-        guard store.hasJournalRoom(changes: 2, valueBytes: words[3].count * 2) else {
+        guard store.hasJournalCapacity(changes: 2, valueBytes: words[3].count * 2) else {
             return refuse(.unwritable)
         }
         let isThere = unsafe target.contains(words[3])

@@ -93,8 +93,8 @@ struct SortedSetRange {
             low = isReversed ? count - 1 - Int(end) : Int(start)
             high = low + Int(end - start) + 1
         case .scores(let min, let max):
-            low = unsafe members.count(before: min.score, orAt: min.isLeftOut)
-            high = unsafe members.count(before: max.score, orAt: !max.isLeftOut)
+            low = unsafe members.count(before: min.score, inclusive: min.isLeftOut)
+            high = unsafe members.count(before: max.score, inclusive: !max.isLeftOut)
         case .names(let min, let max):
             low = unsafe Self.count(before: min, in: members, isUpper: false)
             high = unsafe Self.count(before: max, in: members, isUpper: true)
@@ -123,7 +123,7 @@ struct SortedSetRange {
         case .first: return 0
         case .last: return members.count
         case .name(let name, let isLeftOut):
-            return unsafe members.count(before: name.bytes, orAt: isUpper != isLeftOut)
+            return unsafe members.count(before: name.bytes, inclusive: isUpper != isLeftOut)
         }
     }
 }

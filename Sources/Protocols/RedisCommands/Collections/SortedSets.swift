@@ -262,9 +262,9 @@ extension Call {
             return true
         }
         var bytes = 0
-        unsafe members.each(ranks) { bytes += MemberEdits.bytesMax(name: $0.name.count) }
+        unsafe members.forEach(ranks) { bytes += MemberEdits.bytesMax(name: $0.name.count) }
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
-        unsafe members.each(ranks) { edits.remove($0.name) }
+        unsafe members.forEach(ranks) { edits.remove($0.name) }
         return edit(key, .sortedSet, edits, event) != nil
     }
 
@@ -330,7 +330,7 @@ extension Call {
         }
         let before = members.count
         var edits = unsafe MemberEdits(in: editsRoom(from: 3))
-        edits.put(words[3], score)
+        edits.put(words[3], score: score)
         guard let count = edit(words[1], .sortedSet, edits, .zadd) else { return }
         out.writeInteger(count == before ? 0 : 1)
     }
@@ -354,7 +354,7 @@ extension Call {
         // A member may be named more than once. Each occurrence sees the score that the previous
         // one set.
         let isMany = words.count - first > 2
-        if isMany { scratch.members.begin(.sortedSet, seed: Randomness.uint64()) }
+        if isMany { scratch.members.reset(to: .sortedSet, seed: Randomness.uint64()) }
         var edits = unsafe MemberEdits(in: editsRoom(from: first))
         var added = 0
         var updated = 0
@@ -384,7 +384,7 @@ extension Call {
                 result = score
                 added += 1
             }
-            edits.put(name, score)
+            edits.put(name, score: score)
             if isMany { scratch.members.put(name, score: score) }
         }
         if edits.count > 0 {
@@ -419,7 +419,7 @@ extension Call {
         guard unsafe ensureRoomToCopy(ranks, of: members) else { return }
         let isPair = words.count == 3 && out.version == 3
         out.beginArray(count * (isPair ? 1 : 2))
-        unsafe members.each(ranks, isReversed: isMax) { member in
+        unsafe members.forEach(ranks, isReversed: isMax) { member in
             if isPair { out.beginArray(2) }
             out.writeBulk(member.name)
             out.writeDouble(member.score)
@@ -441,7 +441,7 @@ extension Call {
             out.beginArray(2)
             out.writeBulk(words[place])
             out.beginArray(count)
-            unsafe members.each(ranks, isReversed: isMax) { member in
+            unsafe members.forEach(ranks, isReversed: isMax) { member in
                 out.beginArray(2)
                 out.writeBulk(member.name)
                 out.writeDouble(member.score)

@@ -57,7 +57,7 @@ public import Wire
             held.shrink(by: held.count - used)
             return true
         }
-        return held.grow(by: used - held.count)
+        return held.tryGrow(by: used - held.count)
     }
 
     public func begin(_ name: ScriptName, version: UInt8) {

@@ -60,8 +60,9 @@ extension Call {
         var all = ValueDigest()
         for database in 0..<Int64(RESPDatabases.count) {
             guard let table = store.tables.number(ofDatabase: database) else { continue }
-            var page = store.keyspace.list(table, prefix: RawSpan(), after: RawSpan(), steps: .max)
-            while let record = unsafe store.keyspace.next(&page, at: store.wallMs) {
+            var page = store.keyspace.beginListing(
+                table, prefix: RawSpan(), after: RawSpan(), steps: .max)
+            while let record = unsafe store.keyspace.nextRecord(&page, at: store.wallMs) {
                 var one = ValueDigest(unsafe Array(record.key) + [UInt8(database)])
                 unsafe one.append(digest(of: record))
                 if unsafe record.expiresAt != 0 { one.append(ValueDigest("expires".utf8)) }
@@ -76,7 +77,7 @@ extension Call {
         switch unsafe store.redisValue(of: record) {
         case nil: break
         case .stream(let stream):
-            stream.each { id, parts in
+            stream.forEachEntry { id, parts in
                 for part in [id.packed] + parts { all.append(ValueDigest(part)) }
                 return true
             }

@@ -15,7 +15,7 @@ extension Call {
         _ edits: consuming GroupEdits, to group: ConsumerGroup, at place: Int, keyAt key: Int,
         isActive: Bool
     ) -> Bool {
-        let old = unsafe group.consumer(bytes(at: place + 1))
+        let old = unsafe group.consumer(named: bytes(at: place + 1))
         var new = old ?? ConsumerGroup.Consumer(name: bytes(at: place + 1), seenMs: store.wallMs)
         if !edits.bytes.isEmpty || new.seenMs <= store.wallMs - Self.seenEveryMs {
             new.seenMs = store.wallMs
@@ -60,7 +60,7 @@ extension Call {
                 position.lastID = id
                 guard read.keepsPending else { return }
                 let new = Pending(id: id, consumer: consumer, deliveredMs: store.wallMs)
-                unsafe edits.replace(mayBePending ? group.pending(id) : nil, with: new)
+                unsafe edits.replace(mayBePending ? group.pendingEntry(id) : nil, with: new)
             }
             unsafe edits.replace(group.position, with: position)
         }
@@ -78,7 +78,7 @@ extension Call {
         var count = 0
         var hasFailed = false
         var lastSearch: LogCursor?
-        unsafe group.eachPending(ranks) { old in
+        unsafe group.forEachPending(ranks) { old in
             guard let found = unsafe entry(old.id, of: log, &lastSearch) else {
                 hasFailed = true
                 return false
@@ -114,7 +114,7 @@ extension Call {
         guard let ids = ids(from: 3) else { return }
         var edits = GroupEdits()
         let pending = (ids.count == 1 ? ids : Array(Set(ids))).compactMap {
-            unsafe group.pending($0)
+            unsafe group.pendingEntry($0)
         }
         for one in pending { edits.replace(one, with: nil) }
         out.writeInteger(pending.count)
@@ -165,7 +165,7 @@ extension Call {
         var lastSearch: LogCursor?
         for id in ids where !out.isFull {
             guard let found = unsafe entry(id, of: log, &lastSearch) else { return }
-            let old = unsafe changed[id] ?? group.pending(id)
+            let old = unsafe changed[id] ?? group.pendingEntry(id)
             var new: Pending?
             if let found {
                 if old != nil || claim.isForced { new = unsafe take(old, found, claim) }
@@ -240,7 +240,7 @@ extension Call {
         var hasFailed = false
         var deleted: [LogID] = []
         var lastSearch: LogCursor?
-        unsafe group.eachPending(group.pendingRanks(from: first)) { old in
+        unsafe group.forEachPending(group.pendingRanks(from: first)) { old in
             guard left.isLeft, attempts > 0 else {
                 next = old.id
                 return false

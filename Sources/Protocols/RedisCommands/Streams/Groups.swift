@@ -14,7 +14,7 @@ extension Call {
 
     /// A side record of a stream. A reply that reveals it waits until it is on disk.
     private func side(_ name: [UInt8], of log: Log) -> Members? {
-        guard let record = unsafe store.keyspace.side(named: name, of: log) else {
+        guard let record = unsafe store.keyspace.sideRecord(named: name, of: log) else {
             return nil
         }
         if store.commitPoint.waitsForDisk, unsafe record.stamp > store.commitPoint.syncedStamp {
@@ -25,7 +25,9 @@ extension Call {
 
     func group(_ name: [UInt8], of log: Log) -> ConsumerGroup? {
         guard name.count <= ConsumerGroup.nameBytesMax else { return nil }
-        return unsafe side(ConsumerGroup.sideName(name), of: log).map { ConsumerGroup($0) }
+        return unsafe side(ConsumerGroup.sideRecordName(for: name), of: log).map {
+            ConsumerGroup($0)
+        }
     }
 
     func groupCount(of log: Log) -> Int {
@@ -71,13 +73,13 @@ extension Call {
             return false
         }
         if edits.bytes.isEmpty { return true }
-        return change(ConsumerGroup.sideName(bytes(at: place)), edits, keyAt: key)
+        return change(ConsumerGroup.sideRecordName(for: bytes(at: place)), edits, keyAt: key)
     }
 
     /// Without `edits`, the side record is deleted.
     private func change(_ side: [UInt8], _ edits: GroupEdits?, keyAt place: Int) -> Bool {
         let key = unsafe storeKey(words[place])
-        let reply = unsafe store.changeGroup(side, of: key, edits)
+        let reply = unsafe store.changeConsumerGroup(side, of: key, edits: edits)
         switch reply.status {
         case .created, .updated, .deleted: store.revealedWrite = reply.position
         case .found, .missing, .conditionFailed: break
@@ -89,7 +91,7 @@ extension Call {
     }
 
     func note(_ event: KeyEvent, keyAt place: Int) {
-        unsafe store.noteOfGroup(event, unsafe storeKey(words[place]))
+        unsafe store.notifyConsumerGroupEvent(event, for: unsafe storeKey(words[place]))
     }
 
     // MARK: XGROUP
@@ -121,18 +123,20 @@ extension Call {
             out.writeOK()
         } else if isWord(1, "createconsumer") {
             guard isName(at: 4) else { return }
-            guard unsafe group.consumer(bytes(at: 4)) == nil else { return out.writeInteger(0) }
+            guard unsafe group.consumer(named: bytes(at: 4)) == nil else {
+                return out.writeInteger(0)
+            }
             let consumer = ConsumerGroup.Consumer(name: bytes(at: 4), seenMs: store.wallMs)
             edits.replace(nil, with: consumer)
             event = .xgroupCreateConsumer
             out.writeInteger(1)
         } else {
-            guard let consumer = unsafe group.consumer(bytes(at: 4)) else {
+            guard let consumer = unsafe group.consumer(named: bytes(at: 4)) else {
                 return out.writeInteger(0)
             }
             let ranks = unsafe group.pendingRanks(of: consumer.name)
             edits.replace(consumer, with: nil)
-            unsafe group.eachPending(ranks) {
+            unsafe group.forEachPending(ranks) {
                 edits.replace($0, with: nil)
                 return true
             }
@@ -142,7 +146,7 @@ extension Call {
         guard apply(edits, groupAt: 3, keyAt: 2) else { return }
         note(event, keyAt: 2)
         if event == .xgroupSetID {
-            store.wakeClients(of: words[2], in: context.table)
+            store.wakeBlockedClients(of: words[2], in: context.table)
         }
     }
 
@@ -190,7 +194,9 @@ extension Call {
             return
         }
         let name = bytes(at: 3)
-        guard store.hasJournalRoom(changes: Self.groupWritesMax) else { return refuse(.unwritable) }
+        guard store.hasJournalCapacity(changes: Self.groupWritesMax) else {
+            return refuse(.unwritable)
+        }
         if let log = unsafe log {
             guard unsafe group(name, of: log) == nil else {
                 return out.writeError("BUSYGROUP Consumer Group name already exists")
@@ -228,10 +234,10 @@ extension Call {
         guard case .log(let log) = found else { return }
         let name = bytes(at: 3)
         guard unsafe group(name, of: log) != nil else { return out.writeInteger(0) }
-        guard change(ConsumerGroup.sideName(name), nil, keyAt: 2) else { return }
+        guard change(ConsumerGroup.sideRecordName(for: name), nil, keyAt: 2) else { return }
         unlist(name)
         note(.xgroupDestroy, keyAt: 2)
-        store.wakeClients(of: words[2], in: context.table)
+        store.wakeBlockedClients(of: words[2], in: context.table)
         out.writeInteger(1)
     }
 }

@@ -59,7 +59,7 @@ extension Call {
         var cursor = unsafe seek(log, .from(first), bound: last)
         var found = 0
         cursor.holesLeft = min(cursor.holesLeft, LogCursor.holesPerStep)
-        while let entry = unsafe store.next(&cursor), entry.id <= last {
+        while let entry = unsafe store.nextEntry(&cursor), entry.id <= last {
             found += 1
             if found > Self.probedEntriesMax { return most }
         }
@@ -105,7 +105,7 @@ extension Call {
 
     /// To go through all groups and consumers, and at most `count` pending entries of each.
     private func effortOfGroups(of log: Log, _ count: Int) -> Int {
-        unsafe store.groups(of: log).reduce(0) { effort, one in
+        unsafe store.consumerGroups(of: log).reduce(0) { effort, one in
             let lists = unsafe 1 + one.group.consumerCount
             let shown = lists * (1 + min(count, one.group.memberCount))
             return effort + Self.pendingUs * min(shown, one.group.memberCount + 1)

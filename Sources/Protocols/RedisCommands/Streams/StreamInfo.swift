@@ -41,7 +41,7 @@ extension Call {
         let ranks = unsafe group.pendingRanks(
             of: range.consumer, from: range.first, through: range.last)
         var count = 0
-        unsafe group.eachPending(ranks) { one in
+        unsafe group.forEachPending(ranks) { one in
             guard count < range.count else { return false }
             let idleMs = idleMs(since: one.deliveredMs)
             guard idleMs >= range.idleMsMin else { return true }
@@ -67,7 +67,7 @@ extension Call {
             return out.writeNullArray()
         }
         for end in [ranks.prefix(1), ranks.suffix(1)] {
-            unsafe group.eachPending(end) {
+            unsafe group.forEachPending(end) {
                 out.bulk($0.id)
                 return false
             }
@@ -141,7 +141,7 @@ extension Call {
     }
 
     private func describeGroups(of log: Log, _ counts: StreamCounts) {
-        let groups = unsafe store.groups(of: log)
+        let groups = unsafe store.consumerGroups(of: log)
         out.beginArray(groups.count)
         for (name, group) in groups {
             beginMap(6, name: name)
@@ -188,13 +188,13 @@ extension Call {
         let start = out.count
         var cursor = unsafe seek(log, .start)
         var written = 0
-        while written < count, !out.isFull, let entry = unsafe store.next(&cursor) {
+        while written < count, !out.isFull, let entry = unsafe store.nextEntry(&cursor) {
             unsafe out.entry(entry)
             written += 1
         }
         guard isWhole(cursor) else { return }
         out.insertArrayHead(written, at: start)
-        let groups = unsafe store.groups(of: log)
+        let groups = unsafe store.consumerGroups(of: log)
         out.writeBulk("groups")
         out.beginArray(groups.count)
         for (name, group) in groups {
@@ -219,7 +219,7 @@ extension Call {
         field("pel-count", ranks.count)
         out.writeBulk("pending")
         out.beginArray(min(most, ranks.count))
-        unsafe group.eachPending(ranks.prefix(most)) { one in
+        unsafe group.forEachPending(ranks.prefix(most)) { one in
             out.beginArray(consumer == nil ? 4 : 3)
             out.bulk(one.id)
             if consumer == nil { out.writeBulk(one.consumer) }

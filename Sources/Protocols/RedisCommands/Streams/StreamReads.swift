@@ -56,7 +56,7 @@ extension Call {
         if walk.streamID == nil { walk.replyStart = out.count }
         let end = out.count + MembersWalk.stepBytesMax
         while walk.found < count,
-            let entry = unsafe isReversed ? store.previous(&cursor) : store.next(&cursor),
+            let entry = unsafe isReversed ? store.previousEntry(&cursor) : store.nextEntry(&cursor),
             entry.id >= ids.first, entry.id <= ids.last
         {
             guard walk.steps > 0, out.count < end, !out.isFull else {
@@ -279,7 +279,7 @@ extension Call {
         var cursor = unsafe seek(log, .through(id))
         var left = budget
         var count = 0
-        while left.isLeft, let entry = unsafe store.next(&cursor) {
+        while left.isLeft, let entry = unsafe store.nextEntry(&cursor) {
             unsafe out.entry(entry)
             left.spend(unsafe entry.bytes.count)
             each(entry.id)

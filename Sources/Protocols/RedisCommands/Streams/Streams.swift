@@ -46,8 +46,8 @@ extension Call {
     private static var holesMax: Int { 1_000_000 }
 
     /// A cursor for a reader that wants no entry beyond `bound`.
-    func seek(_ log: Log, _ place: LogPlace, bound: LogID? = nil) -> LogCursor {
-        var cursor = unsafe store.seek(log, place)
+    func seek(_ log: Log, _ place: LogSeekTarget, bound: LogID? = nil) -> LogCursor {
+        var cursor = unsafe store.seek(log, to: place)
         cursor.boundID = bound
         if context.caller.isOrdinaryUser {
             cursor.holesLeft =
@@ -72,7 +72,7 @@ extension Call {
     /// The first or the last entry, if any. nil: the error has been written.
     func outerEntry(of log: Log, isLast: Bool) -> LogEntry?? {
         var cursor = unsafe seek(log, isLast ? .end : .start)
-        let entry = unsafe isLast ? store.previous(&cursor) : store.next(&cursor)
+        let entry = unsafe isLast ? store.previousEntry(&cursor) : store.nextEntry(&cursor)
         return isWhole(cursor) ? .some(entry) : .none
     }
 
@@ -82,10 +82,10 @@ extension Call {
     /// continues where `lastSearch` ended.
     func entry(_ id: LogID, of log: Log, _ lastSearch: inout LogCursor?) -> LogEntry?? {
         if let lastID = lastSearch?.boundID, id < lastID { lastSearch = nil }
-        var cursor = unsafe lastSearch?.advanced(to: id) ?? seek(log, .from(id))
+        var cursor = unsafe lastSearch?.advancedWithinPage(to: id) ?? seek(log, .from(id))
         cursor.boundID = id
         lastSearch = cursor
-        let entry = unsafe store.next(&cursor)
+        let entry = unsafe store.nextEntry(&cursor)
         return isWhole(cursor) ? .some(entry?.id == id ? entry : nil) : .none
     }
 
@@ -112,7 +112,8 @@ extension Call {
         let key = words[place]
         var write = unsafe LogWrite(
             storeKey(key), by: context.caller.author,
-            reach: store.writing(context.table, context.caller).reach(at: key))
+            writableOwners: store.writeAccess(to: context.table, for: context.caller)
+                .writableOwners(at: key))
         write.creates = creates
         return write
     }
@@ -169,13 +170,13 @@ extension Call {
         guard bytes <= store.limits.valueBytesMax else {
             return out.writeError("ERR the fields of an entry must total at most --max-value bytes")
         }
-        let room = unsafe scratch.value.take(EntryFields.bytesMax(count: count, bytes: bytes))
+        let room = unsafe scratch.value.reserve(EntryFields.bytesMax(count: count, bytes: bytes))
         let fields = unsafe EntryFields.write(count: count, to: room) {
             unsafe words[idPlace + 1 + $0].unsafeBuffer
         }
         var write = logWrite(at: 1, creates: true)
         if trimming.isAsked { write.trim = unsafe trim(trimming, of: log, adding: 1) }
-        let reply = unsafe store.writeLog(write, NewLogEntry(fields, kind: .fields, id: id))
+        let reply = unsafe store.writeLog(write, UnwrittenLogEntry(fields, kind: .fields, id: id))
         guard isDone(reply) else { return }
         note(.xadd, words[1])
         // The entry is there, so its id is the reply even if the rest of a trim fails.
@@ -183,7 +184,7 @@ extension Call {
         out.bulk(reply.lastID)
     }
 
-    private func newID(at place: Int) -> NewLogEntry.ID? {
+    private func newID(at place: Int) -> UnwrittenLogEntry.ID? {
         if isWord(place, "*") { return .automatic }
         let word = words[place]
         if word.extracting(last: 2).equals("-*"),
@@ -200,7 +201,7 @@ extension Call {
         if case .missing = found { return out.writeInteger(0) }
         guard case .log = found, let ids = ids(from: 2) else { return }
         // Each id changes a page and the head. The limit keeps the admin's longer commands possible.
-        guard store.hasJournalRoom(changes: 2 * min(ids.count, 5000) + 2) else {
+        guard store.hasJournalCapacity(changes: 2 * min(ids.count, 5000) + 2) else {
             return refuse(.unwritable)
         }
         var deleted = 0
@@ -240,7 +241,7 @@ extension Call {
         guard case .log(let log) = found else { return }
         // If the last entry is deleted, the write itself compares the ids.
         var cursor = unsafe seek(log, .end, bound: .max)
-        let last = unsafe store.previous(&cursor)
+        let last = unsafe store.previousEntry(&cursor)
         if unsafe lastID < log.deletedIDMax {
             return refuseID("smaller than current max_deleted_entry_id")
         }
@@ -388,7 +389,7 @@ extension Call {
             var cursor = unsafe seek(log, .start, bound: firstID)
             cursor.holesLeft = LogCursor.holesPerStep
             while excess < min(limit, Self.countedEntriesMax),
-                let entry = unsafe store.next(&cursor),
+                let entry = unsafe store.nextEntry(&cursor),
                 entry.id < firstID
             {
                 excess += 1

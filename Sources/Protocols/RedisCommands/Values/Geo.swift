@@ -176,7 +176,7 @@ extension Call {
         guard let target = search.target else {
             return unsafe write(found, search)
         }
-        scratch.members.begin(.sortedSet, seed: Randomness.uint64())
+        scratch.members.reset(to: .sortedSet, seed: Randomness.uint64())
         for place in unsafe found.indices {
             let one = unsafe found[place]
             let score = unsafe search.storesDistance ? one.distanceM / search.unitM : one.score
@@ -196,8 +196,8 @@ extension Call {
         else { return 1 }
         var near = 0
         for scores in GeoShape(center: center, extent: extent).scoreRanges {
-            unsafe near += members.count(before: scores.upperBound, orAt: false)
-            unsafe near -= members.count(before: scores.lowerBound, orAt: false)
+            unsafe near += members.count(before: scores.upperBound, inclusive: false)
+            unsafe near -= members.count(before: scores.lowerBound, inclusive: false)
         }
         let isPlain = search.target == nil && !search.withDistance && !search.withPoint
         let found = search.count > 0 ? min(near, search.count) : near
@@ -207,10 +207,10 @@ extension Call {
     private func placesFound(_ members: Members, _ shape: GeoShape, _ most: Int) -> [FoundPlace] {
         var found: [FoundPlace] = unsafe []
         for scores in shape.scoreRanges where unsafe found.count < most {
-            let first = unsafe members.count(before: scores.lowerBound, orAt: false)
-            let last = unsafe members.count(before: scores.upperBound, orAt: false)
+            let first = unsafe members.count(before: scores.lowerBound, inclusive: false)
+            let last = unsafe members.count(before: scores.upperBound, inclusive: false)
             guard first < last else { continue }
-            unsafe members.each(first..<last) { member in
+            unsafe members.forEach(first..<last) { member in
                 guard unsafe found.count < most else { return }
                 let point = Geohash.point(ofScore: member.score)
                 guard let distance = shape.distance(to: point) else { return }

@@ -71,8 +71,8 @@ extension Call {
         unsafe withUnsafeBytes(of: &littleEndian) { bytes in
             var kept = unsafe command(.splice, words[1])
             unsafe kept.value.kind = .bytes
-            kept.splice = unsafe ListSplice(place: 8, removed: 8, inserted: bytes, countChange: 0)
-            let reply = unsafe store.change(kept)
+            kept.splice = unsafe ListSplice(offset: 8, removed: 8, inserted: bytes, countChange: 0)
+            let reply = unsafe store.execute(kept)
             if reply.status == .updated { store.revealedWrite = reply.position }
         }
     }

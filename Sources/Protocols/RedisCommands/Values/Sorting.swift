@@ -75,14 +75,14 @@ extension Call {
             }
             return out.writeInteger(0)
         }
-        let used = elements.reduce(0) { $0 + ListForm.elementBytes($1.count) }
-        let room = unsafe scratch.value.take(ListForm.headBytes + used)
-        unsafe ListForm.writeHead(
-            count: elements.count, front: ListForm.headBytes, used: used,
+        let used = elements.reduce(0) { $0 + ListEncoding.elementBytes($1.count) }
+        let room = unsafe scratch.value.reserve(ListEncoding.headBytes + used)
+        unsafe ListEncoding.writeHead(
+            count: elements.count, front: ListEncoding.headBytes, used: used,
             to: room.baseAddress.unsafelyUnwrapped)
-        var at = ListForm.headBytes
+        var at = ListEncoding.headBytes
         for element in elements {
-            unsafe at += ListForm.write(element.bytes.unsafeBuffer, to: room, at: at)
+            unsafe at += ListEncoding.write(element.bytes.unsafeBuffer, to: room, at: at)
         }
         if unsafe put(key, .list, room.bytes, event: .sortstore) {
             out.writeInteger(elements.count)
@@ -342,7 +342,7 @@ public struct SortOrder {
         }
         switch kind {
         case .list:
-            let list = unsafe ListForm(value)
+            let list = unsafe ListEncoding(value)
             guard list.count <= SortBudget.countMax else { return nil }
             var at = 0
             for _ in 0..<list.count {
@@ -353,7 +353,7 @@ public struct SortOrder {
         case .set, .sortedSet:
             let members = unsafe Members(value)
             guard members.count <= SortBudget.countMax else { return nil }
-            unsafe members.each(0..<members.count) { add($0.name) }
+            unsafe members.forEach(0..<members.count) { add($0.name) }
         default: return nil
         }
         return bytesLeft >= 0 ? all : nil

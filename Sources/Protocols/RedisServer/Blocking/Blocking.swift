@@ -60,8 +60,8 @@ enum Blocking {
         let bytes = 3 * words.packedBytes + words.count * WaitingClients.keyBytes
         let held = shard.memory(for: caller)
         shard.replyMemory.dropUnusedTexts(for: bytes)
-        if held.grow(by: bytes, isNeeded: bytes <= WaitingClients.shortBytesMax) { return held }
-        shard.replyMemory.callForRoom()
+        if held.tryGrow(by: bytes, isNeeded: bytes <= WaitingClients.shortBytesMax) { return held }
+        shard.replyMemory.signalMemoryPressure()
         return nil
     }
 
@@ -121,7 +121,7 @@ enum Blocking {
         let endNs = Clock.monotonicNs() + servingNsMax
         while let key = shard[.redis].waiting.nextChanged() {
             // No client may take a transaction's writes before the transaction has ended.
-            let hash = shard.store.keyspace.hashing.hash(key.table, key.name.bytes)
+            let hash = shard.store.keyspace.hasher.hash(key.table, key.name.bytes)
             guard !(shard.hasLocks && shard.mustWait(hash)), mayServe(key, on: &shard) else {
                 locked.append(key)
                 continue
@@ -166,7 +166,7 @@ enum Blocking {
             guard unsafe found.kind == client.kind else { continue }
             let count =
                 unsafe found.kind == .list
-                ? unsafe ListForm(found.value).count : unsafe Members(found.value).count
+                ? unsafe ListEncoding(found.value).count : unsafe Members(found.value).count
             guard count > promised else { return true }
             if let command = client.command {
                 if runBlocked(command, for: client, on: &shard) {

@@ -53,7 +53,7 @@ final class ClientTracking {
     /// is full.
     func adopt(_ options: TrackingOptions) -> Bool {
         let more = options.bytes - self.options.bytes
-        guard more == 0 || held.grow(by: more) else { return false }
+        guard more == 0 || held.tryGrow(by: more) else { return false }
         self.options = options
         hasCachingOverride = false
         isRedirectBroken = false
@@ -63,7 +63,7 @@ final class ClientTracking {
 
     func remember(_ hash: UInt64) {
         guard !wantsAll, read.insert(hash).inserted, read.count > countedKeys else { return }
-        guard read.count <= Self.keysMax, held.grow(by: Self.keyBytes) else { return wantAll() }
+        guard read.count <= Self.keysMax, held.tryGrow(by: Self.keyBytes) else { return wantAll() }
         countedKeys += 1
     }
 

@@ -15,7 +15,7 @@ enum KeyEvents {
         guard let classes = KeyEventClasses(text) else { return false }
         shard.store.shared.keyEvents.store(classes.rawValue, ordering: .relaxed)
         shard.store(
-            KeyEventClasses.storedName, StoredSetting.value(classes.text),
+            KeyEventClasses.storedName, StoredSetting.encode(classes.text),
             in: ReservedTable.settings)
         return true
     }
@@ -23,7 +23,7 @@ enum KeyEvents {
     static func notify(_ event: KeyEvent, _ changed: ChangedKey, on shard: inout Shard) {
         guard let database = shard.store.selectArgument(of: changed.table) else { return }
         if shard.store.mapView != nil {
-            let place = shard.store.place(of: changed.key.bytes, in: changed.table)
+            let place = shard.store.location(of: changed.key.bytes, in: changed.table)
             guard place == .here else { return }
         }
         let name = Array(event.rawValue.utf8)

@@ -81,8 +81,8 @@ enum PubSub {
                 ?? Sessions.memory(forRedis: connection, on: &shard)
             shard[.sessions][session].subscriptionMemory = held
             shard.replyMemory.dropUnusedTexts(for: cost)
-            guard held.grow(by: cost) else {
-                if !held.isOverShare { shard.replyMemory.callForRoom() }
+            guard held.tryGrow(by: cost) else {
+                if !held.isOverShare { shard.replyMemory.signalMemoryPressure() }
                 return shard[.redis].out.writeError(RedisError.outOfRoom)
             }
             let user = shard[.sessions][session].context.caller
@@ -257,7 +257,7 @@ enum PubSub {
 
     /// Whether messages may go on piling up for subscribers that lag.
     static func hasMemoryForBacklogs(on shard: borrowing Shard) -> Bool {
-        shard.clientMemory.hasRoom(shard.clientMemory.bytesMax / 2)
+        shard.clientMemory.hasCapacity(for: shard.clientMemory.bytesMax / 2)
     }
 
     /// In Redis, PUBLISH never waits. Here it does only before memory would run out.
@@ -300,7 +300,7 @@ enum PubSub {
         // A client whose credential names topics gets no keyspace notifications, because they cover
         // all keys.
         _ = deliverToSubscribers(words[1], words[2], on: &shard) {
-            rules.reading($1).covers(recordOf: owner, for: $1, isNamed: false)
+            rules.readableOwners(for: $1).allowsAccess(toRecordOf: owner, for: $1, isNamed: false)
         }
     }
 
@@ -460,8 +460,8 @@ enum PubSub {
     ) -> Bool {
         shard.replyMemory.dropUnusedTexts(for: bytes)
         if shard.clientMemory.admits(bytes, for: shard.payer(of: connection)) { return true }
-        shard.replyMemory.callForRoom()
-        if shard.clientMemory.hasRoom(bytes - shard.clientMemory.reserveBytes),
+        shard.replyMemory.signalMemoryPressure()
+        if shard.clientMemory.hasCapacity(for: bytes - shard.clientMemory.reserveBytes),
             !shard.waitsForClient(connection)
         {
             return true

@@ -72,12 +72,12 @@ enum TopicChannels {
         -> MessageDelay?
     {
         guard !shard.isLoading, let path = topic(ofChannel: words[1]),
-            let table = shard.store.table(path.table.bytes, for: caller, writes: true)
+            let table = shard.store.resolveTable(path.table.bytes, for: caller, writes: true)
         else { return nil }
         return unsafe path.key.withUnsafeBytes { key in
             let work = unsafe TableWork(
                 kind: .publish, caller: caller, table: table,
-                hash: shard.store.keyspace.hashing.hash(table, key.bytes), key: key)
+                hash: shard.store.keyspace.hasher.hash(table, key.bytes), key: key)
             return unsafe shard.streamServer.delay(
                 of: work, by: caller.author, valueBytes: words[2].count, on: &shard)
         }
@@ -93,13 +93,15 @@ enum TopicChannels {
         guard let path = topic(ofChannel: words[1])
         else { return out.writeError("ERR the channel name must be __topic__:TABLE/KEY") }
         guard !shard.isLoading else { return out.writeError("LOADING the node is still loading") }
-        let table = shard.store.table(path.table.bytes, for: caller, writes: true)
+        let table = shard.store.resolveTable(path.table.bytes, for: caller, writes: true)
         guard let table else { return out.writeError(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
             _ = unsafe PubSub.deliverToSubscribers(words[1], key.bytes, on: &shard) {
                 shard, reader in
-                if unsafe shard.store.reading(table, reader).covers(key.bytes, of: caller.author) {
+                if unsafe shard.store.readAccess(to: table, for: reader).permits(
+                    key.bytes, ownedBy: caller.author)
+                {
                     count += 1
                 }
                 return false
@@ -108,12 +110,12 @@ enum TopicChannels {
                 return out.writeInteger(count)
             }
             // Only a node that has the record knows who may write its key.
-            guard unsafe shard.store.place(of: key.bytes, in: table) == .here else {
+            guard unsafe shard.store.location(of: key.bytes, in: table) == .here else {
                 return out.writeError("TRYAGAIN another node holds this topic's key")
             }
             var work = unsafe TableWork(
                 kind: .check, caller: caller, table: table,
-                hash: shard.store.keyspace.hashing.hash(table, key.bytes), key: key)
+                hash: shard.store.keyspace.hasher.hash(table, key.bytes), key: key)
             var outcome = unsafe shard.runWork(work)
             unsafe work.value = words[2].unsafeBuffer
             if outcome.status == .ok {
@@ -139,12 +141,12 @@ enum TopicChannels {
         let channel = start + key
         let broadcast = PubSub.deliverToSubscribers(channel.bytes, message.value.bytes, on: &shard)
         {
-            unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
+            unsafe $0.store.readAccess(to: table, for: $1).permits(key.bytes, ownedBy: owner)
         }
         guard broadcast.laggingCount > 0,
             shard.transport.isPaced || !PubSub.hasMemoryForBacklogs(on: shard)
         else { return }
-        let hash = shard.store.keyspace.hashing.hash(table, key.bytes)
+        let hash = shard.store.keyspace.hasher.hash(table, key.bytes)
         shard.streamServer.slow(
             owner, in: broadcast.hasLaggingPattern ? .prefix(table, []) : .key(hash: hash),
             forBytes: broadcast.laggingCount

@@ -89,7 +89,7 @@ enum Tracking {
 
     /// A notification names no database, so equal keys of all databases count as one.
     private static func trackedHash(_ key: RawSpan, on shard: borrowing Shard) -> UInt64 {
-        shard.store.keyspace.hashing.hash(0, key)
+        shard.store.keyspace.hasher.hash(0, key)
     }
 
     // MARK: Reads
@@ -254,7 +254,8 @@ enum Tracking {
     private static func mayLearn(
         _ caller: Caller, of entry: InvalidatedKeys.Entry, on shard: inout Shard
     ) -> Bool {
-        unsafe shard.store.reading(entry.table, caller).covers(entry.key.bytes, of: entry.owner)
+        unsafe shard.store.readAccess(to: entry.table, for: caller).permits(
+            entry.key.bytes, ownedBy: entry.owner)
     }
 
     private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
@@ -297,7 +298,7 @@ enum Tracking {
         }
         let held = shard.memory(for: context.caller)
         let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
-        var keys = held.grow(by: bytes) ? keys : .everything
+        var keys = held.tryGrow(by: bytes) ? keys : .everything
         keys.receiver = (id, place)
         if place.shard == shard.number { return deliverRedirected(keys, on: &shard) }
         post(InvalidatedBox(keys, heldBy: held), to: place.shard, on: &shard)
@@ -350,7 +351,7 @@ enum Tracking {
             before ?? ClientTracking(heldBy: Sessions.memory(forRedis: connection, on: &shard))
         shard.replyMemory.dropUnusedTexts(for: options.bytes)
         guard tracking.adopt(options) else {
-            shard.replyMemory.callForRoom()
+            shard.replyMemory.signalMemoryPressure()
             return out.writeError(RedisError.outOfRoom)
         }
         if before == nil {

@@ -31,25 +31,25 @@ enum DirectScripts {
         if shard.hasLocks, needsAll || CommandLocks.mustWait(facts, words, context, on: &shard) {
             return false
         }
-        let reservedBytes = TransactionEnd.bytes(others: shards - 1)
-        guard shard.store.reserveJournal(reservedBytes) else { return false }
-        context.transaction = shard.store.nextTransaction()
+        let reservedBytes = TransactionEnd.encodedBytes(otherParticipants: shards - 1)
+        guard shard.store.reserveJournalSpace(reservedBytes) else { return false }
+        context.transaction = shard.store.nextTransactionID()
         let isAdmin = Dispatch.mayAdminister(session, on: &shard)
         guard
             case .success(let run) = Scripting.beginScript(
                 facts.command, words, context, mayAdminister: isAdmin, on: &shard)
         else {
-            shard.store.releaseJournalRoom(reservedBytes)
+            shard.store.releaseJournalSpace(reservedBytes)
             return false
         }
         shard.store.journalRange = JournalRange(transaction: context.transaction)
         let event = runLocalCommands(of: run, facts, words, needsAll: needsAll, on: &shard)
         shard[.redis].out.version = context.version
         if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
-            shard.store.releaseJournalRoom(reservedBytes)
+            shard.store.releaseJournalSpace(reservedBytes)
             shard.store.endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
-            if shard.store.commitPoint.waitsForDisk { shard.store.syncBeforeRevealing() }
+            if shard.store.commitPoint.waitsForDisk { shard.store.holdRepliesUntilSynced() }
             unsafe shard[.redis].out.writeEncodedReply(run.machine.replyBytes.bytes)
             shard[.redis].machines.give(run.machine)
             Blocking.serveWaiting(on: &shard)
@@ -121,7 +121,7 @@ enum DirectScripts {
         {
             return false
         }
-        if shard.store.agreesOnLogs,
+        if shard.store.usesConsensusForLogs,
             StrongStreams.strongLogUse(facts, words, context, on: &shard) != .none
         {
             return false
@@ -152,7 +152,7 @@ enum DirectScripts {
         if parts.isEmpty { return run.machine.run(replyBytes: reply) }
         let whole = LongText(Array(reply), parts).flattened(
             heldBy: shard.memory(for: run.context.caller), isNeeded: facts.flags.contains(.write))
-        if whole == nil { shard.replyMemory.callForRoom() }
+        if whole == nil { shard.replyMemory.signalMemoryPressure() }
         return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
     }
 
@@ -164,7 +164,7 @@ enum DirectScripts {
     ) {
         let range = shard.store.journalRange
         shard.store.journalRange = JournalRange()
-        shard.store.noteUncommitted(range)
+        shard.store.markUncommitted(range)
         if !lockSet.isEmpty { shard.transactions.locks.lock(lockSet, for: range.transaction) }
         Sessions.flushReplies(connection, on: &shard)
         shard.store.revealedWrite = 0

@@ -61,7 +61,7 @@ enum FunctionCommand {
             shard[.redis].shared.scripts.forgotten.add(1, ordering: .relaxed)
             out.writeOK()
         case "dump":
-            out.writeBulk(RDBPayload.make(libraries: libraryTexts(on: shard)))
+            out.writeBulk(RDBPayload.encode(libraries: libraryTexts(on: shard)))
         case "restore": restoreLibraries(words, into: &out, on: &shard)
         case "kill": ScriptCommand.killScript(isFunction: true, into: &out, on: &shard)
         case "stats":
@@ -134,13 +134,15 @@ enum FunctionCommand {
         shard.store.journalRange = JournalRange()
         defer { shard.store.journalRange = range }
         let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
-            unsafe RDBPayload.make(libraries: next.texts).withUnsafeBytes { bytes in
-                let key = unsafe Key(ReservedTable.settings, name, shard.store.keyspace.hashing)
-                let reach = unsafe shard.store.writing(ReservedTable.settings, .admin).reach(
-                    at: name.bytes)
-                let reply = unsafe shard.store.change(
+            unsafe RDBPayload.encode(libraries: next.texts).withUnsafeBytes { bytes in
+                let key = unsafe Key(
+                    ReservedTable.settings, name, hasher: shard.store.keyspace.hasher)
+                let reach = unsafe shard.store.writeAccess(to: ReservedTable.settings, for: .admin)
+                    .writableOwners(
+                        at: name.bytes)
+                let reply = unsafe shard.store.execute(
                     Command(
-                        .put, key, by: Caller.admin.author, reach: reach,
+                        .put, key, by: Caller.admin.author, writableOwners: reach,
                         value: Value(.bytes, bytes)
                     ))
                 guard reply.status == .created || reply.status == .updated else {
@@ -160,7 +162,7 @@ enum FunctionCommand {
     private static func restoreLibraries(
         _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        guard let texts = try? RDBPayload.readLibraries(words[2]) else {
+        guard let texts = try? RDBPayload.decodeLibraries(words[2]) else {
             return out.writeError("ERR DUMP payload version or checksum are wrong")
         }
         let isFlushing = words.count == 4 && words[3].equalsOption("flush")

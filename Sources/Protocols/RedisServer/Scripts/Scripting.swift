@@ -193,7 +193,7 @@ enum Scripting {
         for place in facts.keyIndices(in: words) {
             let key = words[place]
             let target = shard.store.shard(of: key, in: table)
-            let hash = shard.store.keyspace.hashing.hash(table, key)
+            let hash = shard.store.keyspace.hasher.hash(table, key)
             let isLocked = transaction.lockSets.contains {
                 $0.shard == target && ($0.lockSet.isAll || $0.lockSet.keys.contains(hash))
             }
@@ -280,7 +280,7 @@ enum Scripting {
             case .outOfRoom: return abandon(transaction, number, RedisError.outOfRoom)
             case .ended:
                 let reply = run.machine.reply
-                _ = transaction.heldReplies.grow(by: reply.count, isNeeded: true)
+                _ = transaction.heldReplies.tryGrow(by: reply.count, isNeeded: true)
                 transaction.replies[number] = reply
                 transaction.script = nil
                 shard[.redis].machines.give(run.machine)
@@ -351,7 +351,7 @@ enum Scripting {
             shard[.redis].machines.take(owner, forgotten: forgotten)
             ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: shard.clientMemory)
         guard let machine else {
-            shard.replyMemory.callForRoom()
+            shard.replyMemory.signalMemoryPressure()
             return .failure(.init("\(RedisError.outOfRoom)"))
         }
         machine.begin(text.name, version: context.version)

@@ -81,7 +81,7 @@ enum OptionChanges {
         _ option: SharedOption, _ value: String, ticket: UInt64, on shard: inout Shard
     ) {
         shard.pinLease()
-        let text = StoredSetting.value(value)
+        let text = StoredSetting.encode(value)
         shard.store(option.storedName, text, in: ReservedTable.settings) { shard, answer in
             shard.unpinLease()
             guard answer?.status == .created, let stamp = answer?.tag?.stamp else {

@@ -17,7 +17,7 @@ enum SaveCommands {
             return shard[.redis].out.writeError(TransactionJournal.busy)
         }
         guard
-            let dump = shard.store.durability.dumper?.request(
+            let dump = shard.store.durability.dumper?.requestDump(
                 at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard))
         else {
             return shard[.redis].out.writeError(isSaving)
@@ -64,7 +64,7 @@ enum SaveCommands {
         }
         if facts.command == .bgsave {
             guard
-                shard.store.durability.dumper?.request(
+                shard.store.durability.dumper?.requestDump(
                     at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard)) != nil
             else {
                 return out.writeError(isSaving)
@@ -77,7 +77,8 @@ enum SaveCommands {
         guard !shard.store.durability.signals.isRunning else {
             return out.writeError("ERR Background append only file rewriting already in progress")
         }
-        guard shard.store.durability.snapshotter?.request(at: shard.turn.nowMs) == true else {
+        guard shard.store.durability.snapshotter?.requestSnapshot(at: shard.turn.nowMs) == true
+        else {
             return out.writeError(
                 "ERR Can't execute an AOF background rewriting. Please check the server logs for more information."
             )

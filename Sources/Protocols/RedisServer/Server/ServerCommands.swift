@@ -148,7 +148,7 @@ enum ServerCommands {
             }
             shard.beginAudit()
             out.writeSimpleString("OK")
-        case "keyslot": out.writeInteger(Int(Slot.of(words[2])))
+        case "keyslot": out.writeInteger(Int(Slot.forKey(words[2])))
         case "myid": out.writeBulk(id)
         case "info":
             let size = Redirects.masters(on: &shard).count { !$0.slots.isEmpty }

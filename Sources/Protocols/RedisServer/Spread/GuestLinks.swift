@@ -72,10 +72,10 @@ enum GuestLinks {
         var parts = [LongText.Part]()
         if reply.count > ReplyMemory.inlineBytesMax {
             // The client may be slow to read it.
-            shard.replyMemory.payer = shard.payer(of: ticket)
-            let isHeld = shard.replyMemory.reserve(reply.count - 1)
+            shard.replyMemory.tenant = shard.payer(of: ticket)
+            let isHeld = shard.replyMemory.tryAcquire(reply.count - 1)
             guard isHeld || isNeeded else {
-                shard.replyMemory.callForRoom()
+                shard.replyMemory.signalMemoryPressure()
                 return answer(ticket, passed: RESPTransaction.outOfRoom, isNeeded: true, on: &shard)
             }
             let rest = SharedBytes(
@@ -191,12 +191,12 @@ enum GuestLinks {
         guest.held = held
         let writes = guest.sent.first?.request.writes == true
         shard.replyMemory.dropUnusedTexts(for: count - held.count)
-        if held.grow(
+        if held.tryGrow(
             by: count - held.count, isNeeded: writes && count <= SpreadCommands.passedBytesMax)
         {
             return
         }
-        shard.replyMemory.callForRoom()
+        shard.replyMemory.signalMemoryPressure()
         guest.held = nil
         guest.replies.dropPartial(for: writes ? droppedReply : RESPTransaction.outOfRoom)
     }

@@ -36,13 +36,13 @@ enum Guests {
         shard[.sessions][session].refusedGroups = []
         shard[.sessions][session].context.caller = caller
         shard[.sessions][session].context.table = table
-        shard[.sessions][session].context.version = from.take(UInt8.self)
-        shard[.sessions][session].readsLocally = from.takeFlag()
-        if from.takeFlag() {
+        shard[.sessions][session].context.version = from.read(UInt8.self)
+        shard[.sessions][session].readsLocally = from.readFlag()
+        if from.readFlag() {
             shard[.redis].shared.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)
         }
-        shard[.sessions][session].isTrusted = from.takeFlag()
-        shard[.sessions][session].address = from.takeText()
+        shard[.sessions][session].isTrusted = from.readFlag()
+        shard[.sessions][session].address = from.readText()
         Sessions.applyLogin(connection, session, on: &shard)
         flow.handler = { shard, _, event in
             guard case .message(let error, GuestTalk.unblockTag) = event else {
@@ -156,7 +156,7 @@ enum Guests {
     /// sent to the new replica.
     static func releaseIfMoved(_ client: WaitingClients.Client, on shard: inout Shard) {
         let hasMoved = client.keys.contains { key in
-            shard.store.place(of: key.name.bytes, in: key.table)
+            shard.store.location(of: key.name.bytes, in: key.table)
                 != .here
         }
         guard hasMoved else { return }

@@ -160,11 +160,11 @@ enum SpreadCommands {
     {
         guard bytes > ReplyMemory.inlineBytesMax else { return true }
         guard bytes <= passedBytesMax else { return false }
-        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.payer)
+        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
         request.held = held
         shard.replyMemory.dropUnusedTexts(for: bytes)
-        if held.grow(by: bytes) { return true }
-        shard.replyMemory.callForRoom()
+        if held.tryGrow(by: bytes) { return true }
+        shard.replyMemory.signalMemoryPressure()
         return false
     }
 
@@ -244,7 +244,7 @@ enum SpreadCommands {
         }
         var parts: [(group: Int, node: Origin, places: [Int])] = []
         for (slot, places) in bySlot {
-            let group = Slot.group(slot)
+            let group = Slot.group(of: slot)
             guard let node = shard.replica(of: group) else {
                 return StrongCommands.refuseCommand(replicasDown, on: &shard)
             }
@@ -321,8 +321,8 @@ enum SpreadCommands {
         let held = HeldBytes(countedIn: shard.clientMemory, for: payer)
         return { shard, number, reply in
             let isShort = reply.count <= RESPTransaction.replyHeadBytes
-            let fits = isShort || held.grow(by: reply.count)
-            if !fits { shard.replyMemory.callForRoom() }
+            let fits = isShort || held.tryGrow(by: reply.count)
+            if !fits { shard.replyMemory.signalMemoryPressure() }
             replies[number] = fits ? reply : RESPTransaction.outOfRoom
             left -= 1
             if left == 0 { then(&shard, replies) }

@@ -13,7 +13,7 @@ enum SpreadKeys {
         let table: TableNumber
         let slot: UInt16
 
-        var group: Int { Slot.group(slot) }
+        var group: Int { Slot.group(of: slot) }
     }
 
     enum SpreadUse {
@@ -32,7 +32,7 @@ enum SpreadKeys {
         -> TableSlot
     {
         guard key.count <= Key.bytesMax else { return TableSlot(table: table, slot: 0) }
-        let slot = Slot.of(key, offset: shard.store.tables[table].slotOffset)
+        let slot = Slot.forKey(key, offset: shard.store.tables[table].slotOffset)
         return TableSlot(table: table, slot: slot)
     }
 
@@ -91,7 +91,7 @@ enum SpreadKeys {
         guard facts.command == .publish, let path = TopicChannels.topic(ofChannel: words[1]) else {
             return spreadUse(facts, words, context, on: &shard)
         }
-        let table = shard.store.table(path.table.bytes, for: context.caller, writes: true)
+        let table = shard.store.resolveTable(path.table.bytes, for: context.caller, writes: true)
         guard let table, shard.store.isSpread(table) else { return .none }
         return .slot(tableSlot(of: path.key.bytes, in: table, on: &shard))
     }

@@ -191,7 +191,9 @@ enum WholeTables {
             return StrongCommands.refuseCommand(RedisError.syntax, on: &shard)
         }
         let everyKey = RawSpan()
-        guard unsafe shard.store.reading(context.table, context.caller).admits(prefix: everyKey)
+        guard
+            unsafe shard.store.readAccess(to: context.table, for: context.caller).mayList(
+                prefix: everyKey)
         else {
             return StrongCommands.refuseCommand(RedisError.noPermission, on: &shard)
         }

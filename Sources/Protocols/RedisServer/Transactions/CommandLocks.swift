@@ -20,12 +20,12 @@ enum CommandLocks {
             // transaction's steps use keys.
             for place in 1..<words.count
             where context.ownsLocks && words[place].count <= Key.bytesMax {
-                lockSet.keys.insert(shard.store.keyspace.hashing.hash(context.table, words[place]))
+                lockSet.keys.insert(shard.store.keyspace.hasher.hash(context.table, words[place]))
             }
         case .flushdb, .flushall: lockSet.isAll = true
         case .object:
             if words.count == 3 {
-                lockSet.keys.insert(shard.store.keyspace.hashing.hash(context.table, words[2]))
+                lockSet.keys.insert(shard.store.keyspace.hasher.hash(context.table, words[2]))
             }
         default:
             for place in facts.keyIndices(in: words) {
@@ -33,12 +33,12 @@ enum CommandLocks {
                     facts.command == .copy && place == 2
                     ? Execution.targetTable(facts, words, context, on: shard) ?? context.table
                     : context.table
-                lockSet.keys.insert(shard.store.keyspace.hashing.hash(table, words[place]))
+                lockSet.keys.insert(shard.store.keyspace.hasher.hash(table, words[place]))
             }
             if facts.command == .move,
                 let table = Execution.targetTable(facts, words, context, on: shard)
             {
-                lockSet.keys.insert(shard.store.keyspace.hashing.hash(table, words[1]))
+                lockSet.keys.insert(shard.store.keyspace.hasher.hash(table, words[1]))
             }
         }
         return lockSet

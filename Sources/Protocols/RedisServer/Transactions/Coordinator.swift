@@ -37,7 +37,7 @@ enum Coordinator {
             return true
         }
         guard let queue = makeQueue(session, facts, words, on: &shard) else {
-            shard.replyMemory.callForRoom()
+            shard.replyMemory.signalMemoryPressure()
             shard[.redis].out.writeError(RedisError.outOfRoom)
             return true
         }
@@ -75,8 +75,8 @@ enum Coordinator {
         }
         var reservedBytes = 0
         if queue.writes {
-            reservedBytes = TransactionEnd.bytes(others: shard.shardCount - 1)
-            guard shard.store.reserveJournal(reservedBytes) else {
+            reservedBytes = TransactionEnd.encodedBytes(otherParticipants: shard.shardCount - 1)
+            guard shard.store.reserveJournalSpace(reservedBytes) else {
                 unsafe TransactionJournal.refuseUnjournaled(
                     kind, into: &state.pointee.out, on: &shard)
                 return true
@@ -84,12 +84,12 @@ enum Coordinator {
         }
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else {
-            shard.store.releaseJournalRoom(reservedBytes)
+            shard.store.releaseJournalSpace(reservedBytes)
             return true
         }
         let hasEarlierMail = connection.pendingCount > 0
         let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
-        let id = shard.store.nextTransaction()
+        let id = shard.store.nextTransactionID()
         let transaction = RESPTransaction(
             id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
             heldReplies: HeldBytes(countedIn: shard.clientMemory, for: shard.payer(of: connection)))
@@ -138,10 +138,13 @@ enum Coordinator {
         again parked: ParkedCommand, _ ticket: UInt64, on shard: inout Shard
     ) -> Bool {
         let others = shard.shardCount - 1
-        let reservedBytes = parked.queue.writes ? TransactionEnd.bytes(others: others) : 0
-        guard reservedBytes == 0 || shard.store.reserveJournal(reservedBytes) else { return false }
+        let reservedBytes =
+            parked.queue.writes ? TransactionEnd.encodedBytes(otherParticipants: others) : 0
+        guard reservedBytes == 0 || shard.store.reserveJournalSpace(reservedBytes) else {
+            return false
+        }
         let transaction = RESPTransaction(
-            id: shard.store.nextTransaction(), kind: .single, ticket: ticket, queue: parked.queue,
+            id: shard.store.nextTransactionID(), kind: .single, ticket: ticket, queue: parked.queue,
             watched: [], heldReplies: shard.memory(for: parked.queue.entries[0].context.caller))
         register(transaction, on: &shard)
         transaction.reservedBytes = reservedBytes
@@ -246,7 +249,7 @@ enum Coordinator {
             return
         }
         let target = shard.store.shard(of: key, in: table)
-        let hash = shard.store.keyspace.hashing.hash(table, key)
+        let hash = shard.store.keyspace.hasher.hash(table, key)
         transaction.lockSets[target].lockSet.keys.insert(hash)
     }
 
@@ -376,10 +379,10 @@ enum Coordinator {
         // The shortest replies are always stored: there is at most one for each queued command, and
         // the queue is limited.
         let isNeeded = isNeeded || bytes.count <= RESPTransaction.replyHeadBytes
-        let isHeld = transaction.heldReplies.grow(
+        let isHeld = transaction.heldReplies.tryGrow(
             by: RESPTransaction.replyHeadBytes + bytes.count, isNeeded: isNeeded)
         guard isHeld else {
-            shard.replyMemory.callForRoom()
+            shard.replyMemory.signalMemoryPressure()
             return RESPTransaction.outOfRoom
         }
         return Array(bytes)
@@ -519,8 +522,8 @@ enum Coordinator {
         guard transaction.kind == .exec && transaction.step == 0,
             transaction.batches == nil, !transaction.lockSets.isEmpty
         else { return nil }
-        if facts.mayJournalMuch, shard.store.isHeldBack(transaction.caller, isMidway: true) {
-            return Store.heldBack
+        if facts.mayJournalMuch, shard.store.isThrottled(transaction.caller, isMidway: true) {
+            return Store.throttledError
         }
         guard facts.flags.contains(.readonly),
             shard.turn.nowMs &- transaction.lockedSinceMs > readingMsMax
@@ -703,7 +706,7 @@ enum Coordinator {
         invariant(!transaction.hasEnded, "a transaction ends twice")
         invariant(transaction.pending == 0, "a transaction ends before its replies have arrived")
         invariant(!transaction.isStalled, "a transaction ends while it waits for the next turn")
-        shard.store.releaseJournalRoom(transaction.reservedBytes)
+        shard.store.releaseJournalSpace(transaction.reservedBytes)
         Weighing.endWriter(transaction, on: &shard)
         if transaction.leaseRound != 0 { ClusterCommands.unpinLease(for: transaction, on: &shard) }
         let waitsOn = transaction.waitsOn

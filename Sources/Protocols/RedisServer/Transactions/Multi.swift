@@ -55,7 +55,7 @@ enum Multi {
                 shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
                 return true
             }
-        case .select where RESPDatabases.isName(words[1]):
+        case .select where RESPDatabases.isTableName(words[1]):
             shard[.sessions][session].queue?.selectsByName += 1
             if shard[.sessions][session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
                 shard[.sessions][session].queue?.isBroken = true
@@ -96,7 +96,7 @@ enum Multi {
             return shard[.redis].out.writeError(
                 "OOM The open transactions of this user hold their share of --client-memory")
         }
-        shard.replyMemory.callForRoom()
+        shard.replyMemory.signalMemoryPressure()
         shard[.redis].out.writeError(RedisError.outOfRoom)
     }
 
@@ -159,7 +159,7 @@ enum Multi {
             ?? Sessions.memory(forRedis: connection, on: &shard)
         shard[.sessions][session].watchedBytes = held
         shard.replyMemory.dropUnusedTexts(for: bytes)
-        return held.grow(by: bytes)
+        return held.tryGrow(by: bytes)
     }
 
     // MARK: EXEC
@@ -265,7 +265,7 @@ enum Multi {
             for hash in one.keys.all { lockSet.keys.insert(hash) }
         }
         for one in watched {
-            lockSet.keys.insert(shard.store.keyspace.hashing.hash(one.table, one.key.bytes))
+            lockSet.keys.insert(shard.store.keyspace.hasher.hash(one.table, one.key.bytes))
         }
         return lockSet.isEmpty || !shard.transactions.locks.blocks(lockSet)
     }

@@ -30,7 +30,7 @@ enum TransactionJournal {
         if shard.transactions.blocksLongWriters { return false }
         shard.transactions.longWriters += 1
         // If the journal has no room for the end record, the command's first write fails too.
-        _ = shard.store.keepJournalRoom(TransactionEnd.fixedBytes, for: transaction)
+        _ = shard.store.reserveJournalSpace(TransactionEnd.fixedBytes, for: transaction)
         return true
     }
 
@@ -38,10 +38,11 @@ enum TransactionJournal {
     static func endWriting(_ transaction: UInt64, hasWritten: Bool, on shard: inout Shard) {
         invariant(shard.transactions.longWriters > 0, "a long writer ends that was not counted")
         shard.transactions.longWriters -= 1
-        shard.store.releaseJournalRoom(for: transaction)
+        shard.store.releaseJournalSpace(for: transaction)
         guard hasWritten else { return }
-        shard.store.revealedWrite = shard.store.journalEnd(TransactionEnd(id: transaction))
-        if shard.store.hasStrongTables { shard.store.syncBeforeRevealing() }
+        shard.store.revealedWrite = shard.store.appendTransactionEnd(
+            TransactionEnd(id: transaction))
+        if shard.store.hasStrongTables { shard.store.holdRepliesUntilSynced() }
     }
 
     // MARK: Over shards
@@ -64,7 +65,7 @@ enum TransactionJournal {
     static func decide(_ transaction: RESPTransaction, _ reply: [UInt8]?, on shard: inout Shard) {
         let others = transaction.lasts.filter { $0.shard != shard.number }
         transaction.reply = reply
-        transaction.decided = shard.store.journalEnd(
+        transaction.decided = shard.store.appendTransactionEnd(
             TransactionEnd(id: transaction.id, others: others))
         if mayEndAtOnce(transaction, on: shard) {
             if let connection = shard.connection(of: transaction.ticket) {
@@ -77,7 +78,7 @@ enum TransactionJournal {
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
         for entry in transaction.queue.entries {
-            shard.store.syncIfStrong(entry.context.table)
+            shard.store.holdRepliesIfStrong(entry.context.table)
         }
     }
 

@@ -83,7 +83,7 @@ extension Weighing {
         of queue: CommandQueue, on shard: inout Shard
     ) -> Bool {
         let facts = entry.facts
-        let hashing = shard.store.keyspace.hashing
+        let hashing = shard.store.keyspace.hasher
         // Equal keys of two tables share an entry, so that COPY and MOVE between them are covered.
         func hash(_ place: Int) -> UInt64 { hashing.hash(0, words[place]) }
         let sent = ValueSize(bytes: words.packedBytes, count: words.count - 1)
@@ -229,10 +229,10 @@ extension Weighing {
     private static func refusal(
         _ transaction: RESPTransaction, _ weighing: Weighing, on shard: inout Shard
     ) -> StaticString? {
-        if shard.store.isHeldBack(transaction.caller),
+        if shard.store.isThrottled(transaction.caller),
             transaction.queue.entries.contains(where: { $0.facts.mayJournalMuch })
         {
-            return Store.heldBack
+            return Store.throttledError
         }
         guard transaction.caller.isOrdinaryUser else { return nil }
         guard transaction.kind == .exec else {

@@ -245,7 +245,7 @@ extension Shard {
     /// Makes a stored account known to all shards. Its records show its name, wherever they were
     /// written, and the streams that were opened with a former password end.
     mutating func announce(_ account: Account) {
-        store.owners.name(account)
+        store.owners.registerName(of: account)
         if accounts.authenticator.hasEnds { nodeState.wakeAll() }
     }
 

@@ -82,7 +82,7 @@ extension Shard {
     ) -> Bool {
         let work = unsafe TableWork(
             kind: .addUse, caller: .forUser, table: ReservedTable.usage,
-            hash: store.keyspace.hashing.hash(ReservedTable.usage, id.bytes), key: id, value: counts
+            hash: store.keyspace.hasher.hash(ReservedTable.usage, id.bytes), key: id, value: counts
         )
         switch unsafe submit(
             work, ticket: { $0.mail.pending.ticket(in: $1) { shard, _ in shard.usageSaved() } })

@@ -17,7 +17,7 @@ extension Shard {
         if unsafe !mail.revealingAnswers.isEmpty {
             unsafe mail.revealingAnswers.removeAll(keepingCapacity: true)
         }
-        unsafe journal.unsafeValue.startWork(
+        unsafe journal.unsafeValue.startDiskJobs(
             at: turn.nowMs, isSyncWanted: store.commitPoint.heldCount > 0,
             stamp: store.keyspace.clock.last)
         let isAwaited = journal.value.isAwaited
@@ -25,9 +25,9 @@ extension Shard {
             store.isSyncing = isAwaited
             transport.driver.setSendsInSlices(isAwaited)
         }
-        store.noteJournalGrowth()
+        store.recordJournalGrowth()
         noteTrouble()
-        store.relieveDisk()
+        store.requestSnapshotIfDiskIsFull()
         guard store.commitPoint.heldCount > 0 else { return }
         let committed = store.keyspace.position
         releaseHeld()
@@ -59,10 +59,10 @@ extension Shard {
     /// After the disk has failed, the writes that wait for it will never be durable. Their clients
     /// get an error.
     private mutating func refuseHeld() {
-        guard let journal = store.journal, unsafe journal.unsafeValue.trouble == .failed else {
+        guard let journal = store.journal, unsafe journal.unsafeValue.diskProblem == .failed else {
             return
         }
-        while let (target, bytes) = store.commitPoint.nextHeld() {
+        while let (target, bytes) = store.commitPoint.popHeldMessage() {
             unsafe withholdAnswer(bytes.start)
             unsafe release(KeptMessage(unchecked: bytes), to: target)
         }
@@ -78,7 +78,7 @@ extension Shard {
         invariant(kind == .answer, "a message that is no answer waits for the commit point")
         var head = unsafe answer.load(as: Message.WorkAnswer.self)
         let body: StaticString = "The disk failed: this write may or may not have been applied"
-        if let long = unsafe head.long { _ = unsafe SharedBytes.taken(long) }
+        if let long = unsafe head.long { _ = unsafe SharedBytes.takeRetained(long) }
         let text = SharedBytes(body.utf8CodeUnitCount, countedIn: clientMemory) { $0.write(body) }
         unsafe head.long = text.retained
         head.bodyCount = UInt32(text.count)
@@ -91,7 +91,7 @@ extension Shard {
     private mutating func releaseHeld() {
         invariant(
             store.commitPoint.synced <= store.commitPoint.safe, "a write is durable but not safe")
-        while let (target, bytes) = store.commitPoint.nextReleased() {
+        while let (target, bytes) = store.commitPoint.popReleasedMessage() {
             unsafe release(KeptMessage(unchecked: bytes), to: target)
         }
     }
@@ -108,14 +108,14 @@ extension Shard {
     /// Reports a change of the disk's state: once in the node's log, and in the metrics.
     private mutating func noteTrouble() {
         guard let journal = store.journal else { return }
-        let trouble = unsafe journal.unsafeValue.trouble
+        let trouble = unsafe journal.unsafeValue.diskProblem
         metrics.counters.journalBytes = journal.value.writer.bytesWritten
         metrics.counters.syncs = journal.value.syncs
         let isSyncing = journal.value.isSyncing
         metrics.counters.pendingSync = isSyncing ? metrics.counters.syncs &+ 1 : 0
         guard (trouble?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
         metrics.counters.diskTrouble = trouble?.rawValue ?? 0
-        DiskTrouble.report(trouble, ofShard: number)
+        DiskProblem.report(trouble, ofShard: number)
         // See `hasDiskTrouble`.
         publishCounters()
         nodeState.wakeAll()

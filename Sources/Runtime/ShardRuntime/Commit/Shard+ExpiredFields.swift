@@ -20,13 +20,15 @@ extension Shard {
 
     private mutating func expireDueFields() {
         let endNs = Clock.monotonicNs() + Self.expiringNsMax
-        while let hash = store.keyspace.nextDueFields(at: turn.wallMs) {
+        while let hash = store.keyspace.nextKeyHashWithExpiredFields(at: turn.wallMs) {
             // A hash must not change while a command works on it over several turns.
             var waits = hasLocks && mustWait(hash)
-            if !waits, let record = unsafe store.keyspace.expiringHash(hash, at: turn.wallMs) {
+            if !waits,
+                let record = unsafe store.keyspace.hashWithExpiringFields(hash, at: turn.wallMs)
+            {
                 waits = unsafe store.expireFields(of: record) == .refused
             }
-            store.keyspace.scheduleFields(
+            store.keyspace.scheduleFieldExpiry(
                 hash, notBeforeMs: turn.wallMs + (waits ? Self.expiringRetryMs : 0),
                 at: turn.wallMs)
             if Clock.monotonicNs() > endNs { return }

@@ -20,7 +20,7 @@ extension Shard {
     /// Marks a backend that writes, once. Only a node with a quota needs that.
     @inline(never)
     mutating func storeBackend(_ owner: RecordOwner) {
-        guard let quota = store.limits.quota, quota.used(by: owner) != nil, !quota.isBackend(owner)
+        guard let quota = store.limits.quota, quota.usage(of: owner) != nil, !quota.isBackend(owner)
         else { return }
         quota.markBackend(owner)
         let key = Quota.recordKey(ofBackend: store.owners.identifier(of: owner.rawValue))
@@ -41,7 +41,7 @@ extension Shard {
             unsafe value.withUnsafeBytes { value in
                 var work = unsafe TableWork(
                     kind: .put, caller: caller, table: table,
-                    hash: store.keyspace.hashing.hash(table, key.bytes), ttlMs: ttlMs, key: key,
+                    hash: store.keyspace.hasher.hash(table, key.bytes), ttlMs: ttlMs, key: key,
                     value: value, ifMatch: onlyOld ? star : nil)
                 if onlyNew { unsafe work.ifNoneMatch = star }
                 _ = unsafe submit(work, then: then)
@@ -57,7 +57,7 @@ extension Shard {
         unsafe key.withUnsafeBytes { key in
             let work = unsafe TableWork(
                 kind: .delete, needsSync: true, caller: .admin, table: table,
-                hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
+                hash: store.keyspace.hasher.hash(table, key.bytes), key: key)
             return unsafe submit(work, then: then)
         }
     }
@@ -65,7 +65,7 @@ extension Shard {
     /// Applies a stored option on all shards of this node.
     package mutating func enforce(_ option: SharedOption, _ value: String, at stamp: Stamp) {
         nodeState.options.set(option, to: value, at: stamp, store.registry)
-        store.registry.update(&store.tables)
+        store.registry.refreshCopy(&store.tables)
         reviewLogRules()
         nodeState.wakeAll()
         log.info("option", ("name", option.rawValue), ("value", value))

@@ -33,18 +33,18 @@ struct RestoreJob: GatherJob {
 
     /// nil: the bytes are no such records, or the node has too many tables.
     static func take(_ read: inout Unpacker, on shard: inout Shard) -> Self? {
-        let space = Space(rawValue: read.take(UInt64.self))
-        let name = read.takeBytes()
-        let records = (0..<read.takeCount(bytesMin: 4)).map { _ in read.takeBytes() }
-        guard read.isWhole, read.left == 0, !records.isEmpty,
+        let space = Space(rawValue: read.read(UInt64.self))
+        let name = read.readBytes()
+        let records = (0..<read.readCount(bytesMin: 4)).map { _ in read.readBytes() }
+        guard read.isValid, read.remainingBytes == 0, !records.isEmpty,
             (1...Tables.nameBytesMax).contains(name.count),
             let table = shard.table(name, in: space, adding: true),
             table >= ReservedTable.count || ReservedTable.restored.contains(table)
         else { return nil }
-        let logs = ReservedTable.name(ReservedTable.logs)
+        let logs = ReservedTable.name(of: ReservedTable.logs)
         let items: [Item] = records.compactMap { bytes in
             unsafe bytes.withUnsafeBytes {
-                guard let record = unsafe JournalRecord(travelled: $0), record.kind == .updated
+                guard let record = unsafe JournalRecord(encoded: $0), record.kind == .updated
                 else { return nil }
                 let isPart = unsafe record.space == .shared && record.table.elementsEqual(logs)
                 guard unsafe isPart || record.space == space && record.table.elementsEqual(name)
@@ -83,8 +83,10 @@ struct RestoreJob: GatherJob {
         }
         items = items.drop { !isMine($0) }
         guard let item = items.first else {
-            if shard.store.makeSafe(shard.store.keyspace.position) { return .done(tally) }
-            return unsafe shard.store.journal?.unsafeValue.trouble == nil
+            if shard.store.ensureDurable(upTo: shard.store.keyspace.position) {
+                return .done(tally)
+            }
+            return unsafe shard.store.journal?.unsafeValue.diskProblem == nil
                 ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }
@@ -93,7 +95,7 @@ struct RestoreJob: GatherJob {
             return .waits
         }
         if shard.hasLocks, shard.mustWait(shard.store.hash(of: item.name)) { return .waits }
-        guard shard.store.hasJournalRoom(changes: 2, valueBytes: item.bytes.count) else {
+        guard shard.store.hasJournalCapacity(changes: 2, valueBytes: item.bytes.count) else {
             return unsafe .done(PrefixResult(shard.store.journalRefusal))
         }
         guard shard.store.mayGrow(by: item.bytes.count), shard.restore(item) else {
@@ -119,7 +121,7 @@ extension Shard {
         }
         guard
             store.mapView == nil || job.table < ReservedTable.count
-                || store.isSpread(job.table) == store.spreadRule(of: job.table)
+                || store.isSpread(job.table) == store.isSpreadByRule(of: job.table)
         else {
             throw RequestRefusal(
                 status: .serviceUnavailable,
@@ -148,29 +150,29 @@ extension Shard {
     /// False: there is no room for the record or its owner.
     fileprivate mutating func restore(_ item: RestoreJob.Item) -> Bool {
         unsafe item.bytes.withUnsafeBytes { bytes in
-            guard let record = unsafe JournalRecord(travelled: bytes),
+            guard let record = unsafe JournalRecord(encoded: bytes),
                 let owner = store.owners.number(
                     adding: Identifier(high: record.owner.high, low: record.owner.low),
                     name: RawSpan())
             else { return false }
             let type =
-                unsafe store.contentTypes.number(of: record.contentType.bytes)
+                unsafe store.contentTypes.findOrAddNumber(of: record.contentType.bytes)
                 ?? ContentTypes.unknown
             var clock = store.keyspace.clock
             // A log's offsets, and the names of its pages, are stamps from the old cluster's clocks.
-            clock.restore(record.stamp)
-            let incoming = unsafe Incoming(
-                Key(item.name.table, record.key, store.keyspace.hashing),
+            clock.advance(to: record.stamp)
+            let incoming = unsafe IncomingRecord(
+                Key(item.name.table, record.key, hasher: store.keyspace.hasher),
                 Value(record.valueKind, record.value, contentType: type), version: record.version,
                 stamp: clock.next(at: turn.wallMs), created: record.created,
                 owner: RecordOwner(rawValue: owner), expiresAt: record.expiresAt)
-            guard unsafe store.keyspace.merge(incoming, at: turn.wallMs) == .taken else {
+            guard unsafe store.keyspace.mergeRemote(incoming, at: turn.wallMs) == .applied else {
                 return false
             }
-            if store.keyspace.changeCount > 0 { store.recordChanges() }
+            if store.keyspace.changeCount > 0 { store.dispatchChanges() }
             if item.name.table < ReservedTable.count, !store.isDrafting {
                 if item.name.table == ReservedTable.holds {
-                    unsafe store.note(marker: Array(record.value), isStored: true)
+                    unsafe store.indexPresenceMarker(Array(record.value), isStored: true)
                 }
                 unsafe takeEffect(record, in: item.name.table)
                 passAccountsOn()

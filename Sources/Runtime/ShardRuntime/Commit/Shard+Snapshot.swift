@@ -29,8 +29,8 @@ extension Shard {
     /// Whether the next turn should begin without sleeping.
     var snapshotsContinue: Bool {
         if pausesSnapshots { return false }
-        return store.dumpContinues
-            || store.snapshotContinues(
+        return store.canContinueDump
+            || store.canContinueSnapshot(
                 longWriters: transactions.longWriters, activeWriters: transactions.activeWriters)
     }
 

@@ -37,7 +37,7 @@ struct SightCheck: GatherJob {
     }
 
     static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
-        let subject = Subject(read.takeBytes())
+        let subject = Subject(read.readBytes())
         return shard.takeCaller(&read, for: flow).map { Self(subject: subject, caller: $0) }
     }
 }
@@ -73,7 +73,7 @@ extension Shard {
     private mutating func read(_ readings: [HookReading]) {
         let results = readings.map { reading in
             let key = store.with(reading.subject) { store, table, key in
-                table.map { ($0, store.keyspace.hashing.hash($0, key)) }
+                table.map { ($0, store.keyspace.hasher.hash($0, key)) }
             }
             // The sweep may have removed the record of a group that has left.
             let hasLeft = store.mapView?.served.has(reading.subject.group) == false
@@ -180,7 +180,7 @@ extension Shard {
     private mutating func chooseHookSender() {
         guard hooks.service.chooseSender(&store) else { return }
         let filter = hooks.service.filter
-        for shard in 0..<store.shardCount { run(on: shard) { $0.store.noteHooked(by: filter) } }
+        for shard in 0..<store.shardCount { run(on: shard) { $0.store.setHookFilter(filter) } }
     }
 
     private mutating func runScan(_ scan: HookScan?) {
@@ -199,7 +199,7 @@ extension Shard {
 
     private mutating func beginHookPeriod() {
         guard let period = hooks.service.beginPeriod(&store) else { return }
-        runOnAllShards(SingleStep { $0.store.hookedFloor() }) { shard, floors in
+        runOnAllShards(SingleStep { $0.store.hookLowWatermark() }) { shard, floors in
             shard.hooks.service.advance(in: period, upTo: floors.min() ?? Stamp(rawValue: 0))
         }
     }
@@ -261,6 +261,6 @@ extension Shard {
 
     /// Whether a client is present at a key now, on any living node. The linger does not count.
     mutating func isPresent(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
-        unsafe nodeState.presentKeys.contains(store.keyspace.hashing.hash(table, key.bytes))
+        unsafe nodeState.presentKeys.contains(store.keyspace.hasher.hash(table, key.bytes))
     }
 }

@@ -55,7 +55,7 @@ import Storage
     /// The body of an error, which is valid until the next call.
     mutating func body(of error: ErrorText) -> Outcome.Body {
         let text = error.string.utf8
-        let memory = unsafe message.take(text.count)
+        let memory = unsafe message.reserve(text.count)
         unsafe memory.copyBytes(from: text)
         return unsafe .message(.init(memory))
     }

@@ -56,9 +56,9 @@ extension Shard {
     /// in the backlog.
     mutating func send(_ work: TableWork, ticket: UInt64) {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
-        let payer = replyMemory.payer
+        let payer = replyMemory.tenant
         unsafe release(keep(work, ticket: ticket), to: target)
-        replyMemory.payer = payer
+        replyMemory.tenant = payer
     }
 
     /// Keeps work on a key of this shard until no transaction locks the key. `shard` is nil for a
@@ -75,11 +75,11 @@ extension Shard {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         let message = unsafe keep(work, ticket: ticket, from: connection)
         let payer = Tenant(work.caller)
-        clientMemory.hold(message.count, for: payer)
+        clientMemory.forceAcquire(message.count, for: payer)
         let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
         unsafe asLeader(group, pausing: connection, awaitsRules: awaitsLogRules(work)) {
             shard, refusal in
-            shard.clientMemory.give(message.count, from: payer)
+            shard.clientMemory.release(message.count, from: payer)
             guard let refusal else { return shard.release(message, to: target) }
             unsafe shard.refuseWork(message.view, from: shard.number, with: .refused(refusal))
         }
@@ -102,7 +102,7 @@ extension Shard {
         -> Message.Work
     {
         let client = (connection ?? client(awaiting: ticket)).map { self.payer(of: $0) }
-        let payer = work.caller.isSignedIn ? Tenant(work.caller) : replyMemory.payer
+        let payer = work.caller.isSignedIn ? Tenant(work.caller) : replyMemory.tenant
         return unsafe Message.Work(
             work: work.kind, form: work.form, contentType: work.contentType,
             needsSync: work.needsSync, isHead: work.isHead, argument: work.argument.kind,
@@ -115,7 +115,7 @@ extension Shard {
 
     @inline(never)
     private func copyValue(_ value: RawSpan, for payer: Tenant) -> Unmanaged<OwnedBytes> {
-        clientMemory.hold(value.count, for: payer)
+        clientMemory.forceAcquire(value.count, for: payer)
         return unsafe .passRetained(OwnedBytes(copying: value))
     }
 
@@ -226,7 +226,7 @@ extension Shard {
         {
             message = unsafe keep(outcome, count: body.count, long, ticket: ticket)
         } else {
-            replyMemory.callForRoom()
+            replyMemory.signalMemoryPressure()
             let refusal = Outcome.error(.serviceUnavailable, Outcome.tooMuchHeld)
             return unsafe postAnswer(refusal, to: number, ticket: ticket)
         }
@@ -377,7 +377,9 @@ extension Shard {
     @inline(__always)
     package mutating func updateTables() {
         if isLoading { takeLoaded() }
-        if store.registry.hasRenamed(since: store.tables) { store.registry.update(&store.tables) }
+        if store.registry.hasReassignedNumbers(since: store.tables) {
+            store.registry.refreshCopy(&store.tables)
+        }
     }
 
     package mutating func receive(_ message: MessageView, from shard: Int) {
@@ -413,7 +415,7 @@ extension Shard {
 
     private mutating func runMailedWork(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.Work.self)
-        replyMemory.payer = head.payer
+        replyMemory.tenant = head.payer
         var body = message.body(after: head)
         let key = unsafe body.take(head.keyCount).unsafeBuffer
         let ifMatch = unsafe head.ifMatchCount < 0 ? nil : body.take(head.ifMatchCount).unsafeBuffer
@@ -452,13 +454,13 @@ extension Shard {
     @unsafe private func freeValue(of head: Message.Work) {
         if let memory = unsafe head.valueMemory {
             unsafe memory.release()
-            clientMemory.give(Int(head.valueCount), from: head.payer)
+            clientMemory.release(Int(head.valueCount), from: head.payer)
         }
     }
 
     private mutating func receiveAnswer(_ message: MessageView) {
         let head = message.head(as: Message.WorkAnswer.self)
-        let long = unsafe head.long.map { unsafe SharedBytes.taken($0) }
+        let long = unsafe head.long.map { unsafe SharedBytes.takeRetained($0) }
         var body = message.body(after: head)
         let bytes = unsafe long?.bytes ?? body.take(head.bodyCount).unsafeBuffer
         var answer = unsafe WorkAnswer(

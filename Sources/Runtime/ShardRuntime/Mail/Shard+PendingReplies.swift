@@ -112,7 +112,7 @@ extension Shard {
 
     /// Who pays for a pending reply.
     package mutating func payer(of ticket: UInt64) -> Tenant {
-        guard let connection = connection(of: ticket) else { return replyMemory.payer }
+        guard let connection = connection(of: ticket) else { return replyMemory.tenant }
         return payer(of: connection)
     }
 
@@ -123,7 +123,8 @@ extension Shard {
         let count = connection.pendingCount
         return count < ShardSettings.uncountedAnswers
             || (count < settings.pipelineDepthMax && replySlots.hasPlenty
-                && clientMemory.hasRoom(clientMemory.reserveBytes + clientMemory.bytesMax / 8))
+                && clientMemory.hasCapacity(
+                    for: clientMemory.reserveBytes + clientMemory.bytesMax / 8))
     }
 
     /// Delivers an answer. If it is next in order, it is sent at once, together with the ready

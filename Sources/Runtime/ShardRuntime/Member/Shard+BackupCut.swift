@@ -22,7 +22,8 @@ extension Shard {
 
     /// False: later parcels must wait, because the backup's snapshot has not ended.
     mutating func passCut(ofSnapshot snapshot: UInt64) -> Bool {
-        guard store.durability.snapshotter?.holdsMerges(of: number, forSnapshot: snapshot) == true
+        guard
+            store.durability.snapshotter?.mustPauseMerges(of: number, forSnapshot: snapshot) == true
         else { return true }
         retryParcels()
         return false

@@ -32,7 +32,7 @@ extension Shard {
                 retryInLaterTurn()
             }
             if !peers.leaseWaiters.barriers.isEmpty { retryInLaterTurn() }
-            if !store.pendingChanges.late.isEmpty { return store.pendingChanges.lateDueMs }
+            if !store.pendingChanges.deferred.isEmpty { return store.pendingChanges.deferredDueMs }
             return peers.requests.isEmpty ? nil : peers.requests[0].endMs
         }
     }
@@ -109,7 +109,7 @@ extension Shard {
     ) -> Bool {
         switch parcel {
         case .share(let origin, let stamp, let isNew):
-            store.keyspace.share(as: origin, after: stamp)
+            store.keyspace.enableClusterMode(origin: origin, after: stamp)
             store.pendingChanges.isReplicating = true
             store.pendingChanges.origin = origin
             commandServer?.membershipDidChange(on: &self)
@@ -145,10 +145,10 @@ extension Shard {
             sendAnswer(status, .none, .error(ErrorText(why)), ticket: ticket)
         case .barrier(let barrier, let number): return beginBarrier(barrier, number: number)
         case .lease(let hasMajority, let stamp):
-            store.keyspace.restore(stamp)
+            store.keyspace.advanceClock(to: stamp)
             resumeAsLeader(hasMajority: hasMajority)
         case .groupLeases(let groups, let stamp):
-            store.keyspace.restore(stamp)
+            store.keyspace.advanceClock(to: stamp)
             openLeases(of: groups)
         case .block, .groupBlocks, .flows, .hooks, .noMajority, .fitness, .missed: break
         case .overtaken(let groups):
@@ -202,7 +202,7 @@ extension Shard {
 
     /// The first full copy has arrived.
     private mutating func beginServing(after stamp: Stamp) {
-        store.keyspace.restore(stamp)
+        store.keyspace.advanceClock(to: stamp)
         peers.isNew = false
         store.updateTables()
         reviewLogRules()
@@ -230,13 +230,13 @@ extension Shard {
         while peers.merged < entries.count {
             let entry = entries[peers.merged]
             let value = entry.value
-            guard store.hasJournalRoom(changes: 2, valueBytes: value.count) else {
+            guard store.hasJournalCapacity(changes: 2, valueBytes: value.count) else {
                 peers.retryMs = turn.nowMs + 100
                 return false
             }
             let isDone = unsafe value.withUnsafeBytes { bytes in
                 // Skip an unknown record. A member with a newer release may send one.
-                guard let record = unsafe JournalRecord(travelled: bytes) else { return true }
+                guard let record = unsafe JournalRecord(encoded: bytes) else { return true }
                 guard unsafe !hasLocks || lock(record) else { return false }
                 unsafe merge(record, of: entry)
                 if let lock = peers.mergeLock.take() { releaseLocks(lock) }
@@ -257,7 +257,7 @@ extension Shard {
     }
 
     @unsafe private mutating func merge(_ record: borrowing JournalRecord, of entry: Entry) {
-        if store.agreesOnLogs, !admits(entry) { return }
+        if store.usesConsensusForLogs, !admits(entry) { return }
         let position = store.keyspace.position
         unsafe merge(record)
         let isIgnoredSplice = entry.isSplice && store.keyspace.position == position
@@ -270,12 +270,15 @@ extension Shard {
         if let lock = peers.mergeLock {
             return transactions.locks.granted.contains { $0.transaction == lock }
         }
-        guard let table = unsafe self.store.table(record.space, record.table.bytes) else {
+        guard
+            let table = unsafe self.store.findOrAddTable(
+                in: record.space, named: record.table.bytes)
+        else {
             return true
         }
-        let hash = unsafe store.keyspace.hashing.hash(table, record.key.bytes)
+        let hash = unsafe store.keyspace.hasher.hash(table, record.key.bytes)
         guard mustWait(hash) else { return true }
-        let lock = store.nextTransaction()
+        let lock = store.nextTransactionID()
         peers.mergeLock = lock
         requestLocks(
             KeyLocks.LockSet(keys: [hash]), for: lock, of: number, ticket: PendingReplies.noTicket)
@@ -284,23 +287,26 @@ extension Shard {
 
     /// Merges a change made on another node.
     @unsafe mutating func merge(_ record: borrowing JournalRecord) {
-        guard let table = unsafe self.store.table(record.space, record.table.bytes),
+        guard
+            let table = unsafe self.store.findOrAddTable(
+                in: record.space, named: record.table.bytes),
             let owner = store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low), name: RawSpan())
         else { return }
-        let key = unsafe Key(table, record.key, store.keyspace.hashing)
+        let key = unsafe Key(table, record.key, hasher: store.keyspace.hasher)
         let type =
-            unsafe store.contentTypes.number(of: record.contentType.bytes) ?? ContentTypes.unknown
+            unsafe store.contentTypes.findOrAddNumber(of: record.contentType.bytes)
+            ?? ContentTypes.unknown
         store.pendingChanges.isMerging = true
         defer { store.pendingChanges.isMerging = false }
         if record.kind == .evicted {
             store.pendingChanges.isMergingEviction = true
             defer { store.pendingChanges.isMergingEviction = false }
-            unsafe store.keyspace.evict(key, upTo: record.stamp)
-            if store.keyspace.changeCount > 0 { store.recordChanges() }
+            unsafe store.keyspace.applyRemoteEviction(key, upTo: record.stamp)
+            if store.keyspace.changeCount > 0 { store.dispatchChanges() }
             return
         }
-        var incoming = unsafe Incoming(
+        var incoming = unsafe IncomingRecord(
             key, Value(record.valueKind, record.value, contentType: type), version: record.version,
             stamp: record.stamp, created: record.created, owner: RecordOwner(rawValue: owner),
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
@@ -308,13 +314,13 @@ extension Shard {
         if let absence { unsafe countLoss(of: key, to: record.stamp, during: absence) }
         var flush = absence.flatMap { lastFlush(of: table, before: $0.upperBound) }
         if record.valueKind == .log {
-            store.protectLogs(of: table)
+            store.updateLogEvictionProtection(of: table)
             if store.hasStrongLogs(table) { flush = nil }
         }
-        if let cleared = store.keyspace.clearedUpTo(table) ?? flush {
-            unsafe store.keyspace.takeOutCleared(key, at: turn.wallMs)
+        if let cleared = store.keyspace.pendingClearingStamp(of: table) ?? flush {
+            unsafe store.keyspace.removeIfCleared(key, at: turn.wallMs)
             store.pendingChanges.isMerging = false
-            if store.keyspace.changeCount > 0 { store.recordChanges() }
+            if store.keyspace.changeCount > 0 { store.dispatchChanges() }
             if record.stamp <= cleared {
                 // The table was cleared after this write, so the deletion must be replicated.
                 unsafe incoming.isTombstone = true
@@ -323,26 +329,27 @@ extension Shard {
                 store.pendingChanges.isMerging = true
             }
         }
-        let formerMarker = unsafe table == ReservedTable.holds ? store.storedMarker(key) : nil
+        let formerMarker =
+            unsafe table == ReservedTable.holds ? store.storedPresenceMarker(at: key) : nil
         let isSplice = unsafe record.kind == .spliced && !incoming.isTombstone
         let applied =
             unsafe isSplice
-            ? store.keyspace.merge(
+            ? store.keyspace.mergeRemote(
                 incoming, splicing: record.splice, on: record.base, at: turn.wallMs)
-            : store.keyspace.merge(incoming, at: turn.wallMs)
-        if store.keyspace.changeCount > 0 { store.recordChanges() }
+            : store.keyspace.mergeRemote(incoming, at: turn.wallMs)
+        if store.keyspace.changeCount > 0 { store.dispatchChanges() }
         // A half-applied splice must not count as its result. The origin will send the whole
         // record.
         if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {
-            unsafe store.keyspace.forget(key, upTo: record.stamp)
+            unsafe store.keyspace.dropEvicted(key, upTo: record.stamp)
         }
-        if applied == .taken, table == ReservedTable.holds {
-            if let formerMarker { store.note(marker: formerMarker, isStored: false) }
-            if let mark = unsafe store.storedMarker(key) {
-                store.note(marker: mark, isStored: true)
+        if applied == .applied, table == ReservedTable.holds {
+            if let formerMarker { store.indexPresenceMarker(formerMarker, isStored: false) }
+            if let mark = unsafe store.storedPresenceMarker(at: key) {
+                store.indexPresenceMarker(mark, isStored: true)
             }
         }
-        if applied == .taken, table < ReservedTable.count { unsafe takeEffect(record, in: table) }
+        if applied == .applied, table < ReservedTable.count { unsafe takeEffect(record, in: table) }
     }
 
     /// A flush could not delete the keys that only an absent member had.
@@ -358,7 +365,7 @@ extension Shard {
     /// Counts a write of this node that a later one replaces, if neither node heard the other.
     private mutating func countLoss(of key: Key, to stamp: Stamp, during time: ClosedRange<Int64>) {
         guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
-            let own = unsafe store.keyspace.lastVersion(of: key)?.stamp, own < stamp,
+            let own = unsafe store.keyspace.recordOrTombstone(for: key)?.stamp, own < stamp,
             own.origin == store.pendingChanges.origin, time.contains(own.milliseconds)
         else { return }
         peers.exchange.lostWrites.add(1, ordering: .relaxed)
@@ -383,9 +390,9 @@ extension Shard {
         guard record.kind == .updated else { return }
         switch table {
         case ReservedTable.accounts: peers.accounts.append(Array(stored))
-        case ReservedTable.logs: store.scheduleSweep()
+        case ReservedTable.logs: store.scheduleLogSweep()
         case ReservedTable.owners:
-            store.limits.quota?.adoptBackend(recordKey: recordKey, store.owners)
+            store.limits.quota?.markBackend(fromRecordKey: recordKey, owners: store.owners)
             guard let id = Identifier(recordKey), stored.count > 2 else {
                 return
             }
@@ -397,18 +404,18 @@ extension Shard {
             }
         case ReservedTable.settings
         where Array(recordKey).elementsEqual(StoredSetting.functionsName):
-            guard let texts = try? RDBPayload.readLibraries(stored) else {
+            guard let texts = try? RDBPayload.decodeLibraries(stored) else {
                 return
             }
             commandServer?.adoptLibraries(texts, on: &self)
         case ReservedTable.settings:
-            if let (option, value) = SharedOption.stored(recordKey, stored) {
+            if let (option, value) = SharedOption.parseStored(key: recordKey, value: stored) {
                 return enforce(option, value, at: record.stamp)
             }
             guard let settings = TableSettingsBody.readStored(Array(stored)),
-                let table = self.store.table(.shared, recordKey)
+                let table = self.store.findOrAddTable(in: .shared, named: recordKey)
             else { return }
-            store.registry.change(table, settings)
+            store.registry.changeSettings(of: table, to: settings)
             nodeState.wakeAll()
         default: break
         }
@@ -433,7 +440,9 @@ extension Shard {
         var bytes = 0
         while bytes < Peers.sliceBytes, Clock.monotonicNs() - startNs < Peers.sliceNsMax {
             if let long = walk.long.popLast() {
-                guard let entry = store.entry(of: long), request.scope.has(entry) else { continue }
+                guard let entry = store.replicationEntry(of: long), request.scope.has(entry) else {
+                    continue
+                }
                 bytes += entry.value.count
                 entries.append(entry)
                 continue
@@ -446,10 +455,10 @@ extension Shard {
             let owners = store.owners
             let types = store.contentTypes
             // The table is registered, because the record's writer looked it up.
-            store.registry.update(&store.tables)
-            let isMore = unsafe store.keyspace.walk(&cursor) { record in
+            store.registry.refreshCopy(&store.tables)
+            let isMore = unsafe store.keyspace.scanRecords(&cursor) { record in
                 guard unsafe record.stamp > request.after,
-                    unsafe !Store.isForThisNode(record.table),
+                    unsafe !Store.isLocalTable(record.table),
                     request.origin.map({ unsafe $0 == record.stamp.origin }) ?? true
                 else { return }
                 let isPart = unsafe record.table == ReservedTable.logs
@@ -458,7 +467,9 @@ extension Shard {
                 if unsafe record.valueCount >= PendingChanges.longBytesMin || isPart && hasMap {
                     long.append(unsafe RecordName(table: record.table, key: Array(record.key)))
                 } else {
-                    unsafe found.append(Store.entry(of: record, store.tables, owners, types))
+                    unsafe found.append(
+                        Store.replicationEntry(
+                            of: record, tables: store.tables, owners: owners, contentTypes: types))
                 }
             }
             walk.cursor = cursor

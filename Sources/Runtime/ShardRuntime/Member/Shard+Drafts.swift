@@ -29,7 +29,7 @@ extension Shard {
     ) {
         request.payer = payer
         request.held = HeldBytes(countedIn: clientMemory, for: payer)
-        _ = request.held?.grow(by: bytes, isNeeded: true)
+        _ = request.held?.tryGrow(by: bytes, isNeeded: true)
         guard target != number else { return enqueue(request) }
         run(on: target) { $0.enqueue(request) }
     }
@@ -139,8 +139,8 @@ extension Shard {
         if peers.hasBacklog { putLargeBacklogsLast() }
         if peers.draft == nil { peers.draft = try? Draft(store.keyspace.makeDraft()) }
         let draft = peers.draft
-        draft?.keyspace.share(
-            as: store.pendingChanges.origin, after: max(stamp, store.keyspace.clock.last))
+        draft?.keyspace.enableClusterMode(
+            origin: store.pendingChanges.origin, after: max(stamp, store.keyspace.clock.last))
         let endNs = Clock.monotonicNs() + Self.draftNsMax
         var count = 0
         for request in peers.requests {
@@ -191,8 +191,9 @@ extension Shard {
         }
         for name in request.names where !draft.names.contains(name) {
             let isCopied = unsafe name.key.withUnsafeBytes { bytes in
-                let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
-                return unsafe draft.keyspace.borrow(key, from: &store.keyspace, at: turn.wallMs)
+                let key = unsafe Key(name.table, bytes, hasher: store.keyspace.hasher)
+                return unsafe draft.keyspace.copyIntoDraft(
+                    key, from: &store.keyspace, at: turn.wallMs)
             }
             guard isCopied else { return { fail(&$0, .tooLarge) } }
             draft.names.insert(name)
@@ -201,9 +202,9 @@ extension Shard {
         draft.hasScriptAdded = false
         swap(&store.keyspace, &draft.keyspace)
         store.isDrafting = true
-        unsafe store.keyspace.readParts(from: draft.place)
+        unsafe store.keyspace.setDraftSource(draft.place)
         let reply = request.run(&self)
-        unsafe store.keyspace.readParts(from: nil)
+        unsafe store.keyspace.setDraftSource(nil)
         store.isDrafting = false
         swap(&store.keyspace, &draft.keyspace)
         let parts = store.takeDraftedParts()
@@ -218,14 +219,14 @@ extension Shard {
         guard let draft = peers.draft else { return [] }
         for name in draft.names {
             unsafe name.key.withUnsafeBytes { bytes in
-                let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
-                unsafe draft.keyspace.giveBack(key, to: &store.keyspace)
+                let key = unsafe Key(name.table, bytes, hasher: store.keyspace.hasher)
+                unsafe draft.keyspace.removeFromDraft(key, source: &store.keyspace)
             }
         }
-        draft.keyspace.endDraft()
+        draft.keyspace.releaseDraftMemory()
         draft.names.removeAll()
         // No eventual write may get the stamp of a drafted one.
-        store.keyspace.restore(draft.keyspace.clock.last)
+        store.keyspace.advanceClock(to: draft.keyspace.clock.last)
         defer {
             draft.entries = []
             draft.bytes = 0
@@ -239,7 +240,8 @@ extension Shard {
         var entries: [Entry] = []
         for name in Set(names) where draft.bytes <= StrongLog.proposalBytesMax {
             let record = unsafe name.key.withUnsafeBytes {
-                unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
+                unsafe draft.keyspace.recordOrTombstone(
+                    for: Key(name.table, $0, hasher: store.keyspace.hasher))
             }
             guard let record = unsafe record, unsafe record.stamp > stamp else { continue }
             var entry: Entry
@@ -250,8 +252,9 @@ extension Shard {
                 entry = edit.entry
                 entry.key = LackingHeads.editMark
             } else {
-                entry = unsafe Store.entry(
-                    of: record, store.tables, store.owners, store.contentTypes)
+                entry = unsafe Store.replicationEntry(
+                    of: record, tables: store.tables, owners: store.owners,
+                    contentTypes: store.contentTypes)
                 entry.key = headTable(of: name, writtenWith: names[0])
             }
             draft.bytes += StrongLog.bytes(of: [entry])
@@ -266,11 +269,12 @@ extension Shard {
         return store.mapView?.map.groups[group].roles.values.contains(.gains) == true
     }
 
-    /// See `Store.headTable`. The anchor may still be in the draft, so the request's key says it.
+    /// See `Store.spaceAndTableOfLog`. The anchor may still be in the draft, so the request's key
+    /// says it.
     private mutating func headTable(of name: RecordName, writtenWith first: RecordName) -> [UInt8] {
         guard name.table == ReservedTable.logs, store.mapView != nil else { return [] }
         guard first.table == ReservedTable.logs else { return store.spaceAndName(of: first.table) }
         let key = name.key
-        return store.headTable(of: key.bytes, in: name.table)
+        return store.spaceAndTableOfLog(owning: key.bytes, in: name.table)
     }
 }

@@ -51,7 +51,7 @@ extension Shard {
         store.pendingChanges.changes = []
         peers.unsafeChanges = []
         store.pendingChanges.unsafeBytes = 0
-        store.pendingChanges.late = [:]
+        store.pendingChanges.deferred = [:]
         store.pendingChanges.spliced = [:]
         peers.transfers = []
         peers.syncs = []

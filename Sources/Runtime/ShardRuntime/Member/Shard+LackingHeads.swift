@@ -52,7 +52,7 @@ extension Shard {
 
     /// Call after a record of another node was merged.
     @unsafe mutating func checkHead(after record: borrowing JournalRecord, _ entry: Entry) {
-        guard let name = store.name(of: entry) else { return }
+        guard let name = store.recordName(of: entry) else { return }
         let own = store.version(of: name)?.stamp ?? Stamp(rawValue: 0)
         if let lack = peers.lackingHeads.byName[name], own >= lack.edit.stamp {
             peers.lackingHeads.byName[name] = nil
@@ -104,7 +104,7 @@ extension Shard {
             [name],
             run: { shard in
                 if shard.store.version(of: name).map(isWanted) == true,
-                    let entry = shard.store.entry(of: name)
+                    let entry = shard.store.replicationEntry(of: name)
                 {
                     shard.currentDraft?.add(entry)
                 }
@@ -118,10 +118,10 @@ extension Shard {
     /// Runs `LogConflicts.admits`, and begins to resolve a new conflict.
     mutating func admits(_ entry: Entry) -> Bool {
         guard entry.key != LackingHeads.requestMark,
-            let (incoming, own) = store.versions(meeting: entry)
+            let (incoming, own) = store.versions(conflictingWith: entry)
         else { return true }
         let mayConflict = own.isLog(replacedBy: incoming) || incoming.isLog(replacedBy: own)
-        guard mayConflict || !peers.logConflicts.isEmpty, let name = store.name(of: entry),
+        guard mayConflict || !peers.logConflicts.isEmpty, let name = store.recordName(of: entry),
             leaseGroup(of: name).map({ hasAll(of: $0) }) ?? true
         else { return true }
         let isKnown = peers.logConflicts.contains(name)
@@ -176,11 +176,12 @@ extension Shard {
         case .write(let write):
             currentDraft?.add(write)
             return true
-        case .ownHead(let writeStamp): (head, stamp) = (store.entry(of: name), writeStamp)
+        case .ownHead(let writeStamp):
+            (head, stamp) = (store.replicationEntry(of: name), writeStamp)
         case .head(let lost, let writeStamp): (head, stamp) = (lost, writeStamp)
         }
-        store.keyspace.restore(stamp)
-        if let renewed = head?.restamped(store.keyspace.step(at: turn.wallMs)) {
+        store.keyspace.advanceClock(to: stamp)
+        if let renewed = head?.restamped(store.keyspace.stampBeforeFutureChanges(at: turn.wallMs)) {
             currentDraft?.add(renewed)
         }
         return true

@@ -25,9 +25,9 @@ extension Shard {
         guard store.journal != nil else { return }
         let options = nodeState.options
         let keepsLogsStrong = peers.exchange.keepsLogsStrong.load(ordering: .relaxed)
-        store.agreesOnLogs = store.isInCluster && keepsLogsStrong
-        store.takesMinorityWrites = options.current.minorityWrites
-        store.noteStrongTables(evicts: options.evicts)
+        store.usesConsensusForLogs = store.isInCluster && keepsLogsStrong
+        store.acceptsMinorityWrites = options.current.minorityWrites
+        store.updateStrongTables(evicts: options.evicts)
         // A new member has no rules before its first copy, and writes nothing.
         guard !peers.isNew else { return }
         let digest = store.digestOfLogRules()
@@ -73,7 +73,7 @@ extension Shard {
     /// Whether an eventual write to a log of this table has to wait for the end of a change.
     public mutating func awaitsLogRules(in table: TableNumber) -> Bool {
         guard peers.logRules.waiting != nil else { return false }
-        store.learn(table)
+        store.ensureTableIsKnown(table)
         // The logs of such a database were never strong.
         return !(store.tables[table].isDatabase && store.tables[table].logs == .inherited)
     }

@@ -8,7 +8,7 @@ import Storage
 
 /// The chores that a shard has begun.
 struct LogChores {
-    var left: [LogChore] = []
+    var left: [LogCleanupTask] = []
     /// When `left` was found, on the monotonic clock.
     var foundMs: UInt64 = 0
     var isWaiting = false
@@ -30,7 +30,7 @@ extension Shard {
             return
         }
         if peers.chores.left.isEmpty {
-            peers.chores.left = store.findLogChores()
+            peers.chores.left = store.findLogCleanupTasks()
             peers.chores.foundMs = turn.nowMs
         }
         guard !peers.chores.left.isEmpty else { return }
@@ -73,7 +73,7 @@ extension Shard {
         var group: Int?
     }
 
-    private mutating func decider(of chore: LogChore) -> Decider {
+    private mutating func decider(of chore: LogCleanupTask) -> Decider {
         let table = chore.head.table
         return Decider(
             isStrong: store.isStrong(table) || store.hasStrongLogs(table),
@@ -93,7 +93,7 @@ extension Shard {
             guard decider.group.map({ hasAll(of: $0) }) ?? true else { return false }
             if lacksHead(chore.head) { return false }
             let key = chore.head.key
-            let hash = store.keyspace.hashing.hash(chore.head.table, key.bytes)
+            let hash = store.keyspace.hasher.hash(chore.head.table, key.bytes)
             if hasLocks, mustWait(hash) {
                 if waitsForLocks { lockedCount += 1 }
                 return waitsForLocks
@@ -103,15 +103,15 @@ extension Shard {
                 let request = StrongRequest(
                     [chore.head], writes: true,
                     run: { shard in
-                        _ = shard.store.trim(for: chore)
+                        _ = shard.store.trimLog(for: chore)
                         return { _ in }
                     }, fail: { _, _ in })
                 if store.hasStrongLogs(chore.head.table) { request.role = .logWrite }
                 propose(request, bytes: chore.head.key.count, for: .backend, on: number)
             } else if chore.trims {
-                isDone = store.trim(for: chore)
+                isDone = store.trimLog(for: chore)
             }
-            return !(store.dropParts(for: chore, budget: &budget) && isDone)
+            return !(store.dropLogParts(for: chore, budget: &budget) && isDone)
         }
         if lockedCount > 0, lockedCount == peers.chores.left.count {
             store.keyspace.sweepDueMs = turn.wallMs + 1

@@ -57,7 +57,8 @@ extension Shard {
             // If eventual appends need a majority, one may have gone on without this node.
             let nodes = shard.clusterNodes
             let isCutOff =
-                2 * nodes.count(where: \.isAlive) < nodes.count && !shard.store.takesMinorityWrites
+                2 * nodes.count(where: \.isAlive) < nodes.count
+                && !shard.store.acceptsMinorityWrites
             step(&shard, result != nil && !isCutOff)
         }
     }
@@ -67,12 +68,13 @@ extension Shard {
     mutating func sendSubscriberCount(
         _ name: [UInt8], _ key: [UInt8], id: UInt64, to caller: Origin
     ) {
-        let table = store.registry.number(listenedTo: name.bytes, updating: &store.tables)
+        let table = store.registry.number(includingAwaited: name.bytes, updating: &store.tables)
         let count: Int? = unsafe key.withUnsafeBytes { key in
             guard let table else { return number == 0 ? 0 : nil }
             guard unsafe store.shard(of: key.bytes, in: table) == number else { return nil }
-            let hash = unsafe store.keyspace.hashing.hash(table, key.bytes)
-            return unsafe store.events.interest.listeners(of: table, hash, key.bytes)
+            let hash = unsafe store.keyspace.hasher.hash(table, key.bytes)
+            return unsafe store.events.interest.subscriberCount(
+                in: table, hash: hash, key: key.bytes)
         }
         guard let count else { return }
         peers.exchange.send(.sendMessage(.subscribers(id: id, UInt32(clamping: count)), to: caller))

@@ -11,7 +11,8 @@ extension Shard {
     mutating func sendChanges() {
         if acceptsNoMoreRequests {
             _ = flushChanges()
-        } else if !store.pendingChanges.late.isEmpty, turn.nowMs >= store.pendingChanges.lateDueMs,
+        } else if !store.pendingChanges.deferred.isEmpty,
+            turn.nowMs >= store.pendingChanges.deferredDueMs,
             !peers.isSendingWhole
         {
             transferLate()
@@ -56,18 +57,18 @@ extension Shard {
 
     mutating func beginSync(_ number: UInt64) {
         let flush = flushChanges()
-        let stamp = store.keyspace.step(at: turn.wallMs)
+        let stamp = store.keyspace.stampBeforeFutureChanges(at: turn.wallMs)
         let position = store.keyspace.position
         peers.syncs.append(
             Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))
         if let journal = store.journal {
-            unsafe journal.unsafeValue.wantSync(upTo: position, from: 0)
+            unsafe journal.unsafeValue.requestSync(upTo: position, from: 0)
         }
     }
 
     private mutating func answerSyncs() {
         while let first = peers.syncs.first, let journal = store.journal,
-            unsafe journal.unsafeValue.covers(first.position, from: 0),
+            unsafe journal.unsafeValue.isSynced(upTo: first.position, from: 0),
             peers.isDone(first.flush), !peers.holdsSyncs
         {
             peers.exchange.send(

@@ -74,7 +74,7 @@ extension Shard {
             }
             var work = unsafe kept.work
             work.table = table
-            work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key.bytes)
+            work.hash = unsafe shard.store.keyspace.hasher.hash(table, work.key.bytes)
             unsafe shard.propose(work, ticket: ticket)
         })
         propose(request, bytes: kept.byteCount, for: Tenant(work.caller), on: number)
@@ -89,7 +89,7 @@ extension Shard {
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
             growthBytes: work.grows
-                ? kept.byteCount + store.keyspace.bytesKept(from: work.caller) : 0,
+                ? kept.byteCount + store.keyspace.bytesWithheld(from: work.caller) : 0,
             run: { $0.draft(kept, for: caller, ticket: ticket) },
             fail: { shard, failure in
                 // The repeat of a stored append needs no memory.

@@ -37,15 +37,15 @@ extension Shard {
 
     /// Starts to send all long records that were delayed or sent as splices.
     mutating func flushChanges() -> Peers.Flush {
-        if !store.pendingChanges.late.isEmpty { transferLate() }
+        if !store.pendingChanges.deferred.isEmpty { transferLate() }
         if !store.pendingChanges.spliced.isEmpty { transferSpliced() }
         return Peers.Flush(changeCount: notedChangeCount, transfer: peers.lastTransfer)
     }
 
     mutating func transferLate() {
-        beginTransfer(of: Set(store.pendingChanges.late.values), with: .sendWhole)
-        store.pendingChanges.late = [:]
-        store.pendingChanges.lateDueMs = turn.nowMs + PendingChanges.lateMs
+        beginTransfer(of: Set(store.pendingChanges.deferred.values), with: .sendWhole)
+        store.pendingChanges.deferred = [:]
+        store.pendingChanges.deferredDueMs = turn.nowMs + PendingChanges.deferredIntervalMs
     }
 
     private mutating func transferSpliced() {
@@ -55,7 +55,7 @@ extension Shard {
         guard bytes > Self.unaskedBytesMax, !acceptsNoMoreRequests else {
             return beginTransfer(of: names, with: .sendWhole)
         }
-        let versions = names.compactMap { store.entry(of: $0, withValue: false) }
+        let versions = names.compactMap { store.replicationEntry(of: $0, withValue: false) }
         beginTransfer(of: names, with: .ask(versions, sentCount: notedChangeCount))
     }
 
@@ -103,7 +103,7 @@ extension Shard {
             for other in place..<peers.transfers.count {
                 peers.transfers[other].names.remove(name)
             }
-            guard let entry = store.entry(of: name) else { continue }
+            guard let entry = store.replicationEntry(of: name) else { continue }
             room -= entry.value.count
             store.pendingChanges.changes.append(entry)
         }
@@ -115,8 +115,9 @@ extension Shard {
     /// Whether this shard lacks a version of one of its keys, and has no newer one.
     mutating func lacks(_ version: Entry) -> Bool {
         unsafe version.value.withUnsafeBytes { bytes in
-            guard let record = unsafe JournalRecord(travelled: bytes),
-                let table = unsafe self.store.table(record.space, record.table.bytes)
+            guard let record = unsafe JournalRecord(encoded: bytes),
+                let table = unsafe self.store.findOrAddTable(
+                    in: record.space, named: record.table.bytes)
             else { return true }
             guard unsafe store.shard(of: record.key.bytes, in: table) == number else {
                 return false
@@ -126,8 +127,10 @@ extension Shard {
             {
                 return false
             }
-            let key = unsafe Key(table, record.key, store.keyspace.hashing)
-            guard let stamp = unsafe store.keyspace.lastVersion(of: key)?.stamp else { return true }
+            let key = unsafe Key(table, record.key, hasher: store.keyspace.hasher)
+            guard let stamp = unsafe store.keyspace.recordOrTombstone(for: key)?.stamp else {
+                return true
+            }
             // A crash would undo the write of a transaction that still locks the key.
             let isUncommitted = stamp > record.stamp && hasLocks && mustWait(key.hash)
             return stamp < record.stamp || isUncommitted

@@ -256,7 +256,7 @@ extension Shard {
                 return true
             }
             let position = store.keyspace.position
-            unsafe store.journal?.unsafeValue.wantSync(upTo: position, from: 0)
+            unsafe store.journal?.unsafeValue.requestSync(upTo: position, from: 0)
             condition = .synced(position, untilMs: turn.nowMs + UInt64(PeerQuery.versionsTimeoutMs))
         case .closed(let groups):
             // Connections that waited for the lease get one turn before it is given up again.
@@ -321,7 +321,7 @@ extension Shard {
         case .idle(let groups): return !hasRequests(of: groups)
         case .sent(let flush): return peers.isDone(flush)
         case .synced(let position, _):
-            return unsafe store.journal?.unsafeValue.covers(position, from: 0) == true
+            return unsafe store.journal?.unsafeValue.isSynced(upTo: position, from: 0) == true
         }
     }
 }

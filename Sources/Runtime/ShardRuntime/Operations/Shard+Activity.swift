@@ -217,7 +217,8 @@ extension Shard {
     }
 
     mutating func lists(of caller: Caller) -> TokenLists? {
-        guard caller.grants != 0, let packed = accounts.grants.list(caller.grants) else {
+        guard caller.grants != 0, let packed = accounts.grants.topicList(numbered: caller.grants)
+        else {
             return nil
         }
         let grants = Grants(packed: packed)

@@ -86,7 +86,7 @@ extension Shard {
     /// read it.
     mutating func measureKeyspace() {
         var own = 0
-        for table in 0..<ReservedTable.count { own += store.keyspace.count(of: table) }
+        for table in 0..<ReservedTable.count { own += store.keyspace.recordCount(of: table) }
         metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
         metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
         let bytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
@@ -95,16 +95,16 @@ extension Shard {
         }
         metrics.counters.keyspaceBytes = bytes
         // A user who has gone keeps a record and a number. Both count against `--max-memory`.
-        let users = store.keyspace.count(of: ReservedTable.owners)
+        let users = store.keyspace.recordCount(of: ReservedTable.owners)
         let userBytes = users * OwnerNumbers.bytesOfUser
         store.keyspace.outsideBytes = userBytes
         let indexed =
-            own - users - store.keyspace.count(of: ReservedTable.logs)
-            - store.keyspace.count(of: ReservedTable.holds) + store.tables.count
+            own - users - store.keyspace.recordCount(of: ReservedTable.logs)
+            - store.keyspace.recordCount(of: ReservedTable.holds) + store.tables.count
         metrics.counters.indexBytes = UInt64(
             clamping: store.keyspace.heapBytes + userBytes + indexed
                 * MemoryCheck.Allowance.indexEntry)
-        store.noteMemoryRoom()
+        store.clearMemoryLimitIfRecovered()
         metrics.counters.changes = store.keyspace.position
         metrics.counters.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
         publishCounters()

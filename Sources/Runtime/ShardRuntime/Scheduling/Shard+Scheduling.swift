@@ -187,7 +187,7 @@ extension Shard {
         }
         let waiting = WaitingMail.Message(
             kept: KeptMessage(copying: message), shard: shard, line: line)
-        clientMemory.hold(message.count, for: payer)
+        clientMemory.forceAcquire(message.count, for: payer)
         schedule(.mail(waiting), as: line.kind, for: payer)
         guard scheduling.mail.add(waiting) else { return true }
         run(on: shard) { sender in
@@ -249,11 +249,11 @@ extension Shard {
             for shard in scheduling.mail.remove(message) {
                 run(on: shard) { $0.scheduling.scheduler.unblock(payer) }
             }
-            clientMemory.give(message.kept.count, from: payer)
+            clientMemory.release(message.kept.count, from: payer)
             turn.shareStartNs = turn.stepStartNs
             receivePostponed(message.kept.view, from: message.shard)
         case .job(let step):
-            replyMemory.payer = payer
+            replyMemory.tenant = payer
             step(&self)
         }
     }

@@ -38,7 +38,7 @@ extension InputReader {
         while used < bytes.count, shard.admitsRequest(from: connection) {
             let count = takeNext(connection, bytes.extracting(droppingFirst: used), on: &shard)
             // Once a turn has worked on a long value, the clock is read after every request.
-            if shard.replyMemory.bytesMade > 0 { shard.watchShare(connection) }
+            if shard.replyMemory.renderedBytes > 0 { shard.watchShare(connection) }
             connection.turnBytes &-= Int32(truncatingIfNeeded: count)
             used &+= count
             if count == 0 { break }

@@ -60,7 +60,7 @@ package final class LiveOptions: Sendable {
         let evicted = isEvicting.exchange(evicts, ordering: .relaxed)
         let took = takesMinorityWrites.exchange(configuration.minorityWrites, ordering: .relaxed)
         let isNew = evicted != evicts || took != configuration.minorityWrites
-        registry.inherit(Self.inheritedRules(configuration), notifiesAnyway: isNew)
+        registry.setDefaultRules(Self.inheritedRules(configuration), notifiesAnyway: isNew)
     }
 
     /// The rules of tables that have none of their own.

@@ -189,6 +189,6 @@ extension NodeState {
     package func releaseBody(_ bytes: Int, of payer: Tenant) {
         guard bytes > 0 else { return }
         bodies.withLock { $0.release(bytes, from: payer) }
-        clientMemory.give(bytes, from: payer)
+        clientMemory.release(bytes, from: payer)
     }
 }

@@ -18,7 +18,7 @@ extension Shard {
         var count = 0
         commandServer?.findKeys(in: batch, count: &count, on: &self)
         if count < batch.count { requestServer.findKeys(in: batch, count: &count, on: &self) }
-        for index in 0..<count { store.keyspace.fetch(aheadHashes[index]) }
+        for index in 0..<count { store.keyspace.prefetchRecord(aheadHashes[index]) }
     }
 
 }
@@ -53,7 +53,7 @@ extension KeyFinder {
             let bytes = unsafe UnsafeRawBufferPointer(start: start, count: Int(completion.result))
             guard let hash = unsafe hashOfFirstKey(from: connection, in: bytes.bytes, on: shard)
             else { continue }
-            shard.store.keyspace.prepare(hash)
+            shard.store.keyspace.prefetchBucket(hash)
             shard.aheadHashes[count] = hash
             count &+= 1
         }

@@ -64,8 +64,8 @@ extension Shard {
         _ position: CommitPosition? = nil, _ then: @escaping (inout Shard, Bool) -> Void
     ) {
         let position = position ?? store.keyspace.position
-        if store.makeSafe(position) { return then(&self, true) }
-        if unsafe store.journal?.unsafeValue.trouble == .failed { return then(&self, false) }
+        if store.ensureDurable(upTo: position) { return then(&self, true) }
+        if unsafe store.journal?.unsafeValue.diskProblem == .failed { return then(&self, false) }
         retry { $0.whenCommitted(position, then) }
     }
 }

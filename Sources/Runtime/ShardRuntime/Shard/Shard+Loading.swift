@@ -21,14 +21,14 @@ extension Shard {
         if let service = accounts.service {
             for account in loaded.accounts { unsafe service.unsafeValue.adopt(account) }
         }
-        store.open(
+        store.takeOverLoadedData(
             loaded.keyspace, loaded.writer, waker: nodeState.wakers[number],
             evicts: nodeState.options.evicts)
         reviewLogRules()
-        store.readMarkers()
+        store.loadPresenceMarkers()
         measureKeyspace()
-        store.durability.countTakenOver()
-        if store.keyspace.count(of: ReservedTable.hooks) > 0 || hooks.isInUse { hooks.call() }
+        store.durability.markShardReady()
+        if store.keyspace.recordCount(of: ReservedTable.hooks) > 0 || hooks.isInUse { hooks.call() }
         if !isLoading { streamServer.didLoad(on: &self) }
         notifyObservers(of: .recordsArrived)
     }

@@ -34,7 +34,7 @@ extension Shard {
                 return 0
             }
         }
-        replyMemory.payer = payer(of: connection)
+        replyMemory.tenant = payer(of: connection)
         let used =
             switch connection.session {
             case .http, .unknown: requestServer.receive(connection, input, on: &self)

@@ -198,7 +198,7 @@ public import Wire
             fetchAhead(batch)
             if store.isSyncing {
                 for place in 0..<batch.count {
-                    store.continueSync()
+                    store.startNextSyncIfNeeded()
                     act(on: batch[place])
                 }
             } else {
@@ -208,7 +208,7 @@ public import Wire
             takeCheckedSignatures()
             if transport.runnable.count > 0 { resumeRunnable() }
             if turn.isBusy { resumeScheduled() }
-            replyMemory.payer = .backend
+            replyMemory.tenant = .backend
             if mail.waits.hasRetries { postponeDueRetries() }
             resumePostponed()
             if mail.waits.dueMs <= turn.nowMs { runTimers() }
@@ -314,7 +314,7 @@ public import Wire
             }
         }
         if transport.claims.arePending { settleClaims() }
-        if transport.pool.isExhausted || replyMemory.isWanted || replySlots.isShort
+        if transport.pool.isExhausted || replyMemory.hasMemoryPressure || replySlots.isShort
             || areLongPartsShort
         {
             closeMostStalled()
@@ -329,11 +329,11 @@ public import Wire
         guard store.registry.generation != store.registryGeneration else { return }
         let formerGeneration = store.registryGeneration
         store.registryGeneration = store.registry.generation
-        store.registry.update(&store.tables)
+        store.registry.refreshCopy(&store.tables)
         streamServer.rulesDidChange(after: formerGeneration, on: &self)
         commandServer?.rulesDidChange(on: &self)
         reviewLogRules()
-        store.reviewRetention()
+        store.scheduleRetentionScan()
     }
 
     @inline(always)
@@ -359,7 +359,7 @@ public import Wire
             if !transport.restart.held.isEmpty { releaseHeldSockets() }
             readLogins()
             readDatabaseAnswers()
-            store.readDiskWork()
+            store.collectDiskJobs()
             if !mail.wakeWatchers.isEmpty { runWakeWatchers() }
             if !inbox.isEmpty { inbox.run(on: &self) }
             commandServer?.didWake(on: &self)

@@ -68,8 +68,8 @@ extension Store {
     /// Whether a record is in one of the groups. nil stands for all.
     public mutating func filter(_ groups: GroupSet?, in table: TableNumber) -> (Record) -> Bool {
         guard let groups else { return { _ in true } }
-        learn(table)
+        ensureTableIsKnown(table)
         let offset = tables[table].slotOffset
-        return { unsafe groups.has(slot: Slot.of($0.key.bytes, offset: offset)) }
+        return { unsafe groups.has(slot: Slot.forKey($0.key.bytes, offset: offset)) }
     }
 }

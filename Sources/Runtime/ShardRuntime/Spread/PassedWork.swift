@@ -25,7 +25,7 @@ public struct KeyName: Hashable {
     /// The group that the map assigns to replicas.
     public var group: Int {
         let offset = Slot.offset(space, table: table.bytes)
-        return Slot.group(Slot.of(key.bytes, offset: offset))
+        return Slot.group(of: Slot.forKey(key.bytes, offset: offset))
     }
 }
 
@@ -117,16 +117,16 @@ extension Packer {
 
 extension Unpacker {
     /// Reads what `put(optional:)` has added.
-    public mutating func takeOptional() -> [UInt8]? { takeFlag() ? takeBytes() : nil }
+    public mutating func takeOptional() -> [UInt8]? { readFlag() ? readBytes() : nil }
 
     /// Reads a list of stamps.
     public mutating func takeStamps() -> [Stamp] {
-        (0..<takeCount(bytesMin: 8)).map { _ in takeStamp() }
+        (0..<readCount(bytesMin: 8)).map { _ in readStamp() }
     }
 
     /// Reads a key with its table.
     public mutating func takeKeyName() -> KeyName {
-        KeyName(space: Space(rawValue: take(UInt64.self)), table: takeBytes(), key: takeBytes())
+        KeyName(space: Space(rawValue: read(UInt64.self)), table: readBytes(), key: readBytes())
     }
 }
 
@@ -139,7 +139,7 @@ extension Shard {
         packer.put(work.form.rawValue)
         packer.put(work.consistency.rawValue)
         pack(work.caller, into: &packer)
-        packer.put(Array(store.contentTypes.text(work.contentType)))
+        packer.put(Array(store.contentTypes.text(of: work.contentType)))
         packer.put(work.needsSync)
         packer.put(work.isHead)
         unsafe packer.put(work.kind == .listeners ? Int64(work.subscribersCounted) : work.ttlMs)
@@ -173,35 +173,35 @@ extension Shard {
     mutating func work(packed bytes: [UInt8], on flow: Flow) -> PassedWork? {
         var from = Unpacker(bytes)
         // A step of a log would be an address in another process.
-        guard let kind = TableWork.Kind(rawValue: from.take(UInt8.self)), kind != .logStep,
-            let form = TableWork.Form(rawValue: from.take(UInt8.self)), form != .log,
-            let consistency = TableConsistency(rawValue: from.take(UInt8.self)),
+        guard let kind = TableWork.Kind(rawValue: from.read(UInt8.self)), kind != .logStep,
+            let form = TableWork.Form(rawValue: from.read(UInt8.self)), form != .log,
+            let consistency = TableConsistency(rawValue: from.read(UInt8.self)),
             let caller = takeCaller(&from, for: flow)
         else { return nil }
-        let type = contentType(from.takeBytes())
-        let needsSync = from.takeFlag()
-        let isHead = from.takeFlag()
-        let count = from.take(Int64.self)
+        let type = contentType(from.readBytes())
+        let needsSync = from.readFlag()
+        let isHead = from.readFlag()
+        let count = from.read(Int64.self)
         var work = PassedWork(
             kind: kind, form: form, consistency: consistency, needsSync: needsSync, isHead: isHead,
-            contentType: type, caller: caller, addsTable: from.takeFlag(),
-            token: from.takeStamps().first, value: from.takeBytes(), ifMatch: from.takeOptional())
+            contentType: type, caller: caller, addsTable: from.readFlag(),
+            token: from.takeStamps().first, value: from.readBytes(), ifMatch: from.takeOptional())
         if kind == .listeners { work.subscribersCounted = Int(count) } else { work.ttlMs = count }
         if kind == .append {
-            let limits = (0..<3).map { _ in from.take(Int64.self) }.map { $0 < 0 ? nil : $0 }
+            let limits = (0..<3).map { _ in from.read(Int64.self) }.map { $0 < 0 ? nil : $0 }
             var options = AppendOptions()
             options.count = limits[0].map { Int($0) }
             options.bytes = limits[1].map { Int($0) }
             options.ageMs = limits[2]
-            options.isOnlyIfAbsent = from.takeFlag()
-            if from.left > 0 {
+            options.isOnlyIfAbsent = from.readFlag()
+            if from.remainingBytes > 0 {
                 options.idempotencyKey = Identifier(
-                    high: from.take(UInt64.self), low: from.take(UInt64.self))
+                    high: from.read(UInt64.self), low: from.read(UInt64.self))
             }
             work.appendOptions = options
         } else if form == .entries {
-            let offset = LogOffset(stamp: from.takeStamp(), ordinal: from.take(UInt32.self))
-            let limit = Int(from.take(UInt32.self))
+            let offset = LogOffset(stamp: from.readStamp(), ordinal: from.read(UInt32.self))
+            let limit = Int(from.read(UInt32.self))
             guard EntryQuery.limits.contains(limit) else { return nil }
             work.entryQuery = EntryQuery(offset: offset, limit: limit)
         } else if form == .place {
@@ -209,7 +209,7 @@ extension Shard {
         } else {
             work.ifNoneMatch = from.takeOptional()
         }
-        return from.isWhole ? work : nil
+        return from.isValid ? work : nil
     }
 
     mutating func pack(_ answer: PassedAnswer, into packer: inout Packer) {
@@ -223,28 +223,28 @@ extension Shard {
         packer.put(extras.isCompressible)
         packer.put(extras.heldCoding.rawValue)
         packer.put(extras.headLength)
-        packer.put(optional: extras.valueType.map { Array(types.text($0)) })
+        packer.put(optional: extras.valueType.map { Array(types.text(of: $0)) })
         packer.put(answer.body)
-        let usage = store.limits.quota?.used(by: RecordOwner(rawValue: extras.quotaOwner))
+        let usage = store.limits.quota?.usage(of: RecordOwner(rawValue: extras.quotaOwner))
         packer.put(Int64(usage?.keys ?? -1))
         packer.put(Int64(usage?.bytes ?? -1))
         if extras.isReplayed { packer.put(true) }
     }
 
     mutating func takeAnswer(_ from: inout Unpacker) -> PassedAnswer {
-        let status = HTTPStatus(rawValue: from.take(UInt16.self)) ?? .serviceUnavailable
-        let hasTag = from.takeFlag()
-        let version = from.take(UInt64.self)
-        let stamp = from.takeStamp()
-        var extras = AnswerExtras(retryAfterS: from.take(UInt32.self))
-        extras.isCompressible = from.takeFlag()
-        extras.heldCoding = ContentCoding(rawValue: from.take(UInt8.self)) ?? .identity
-        extras.headLength = from.take(UInt32.self)
+        let status = HTTPStatus(rawValue: from.read(UInt16.self)) ?? .serviceUnavailable
+        let hasTag = from.readFlag()
+        let version = from.read(UInt64.self)
+        let stamp = from.readStamp()
+        var extras = AnswerExtras(retryAfterS: from.read(UInt32.self))
+        extras.isCompressible = from.readFlag()
+        extras.heldCoding = ContentCoding(rawValue: from.read(UInt8.self)) ?? .identity
+        extras.headLength = from.read(UInt32.self)
         if let type = from.takeOptional() { extras.valueType = contentType(type) }
-        let body = from.takeBytes()
+        let body = from.readBytes()
         let usage = Quota.Amount(
-            keys: Int(from.take(Int64.self)), bytes: Int(from.take(Int64.self)))
-        extras.isReplayed = from.left > 0 && from.takeFlag()
+            keys: Int(from.read(Int64.self)), bytes: Int(from.read(Int64.self)))
+        extras.isReplayed = from.remainingBytes > 0 && from.readFlag()
         return PassedAnswer(
             status: status, tag: hasTag ? (version, stamp) : nil, extras: extras, body: body,
             usage: usage.keys < 0 ? nil : usage)
@@ -252,6 +252,6 @@ extension Shard {
 
     private mutating func contentType(_ text: [UInt8]) -> UInt16 {
         let types = store.contentTypes
-        return types.number(of: text.bytes) ?? ContentTypes.unknown
+        return types.findOrAddNumber(of: text.bytes) ?? ContentTypes.unknown
     }
 }

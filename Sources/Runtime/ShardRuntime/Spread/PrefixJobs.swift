@@ -33,10 +33,10 @@ package struct PrefixResult: GatheredAnswer {
     }
 
     package init(from read: inout Unpacker) {
-        count = read.take(Int.self)
-        guard read.takeFlag() else { return }
+        count = read.read(Int.self)
+        guard read.readFlag() else { return }
         failure = (
-            HTTPStatus(rawValue: read.take(UInt16.self)) ?? .serviceUnavailable, read.takeText()
+            HTTPStatus(rawValue: read.read(UInt16.self)) ?? .serviceUnavailable, read.readText()
         )
     }
 
@@ -101,10 +101,11 @@ package struct PrefixCount: GatherJob {
                 PrefixResult(.error(.serviceUnavailable, "The client has stopped sending")))
         }
         let isAsked = unsafe shard.store.filter(groups, in: walk.table)
-        let access = shard.store.reading(walk.table, credential.caller(atMs: shard.turn.wallMs))
+        let access = shard.store.readAccess(
+            to: walk.table, for: credential.caller(atMs: shard.turn.wallMs))
         var found = 0
         unsafe walk.advance(in: &shard.store, steps: ShardSettings.walkStepsMax) {
-            if unsafe isAsked($0), unsafe access.covers($0) { found += 1 }
+            if unsafe isAsked($0), unsafe access.permits($0) { found += 1 }
         }
         count += found
         return walk.isAtEnd ? .done(PrefixResult(count: count)) : .more
@@ -182,8 +183,9 @@ package struct PrefixDeletion: GatherJob {
         }
         let isAtEnd = keys.isEmpty && walk.isAtEnd
         // Events leave only when their writes are safe.
-        if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
-            if unsafe shard.store.journal?.unsafeValue.trouble != nil {
+        if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.ensureDurable(upTo: position)
+        {
+            if unsafe shard.store.journal?.unsafeValue.diskProblem != nil {
                 return unsafe .done(PrefixResult(shard.store.journalRefusal))
             }
             return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")
@@ -211,13 +213,13 @@ package struct PrefixDeletion: GatherJob {
         }
         if keys.isEmpty {
             let isAsked = unsafe shard.store.filter(groups, in: walk.table)
-            let reading = shard.store.reading(
-                walk.table, credential.caller(atMs: shard.turn.wallMs))
-            let writing = shard.store.writing(
-                walk.table, credential.caller(atMs: shard.turn.wallMs))
+            let reading = shard.store.readAccess(
+                to: walk.table, for: credential.caller(atMs: shard.turn.wallMs))
+            let writing = shard.store.writeAccess(
+                to: walk.table, for: credential.caller(atMs: shard.turn.wallMs))
             var found: [[UInt8]] = []
             unsafe walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if unsafe isAsked($0), unsafe reading.covers($0), unsafe writing.covers($0) {
+                if unsafe isAsked($0), unsafe reading.permits($0), unsafe writing.permits($0) {
                     found.append(unsafe Array($0.key))
                 }
             }
@@ -235,7 +237,7 @@ package struct PrefixDeletion: GatherJob {
             case .ok:
                 count = count + 1
                 position = outcome.position
-                if needsSync { shard.store.syncBeforeRevealing() }
+                if needsSync { shard.store.holdRepliesUntilSynced() }
             // The record, its owner or the rules have changed since the key was found.
             case .notFound, .unauthorized, .forbidden: break
             default: return unsafe .done(PrefixResult(outcome))
@@ -252,7 +254,9 @@ package struct PrefixDeletion: GatherJob {
         return unsafe shard.withWork(.delete, as: caller, in: walk.table, key: key) {
             shard, work -> Outcome? in
             if shard.hasLocks, shard.mustWait(work.hash) { return .later }
-            if shard.store.events.interest.listeners(of: work.table, work.hash, key.bytes) > 0 {
+            if shard.store.events.interest.subscriberCount(
+                in: work.table, hash: work.hash, key: key.bytes) > 0
+            {
                 eventsAhead += 1
             }
             guard unsafe shard.mustDivert(work) else { return unsafe shard.runWork(work) }
@@ -302,9 +306,9 @@ extension Shard {
         guard let table = takeTable(&read, adding: true), let caller = takeCaller(&read, for: flow)
         else { return nil }
         return (
-            PrefixWalk(table, prefix: read.takeBytes()),
+            PrefixWalk(table, prefix: read.readBytes()),
             Credential(
-                caller: caller, endsAtMs: read.take(Int64.self), login: read.take(UInt64.self))
+                caller: caller, endsAtMs: read.read(Int64.self), login: read.read(UInt64.self))
         )
     }
 }

@@ -18,10 +18,10 @@ extension Shard {
     }
 
     package mutating func takeOwner(_ from: inout Unpacker) -> RecordOwner? {
-        let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
-        let name = from.takeBytes()
+        let id = Identifier(high: from.read(UInt64.self), low: from.read(UInt64.self))
+        let name = from.readBytes()
         let owners = store.owners
-        guard from.isWhole else { return nil }
+        guard from.isValid else { return nil }
         let number = owners.number(adding: id, name: name.bytes)
         return number.map { RecordOwner(rawValue: $0) }
     }
@@ -32,18 +32,20 @@ extension Shard {
         packer.put(caller.rights.rawValue)
         packer.put(caller.grants != 0)
         // The list of an expired token is empty, and so opens nothing.
-        if caller.grants != 0 { packer.put(accounts.grants.list(caller.grants) ?? []) }
+        if caller.grants != 0 {
+            packer.put(accounts.grants.topicList(numbered: caller.grants) ?? [])
+        }
     }
 
     /// nil: the bytes are malformed, or this node has too many users or topic lists.
     public mutating func takeCaller(_ from: inout Unpacker, for flow: Flow) -> Caller? {
         let principal = takeOwner(&from)
-        let rights = Caller.Rights(rawValue: from.take(UInt32.self))
-        let topics = from.takeFlag() ? Grants(packed: from.takeBytes()) : nil
-        guard let principal, from.isWhole else { return nil }
+        let rights = Caller.Rights(rawValue: from.read(UInt32.self))
+        let topics = from.readFlag() ? Grants(packed: from.readBytes()) : nil
+        guard let principal, from.isValid else { return nil }
         guard let topics else { return Caller(principal, rights) }
         let registry = accounts.grants
-        guard let grants = registry.number(keeping: topics, nowS: UInt64(turn.wallMs / 1000))
+        guard let grants = registry.retainedNumber(of: topics, nowS: UInt64(turn.wallMs / 1000))
         else { return nil }
         if !flow.grants.insert(grants).inserted { registry.release(grants) }
         return Caller(principal, rights, grants: grants)
@@ -64,9 +66,9 @@ extension Shard {
 
     /// nil: this node has no such table, or cannot add it.
     package mutating func takeTable(_ from: inout Unpacker, adding: Bool) -> TableNumber? {
-        let space = Space(rawValue: from.take(UInt64.self))
-        let name = from.takeBytes()
-        return from.isWhole ? table(name, in: space, adding: adding) : nil
+        let space = Space(rawValue: from.read(UInt64.self))
+        let name = from.readBytes()
+        return from.isValid ? table(name, in: space, adding: adding) : nil
     }
 
     /// The number of a table, by its name. nil: it does not exist, or the node has too many tables.

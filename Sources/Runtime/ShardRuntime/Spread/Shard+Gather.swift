@@ -142,9 +142,9 @@ extension Shard {
         case .failure(let end): mayHaveRun = end != .refused
         case .success(let bytes):
             var read = Unpacker(bytes)
-            let ending = JobEnd(rawValue: read.take(UInt8.self))
+            let ending = JobEnd(rawValue: read.read(UInt8.self))
             let answer = Job.Output(from: &read)
-            guard read.isWhole, let ending else { return end(gathering, .unanswered) }
+            guard read.isValid, let ending else { return end(gathering, .unanswered) }
             if ending > .moved { return end(gathering, ending == .stale ? .stale : .busy) }
             if ending == .done || Job.writes { gathering.answers.append(answer) }
             if ending == .done {
@@ -178,14 +178,14 @@ extension Shard {
 
     package mutating func serve<Job: GatherJob>(_: Job.Type, _ flow: Flow, _ request: [UInt8]) {
         var read = Unpacker(request)
-        let map = read.take(UInt64.self)
-        let groups = GroupSet(rawValue: read.take(UInt128.self))
-        let freshness = Freshness(rawValue: read.take(UInt8.self))
+        let map = read.read(UInt64.self)
+        let groups = GroupSet(rawValue: read.read(UInt128.self))
+        let freshness = Freshness(rawValue: read.read(UInt8.self))
         let writes = read.takeStamps()
         guard map <= store.mapView?.map.number ?? 0,
             groups.isSubset(of: store.mapView?.served ?? .all),
             !isCatchingUp, mail.gatherings < Self.gatheringsMax,
-            var job = Job.take(&read, flow, on: &self), read.isWhole
+            var job = Job.take(&read, flow, on: &self), read.isValid
         else { return refuse(flow) }
         job.groups = groups
         let held = HeldJob(job: job, isWanted: Guarded(true))

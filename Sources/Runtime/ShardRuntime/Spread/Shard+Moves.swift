@@ -12,7 +12,7 @@ extension Shard {
     mutating func continueSweep(_ request: ClusterWalk, of groups: GroupSet, upTo stamp: Stamp)
         -> Bool
     {
-        guard store.hasJournalRoom(changes: 1) else {
+        guard store.hasJournalCapacity(changes: 1) else {
             peers.retryMs = turn.nowMs + 100
             return false
         }
@@ -23,15 +23,15 @@ extension Shard {
             if let name = walk.long.popLast() {
                 guard store.isSpread(name) else { continue }
                 let isLocked = hasLocks && mustWait(store.hash(of: name))
-                if isLocked || !store.sweep(name, upTo: stamp) { isClean = false }
+                if isLocked || !store.removeLocalCopy(of: name, upTo: stamp) { isClean = false }
             } else if walk.isAtEnd {
                 break
             } else {
-                let (names, isMore) = store.findLeftovers(in: groups, &walk.cursor)
+                let (names, isMore) = store.scanForLeftoverRecords(in: groups, cursor: &walk.cursor)
                 walk.long = names
                 walk.isAtEnd = !isMore
             }
-        } while Clock.monotonicNs() < endNs && store.hasJournalRoom(changes: 1)
+        } while Clock.monotonicNs() < endNs && store.hasJournalCapacity(changes: 1)
         let isEnd = walk.isAtEnd && walk.long.isEmpty
         peers.walks[request.number] = isEnd ? nil : walk
         peers.exchange.send(.swept(number: request.number, isClean: isClean, isEnd: isEnd))
@@ -47,7 +47,7 @@ extension Shard {
     }
 
     mutating func reportIfEmpty(_ name: [UInt8]) {
-        guard let table = store.table(.shared, name.bytes) else {
+        guard let table = store.findOrAddTable(in: .shared, named: name.bytes) else {
             return
         }
         checkConsistencyChange(of: table) { shard, refusal in
@@ -62,17 +62,17 @@ extension ClusterWalk.Scope {
         guard case .copy(let groups, let withUnspread, let map) = self else { return true }
         let info = unsafe tables[record.table]
         guard unsafe record.table >= ReservedTable.count,
-            let name = unsafe tables.name(record.table),
+            let name = unsafe tables.name(of: record.table),
             unsafe map.isSpread(info.space, table: name)
         else { return withUnspread }
-        return unsafe groups.has(slot: Slot.of(record.key.bytes, offset: info.slotOffset))
+        return unsafe groups.has(slot: Slot.forKey(record.key.bytes, offset: info.slotOffset))
     }
 
     /// A part of a log whose anchor is gone may be of either kind of table.
     func has(_ entry: Entry) -> Bool {
         guard case .copy(let groups, let withUnspread, let map) = self else { return true }
         if let group = map.group(of: entry) { return groups.has(group) }
-        let slot = unsafe entry.value.withUnsafeBytes { unsafe JournalRecord(travelled: $0)?.slot }
+        let slot = unsafe entry.value.withUnsafeBytes { unsafe JournalRecord(encoded: $0)?.slot }
         return withUnspread || entry.key.isEmpty && slot.map(groups.has(slot:)) == true
     }
 }

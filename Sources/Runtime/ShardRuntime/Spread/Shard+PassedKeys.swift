@@ -46,7 +46,7 @@ extension Shard {
         var from = Unpacker(first)
         let name = from.takeKeyName()
         let writes = from.takeStamps()
-        guard from.isWhole, serves(name), let guest = admitGuest(on: flow) else {
+        guard from.isValid, serves(name), let guest = admitGuest(on: flow) else {
             return refuse(flow)
         }
         // A drain closes an idle connection.
@@ -133,7 +133,7 @@ extension Shard {
         }
         unsafe passed.withWork(on: key.name.key, in: table) { work in
             var work = unsafe work
-            work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
+            work.hash = unsafe store.keyspace.hasher.hash(table, work.key.bytes)
             unsafe start(work, key, number: number)
         }
     }
@@ -209,7 +209,8 @@ extension Shard {
 
     /// A table that nobody has written to has the inherited rules.
     package mutating func countWithoutTable(_ count: Int, for caller: Caller) -> Outcome {
-        let isOpen = store.registry.inherited.reading(caller).admits(isNamed: false)
+        let isOpen = store.registry.inherited.readableOwners(for: caller).mayRevealExistence(
+            isNamed: false)
         return Outcome(status: .ok, body: .count(isOpen ? count : 0))
     }
 }

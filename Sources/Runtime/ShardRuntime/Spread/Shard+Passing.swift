@@ -100,7 +100,7 @@ extension Shard {
         let request = unsafe Passing.Request(
             bytes: packed(work, addsTable: table == nil, token: token), ticket: ticket,
             caller: work.caller, isWrite: isWrite)
-        clientMemory.hold(request.bytes.count, for: request.payer)
+        clientMemory.forceAcquire(request.bytes.count, for: request.payer)
         let known = peers.passing.keys[name]
         let key = known ?? Passing.Key()
         key.queue.add(request, isWrite: isWrite, at: turn.nowMs)
@@ -185,13 +185,13 @@ extension Shard {
         _ key: Passing.Key, _ name: KeyName, in group: Int, _ bytes: [UInt8]
     ) {
         var from = Unpacker(bytes)
-        guard let request = key.queue.answered(from.take(UInt32.self)) else { return }
+        guard let request = key.queue.answered(from.read(UInt32.self)) else { return }
         if key.queue.isEmpty, let flow = key.flow {
             close(flow)
             peers.passing.keys[name] = nil
         }
-        clientMemory.give(request.bytes.count, from: request.payer)
-        let token = from.takeStamp()
+        clientMemory.release(request.bytes.count, from: request.payer)
+        let token = from.readStamp()
         let answer = takeAnswer(&from)
         // A client that does not read must not pile up long answers.
         guard request.isWrite && !answer.isRefusal || mayPropose(bytes: answer.body.count) else {
@@ -223,7 +223,7 @@ extension Shard {
     }
 
     private mutating func fail(_ request: Passing.Request, _ failure: Retry.Verdict) {
-        clientMemory.give(request.bytes.count, from: request.payer)
+        clientMemory.release(request.bytes.count, from: request.payer)
         refuse(request.ticket, failure == .noReplica ? Self.noReplica : Self.replicaIsSilent)
     }
 

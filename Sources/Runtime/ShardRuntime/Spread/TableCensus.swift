@@ -23,9 +23,9 @@ public struct TableSizes: GatheredAnswer {
     }
 
     package init(from read: inout Unpacker) {
-        for _ in 0..<read.takeCount(bytesMin: 20) {
-            let name = read.takeBytes()
-            tables[name] = Size(keys: read.take(Int.self), bytes: read.take(Int.self))
+        for _ in 0..<read.readCount(bytesMin: 20) {
+            let name = read.readBytes()
+            tables[name] = Size(keys: read.read(Int.self), bytes: read.read(Int.self))
         }
     }
 
@@ -85,7 +85,7 @@ struct TableCensus: GatherJob {
             guard next < shard.store.tables.count else { return .done(sizes) }
             let table = next
             next += 1
-            guard shard.store.keyspace.count(of: table) > 0, asks(about: table, &shard.store)
+            guard shard.store.keyspace.recordCount(of: table) > 0, asks(about: table, &shard.store)
             else { continue }
             if groups == nil {
                 let (keys, bytes) = shard.store.size(of: table)
@@ -117,15 +117,15 @@ struct TableCensus: GatherJob {
     }
 
     static func take(_ read: inout Unpacker, _: Flow, on _: inout Shard) -> Self? {
-        guard read.takeFlag() else { return Self(.sizes) }
-        let name = read.takeBytes()
+        guard read.readFlag() else { return Self(.sizes) }
+        let name = read.readBytes()
         return Self(.anyRecord(name.isEmpty ? nil : name))
     }
 }
 
 extension Store {
     /// Learns the tables that other shards have added.
-    public mutating func updateTables() { registry.update(&tables) }
+    public mutating func updateTables() { registry.refreshCopy(&tables) }
 }
 
 extension Shard {

@@ -292,7 +292,7 @@ extension Shard {
     package mutating func releaseLocks(_ transaction: UInt64) {
         transactions.locks.release(transaction)
         noteEvent()
-        store.releaseJournalRoom(for: transaction)
+        store.releaseJournalSpace(for: transaction)
         store.uncommitted.removeAll { $0.id == transaction }
         transactions.unlockedKeys[transaction] = nil
         continueUnlocked()
@@ -330,11 +330,13 @@ extension Shard {
 
     /// Whether the table's rules and the credential let a user read or write this key.
     package mutating func mayLock(_ key: RawSpan, _ table: TableNumber, _ user: Caller) -> Bool {
-        unsafe store.reading(table, user).admits(key) || store.writing(table, user).admits(key)
+        unsafe store.readAccess(to: table, for: user).mayDiscover(key)
+            || store.writeAccess(to: table, for: user).mayDiscover(key)
     }
 
     package mutating func mayLock(_ record: Record, _ user: Caller) -> Bool {
-        unsafe store.shows(record, to: user) || store.writing(record.table, user).covers(record)
+        unsafe store.isVisible(record, to: user)
+            || store.writeAccess(to: record.table, for: user).permits(record)
     }
 
     /// A transaction's lock set without the records that its user may neither read nor write.

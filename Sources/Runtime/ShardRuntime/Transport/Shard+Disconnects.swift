@@ -135,7 +135,7 @@ extension Shard {
         if let payers = commandServer?.session(of: connection, on: &self)?.payers {
             return payers.subscriptions == payer || payers.watchedKeys == payer
         }
-        return transport.carrierMemory[connection.number]?.payer == payer
+        return transport.carrierMemory[connection.number]?.tenant == payer
     }
 
     /// Closes as large a part of the tenant's connections as it must give back. Each shard does
@@ -260,12 +260,12 @@ extension Shard {
             let connection = transport.connection(number)
             if connection.state != .free { addBuffers(of: connection, to: &count) }
         }
-        let ofConnections = count.bytes(frameBytes: streamServer.frameBytes(on: &self))
+        let ofConnections = count.bytesByConnection(frameBytes: streamServer.frameBytes(on: &self))
         var ofPayers: [Tenant: Int] = [:]
         for (number, bytes) in ofConnections {
             ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
         }
-        clientMemory.setBuffers(ofPayers, ofShard: number)
+        clientMemory.reportBufferUsage(ofPayers, ofShard: number)
         ofPayers[.backend] = nil
         let before = Swift.exchange(
             &transport.claims.countedBytes, with: ofPayers.values.reduce(0, +))
@@ -283,9 +283,9 @@ extension Shard {
     /// Nobody may lose for buffers that are long gone.
     mutating func recountBuffers() {
         guard transport.claims.countedBytes > 0, !transport.claims.isRecountDue else { return }
-        if clientMemory.hasRoom(clientMemory.bytesMax / 2) {
+        if clientMemory.hasCapacity(for: clientMemory.bytesMax / 2) {
             transport.claims.countedBytes = 0
-            clientMemory.setBuffers([:], ofShard: number)
+            clientMemory.reportBufferUsage([:], ofShard: number)
         } else {
             countBuffers()
         }

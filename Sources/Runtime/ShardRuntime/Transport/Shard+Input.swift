@@ -98,7 +98,7 @@ extension Shard {
     private mutating func keepsInputMemory(_ connection: Connection) -> Bool {
         connection.input.block == ConnectionSlot.noBlock
             && handler(of: connection)?.keepsInputMemory == true
-            && clientMemory.hasRoom(8 * Int(connection.input.capacity))
+            && clientMemory.hasCapacity(for: 8 * Int(connection.input.capacity))
     }
 
     /// Whether the connection's next request may be parsed now.

@@ -156,8 +156,8 @@ extension Shard {
     /// Copies bytes into memory of their own, because they are too long for blocks or no block is
     /// free. False: there is no memory for that either.
     mutating func appendCopy(_ connection: Connection, _ bytes: RawSpan, _ isNeeded: Bool) -> Bool {
-        replyMemory.payer = payer(of: connection)
-        let isHeld = replyMemory.reserve(bytes.count)
+        replyMemory.tenant = payer(of: connection)
+        let isHeld = replyMemory.tryAcquire(bytes.count)
         guard isHeld || isNeeded else { return false }
         let copy = SharedBytes(bytes.count, countedIn: clientMemory, isCounted: isHeld) {
             $0.write(bytes)
@@ -193,7 +193,7 @@ extension Shard {
     private mutating func makePiece(ofLong number: UInt32, in connection: Connection) -> Int {
         let id = transport.longLinkID(number)
         let long = transport.longLinks[id]
-        if let batch = long.backlog?.nextBatch() {
+        if let batch = long.backlog?.popBatch() {
             transport.longLinks[id].bytes = batch
             updateWeight(ofLong: number, in: connection)
             return batch.count
@@ -237,7 +237,7 @@ extension Shard {
         else {
             return nil
         }
-        let name = unsafe store.textName(form, record, of: outcome.table)
+        let name = unsafe store.sharedTextName(form, record: record, of: outcome.table)
         let owners = store.owners
         return replyMemory.sharedText(name, count: count, isNeeded: true) {
             unsafe outcome.writeBody(owners, into: &$0)
@@ -305,7 +305,7 @@ final class ElementsText {
             clientMemory.holdBuffer(Self.windowBytes)
             window = unsafe OwnedBytes(uninitializedCount: Self.windowBytes)
         }
-        let list = unsafe ListForm(elements: elements.bytes)
+        let list = unsafe ListEncoding(elements: elements.bytes)
         var writer = unsafe ByteWriter(window!.start, capacity: Self.windowBytes)
         let headBytesMax = 32
         // Each use of a property would cost an exclusivity check.

@@ -193,7 +193,7 @@ extension Shard {
         var turns = transport.dirty.count
         while turns > 0, let index = transport.dirty.popFirst() {
             turns -= 1
-            store.continueSync()
+            store.startNextSyncIfNeeded()
             let connection = transport.connection(index)
             connection.flags.remove(.dirty)
             if !isDue, mayWaitForOthers(connection) {

@@ -16,8 +16,8 @@ extension Shard {
 
     /// This shard's part of that account, and the long texts that its replies share.
     @inlinable public var replyMemory: ReplyMemory {
-        @inline(__always) _read { yield store.replyMemoryPlace.value }
-        @inline(__always) _modify { yield unsafe &store.replyMemoryPlace.unsafeValue }
+        @inline(__always) _read { yield store.replyMemoryPointer.value }
+        @inline(__always) _modify { yield unsafe &store.replyMemoryPointer.unsafeValue }
     }
 
     /// An empty reservation for a caller's work.
@@ -58,7 +58,7 @@ extension Shard {
         }
         transport.room.waiters.append(
             RoomWaiter(
-                message: copy, from: shard, payer: replyMemory.payer,
+                message: copy, from: shard, payer: replyMemory.tenant,
                 sinceMs: transport.room.resumedSinceMs ?? turn.nowMs))
         if let key = transport.room.waiters.last?.writtenKey {
             transport.room.waitingWrites.insert(key)
@@ -104,7 +104,7 @@ extension Shard {
         replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
         // The first waiting request may generate long text even if this turn's budget is used up,
         // unless it has only just arrived. Otherwise a pipeline would get two budgets in one turn.
-        if transport.room.waiters.first?.sinceMs != turn.nowMs { replyMemory.bytesMade = 0 }
+        if transport.room.waiters.first?.sinceMs != turn.nowMs { replyMemory.renderedBytes = 0 }
         dropEndedWaiters()
         refuseLateWork()
         let waiters = transport.room.waiters
@@ -129,7 +129,7 @@ extension Shard {
                 served.insert(waiter.payer)
             } else {
                 stopped.insert(waiter.payer)
-                isTurnUsed = replyMemory.hasMadeEnoughText()
+                isTurnUsed = replyMemory.isRenderBudgetSpent()
             }
         }
         if !served.isEmpty, transport.room.ended.isEmpty {
@@ -161,7 +161,9 @@ extension Shard {
     /// Whether received bytes may be kept.
     mutating func admitsInput(_ bytes: Int, for payer: Tenant) -> Bool {
         replyMemory.dropUnusedTexts(for: bytes)
-        if !clientMemory.hasRoom(bytes + clientMemory.reserveBytes) { replyMemory.callForRoom() }
+        if !clientMemory.hasCapacity(for: bytes + clientMemory.reserveBytes) {
+            replyMemory.signalMemoryPressure()
+        }
         return clientMemory.admitsInput(bytes, for: payer)
     }
 
@@ -178,7 +180,7 @@ extension Shard {
             bodies.forceAcquire(bytes, for: payer)
             return true
         }
-        if isTaken { clientMemory.hold(bytes, for: payer) }
+        if isTaken { clientMemory.forceAcquire(bytes, for: payer) }
         return isTaken
     }
 
@@ -196,9 +198,9 @@ extension Shard {
             let pauseMs = max(Self.exhaustedRetryMs, Self.pauseMs(afterLookSince: startNs))
             transport.stalledCheckMs = turn.nowMs + pauseMs
         }
-        let wantsMemory = replyMemory.isWanted
+        let wantsMemory = replyMemory.hasMemoryPressure
         if wantsMemory { countBuffers() }
-        replyMemory.answerCall()
+        replyMemory.handleMemoryPressure()
         makeRoomForReplies()
         let wantsBlocks = transport.pool.isExhausted
         guard wantsBlocks || wantsMemory else { return }
@@ -266,7 +268,7 @@ extension Shard {
                 due = min(due, turn.nowMs + Self.exhaustedRetryMs)
             }
             if !transport.room.waiters.isEmpty { due = min(due, replyMemory.retryMs) }
-            if replyMemory.isWanted { due = min(due, transport.stalledCheckMs) }
+            if replyMemory.hasMemoryPressure { due = min(due, transport.stalledCheckMs) }
             if transport.claims.arePending { due = min(due, transport.claims.nextMs) }
             if !replyMemory.texts.isEmpty { due = min(due, replyMemory.texts.dueMs) }
             if transport.isPaced { due = min(due, bandwidthDueMs()) }

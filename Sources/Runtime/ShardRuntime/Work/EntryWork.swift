@@ -22,7 +22,7 @@ enum EntryWork {
             return outcome(of: error, on: &shard)
         }
         var found = Outcome(status: .ok, body: .entries(page))
-        if unsafe shard.store.commitPoint.mustDelay(head) {
+        if unsafe shard.store.commitPoint.mustDelayReply(revealing: head) {
             found.position = shard.store.keyspace.position
         }
         return found
@@ -35,12 +35,12 @@ enum EntryWork {
         guard let log = unsafe record.flatMap(log) else { return noLog }
         guard unsafe log.durableStatus != .unfinished else { return Shard.incompleteLog }
         let offset = unsafe work.entryQuery.offset
-        var cursor = unsafe shard.store.seek(log, .after(offset))
+        var cursor = unsafe shard.store.seek(log, to: .after(offset))
         cursor.holesLeft = 1
-        guard let entry = unsafe shard.store.previous(&cursor), entry.offset == offset else {
+        guard let entry = unsafe shard.store.previousEntry(&cursor), entry.offset == offset else {
             return cursor.state == .missing ? Shard.incompleteLog : noEntry(on: &shard)
         }
-        let write = unsafe LogWrite(key, by: work.caller.principal, reach: .all)
+        let write = unsafe LogWrite(key, by: work.caller.principal, writableOwners: .all)
         let reply = unsafe shard.store.deleteLogEntry(entry.id, write)
         if case .refused(let status) = reply.status { return shard.outcome(refused: status) }
         guard reply.hasDeleted else { return Shard.incompleteLog }

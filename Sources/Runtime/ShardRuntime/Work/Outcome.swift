@@ -263,8 +263,9 @@ extension Store {
     /// The error for a write whose table could not be created.
     @inline(never)
     public mutating func tableRefusal(_ name: RawSpan, _ caller: Caller) -> Outcome {
-        guard mayWrite(inNew: name, caller) else {
-            return .error(.forbidden, Store.mayNotWrite(registry.inherited, caller))
+        guard mayWrite(inMissingTable: name, as: caller) else {
+            return .error(
+                .forbidden, Store.writeRefusalReason(under: registry.inherited, for: caller))
         }
         return .error(
             .insufficientStorage,
@@ -278,7 +279,7 @@ extension Store {
             guard let journal = journal else {
                 return .error(.serviceUnavailable, "The node is still loading")
             }
-            let trouble = unsafe journal.unsafeValue.trouble ?? .full
+            let trouble = unsafe journal.unsafeValue.diskProblem ?? .full
             return .error(.serviceUnavailable, trouble.message)
         }
     }

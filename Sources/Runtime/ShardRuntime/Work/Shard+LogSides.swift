@@ -18,7 +18,7 @@ extension Shard {
         if let long = places.first(where: { $0.count > limit }) {
             throw .error(.contentTooLarge, .valueTooLong(long.count, max: limit))
         }
-        let entries = places.map { unsafe NewLogEntry(body.extracting($0).unsafeBuffer) }
+        let entries = places.map { unsafe UnwrittenLogEntry(body.extracting($0).unsafeBuffer) }
         let reply = unsafe store.writeLog(write, entries)
         switch reply.status {
         case .done: return reply.end
@@ -32,7 +32,9 @@ extension Shard {
 
     /// The value of one of a log's side records.
     public mutating func side(_ name: [UInt8], of record: Record) -> [UInt8]? {
-        unsafe store.keyspace.side(named: name, of: Log(record)).map { unsafe Array($0.value) }
+        unsafe store.keyspace.sideRecord(named: name, of: Log(record)).map {
+            unsafe Array($0.value)
+        }
     }
 
     /// `isSequel`: it belongs to a write that was made, so no quota refuses it.
@@ -42,10 +44,12 @@ extension Shard {
     ) throws(DurableReply) {
         let status = unsafe value.withUnsafeBytes { value in
             var command = unsafe Command(
-                .put, key, by: .system, reach: .all, value: Value(.bytes, value))
-            command.isSequel = isSequel
-            return unsafe store.changeSide(name.bytes, of: key, command, chargesGuest: chargesGuest)
-                .status
+                .put, key, by: .system, writableOwners: .all, value: Value(.bytes, value))
+            command.isContinuation = isSequel
+            return unsafe store.changeSideRecord(
+                name.bytes, of: key, with: command, chargesWriter: chargesGuest
+            )
+            .status
         }
         guard status == .created || status == .updated else {
             throw unsafe DurableReply(outcome(refused: status))
@@ -57,18 +61,18 @@ extension Shard {
         _ write: LogWrite, _ places: [Range<Int>], of body: RawSpan, noting sides: [AppendNote]
     ) throws(DurableReply) -> LogOffset {
         // Nothing can undo the append, so the sides get their memory and journal room before it.
-        let began = store.beginLogWrites()
-        defer { store.endLogWrites(began) }
+        let began = store.beginLogTransaction()
+        defer { store.endLogTransaction(hasBegun: began) }
         for (name, last, isCharged) in sides {
             try unsafe reserveSide(name, of: write.key, last.stored.count, isCharged: isCharged)
         }
-        var room = Store.journalBytes(changes: 2 * sides.count)
-        guard room == 0 || store.reserveJournal(room) else {
+        var room = Store.journalBytesMax(changes: 2 * sides.count)
+        guard room == 0 || store.reserveJournalSpace(room) else {
             throw unsafe DurableReply(outcome(refused: .unwritable))
         }
-        defer { store.releaseJournalRoom(room) }
+        defer { store.releaseJournalSpace(room) }
         let end = try unsafe change(write, places, of: body)
-        store.releaseJournalRoom(room)
+        store.releaseJournalSpace(room)
         room = 0
         for case (let name, var last, _) in sides {
             last.end = end
@@ -83,7 +87,9 @@ extension Shard {
         throws(DurableReply)
     {
         let record = unsafe store.keyspace.get(key, at: turn.wallMs)
-        let old = unsafe record.flatMap { unsafe store.keyspace.side(named: name, of: Log($0)) }
+        let old = unsafe record.flatMap {
+            unsafe store.keyspace.sideRecord(named: name, of: Log($0))
+        }
         // The head of a record grows by 8 bytes when it is first replaced.
         if let old = unsafe old, unsafe old.valueCount >= bytes + (old.created == old.stamp ? 8 : 0)
         {
@@ -103,7 +109,7 @@ extension Shard {
         let log = unsafe Log(record)
         last.isLost = unsafe last.closes && !log.isClosed
         if unsafe last.end != log.end, unsafe last.end > log.start {
-            let state = unsafe store.seek(log, .after(last.end)).state
+            let state = unsafe store.seek(log, to: .after(last.end)).state
             if state == .ahead || state == .gone { last.isLost = true }
         }
         return last

@@ -26,7 +26,8 @@ extension Shard {
         _ work: TableWork, _ command: borrowing Command, _ record: Record?
     ) -> Outcome {
         let options = unsafe work.appendOptions
-        var write = unsafe LogWrite(command.key, by: command.principal, reach: command.reach)
+        var write = unsafe LogWrite(
+            command.key, by: command.principal, writableOwners: command.writableOwners)
         var retention = LogRetention()
         if let record = unsafe record {
             if options.isOnlyIfAbsent { return unsafe preconditionFailed(work, record) }
@@ -42,7 +43,7 @@ extension Shard {
             start: type.utf8Start, count: type.utf8CodeUnitCount)
         write.retention = options.retention(replacing: retention)
         if work.ttlMs > 0 { write.expiry = command.expiry }
-        let entry = unsafe NewLogEntry(work.value)
+        let entry = unsafe UnwrittenLogEntry(work.value)
         let reply =
             if let digest = options.idempotencyKey {
                 unsafe store.writeLog(write, entry, remembering: digest)
@@ -69,7 +70,7 @@ extension Shard {
         guard let digest = unsafe work.appendOptions.idempotencyKey,
             let first = unsafe store.rememberedAppend(digest, to: key)
         else { return nil }
-        guard unsafe first.has(NewLogEntry(work.value)) else {
+        guard unsafe first.matches(UnwrittenLogEntry(work.value)) else {
             return .error(.conflict, "This Idempotency-Key was used with another value")
         }
         // The first append may not be on the disk yet.
@@ -87,10 +88,13 @@ extension Shard {
         if let refusal = unsafe readRefusal(work, stored) { return refusal }
         guard let record = unsafe stored else { return .keyNotFound }
         var found = unsafe Outcome.record(.ok, record)
-        if unsafe store.commitPoint.mustDelay(record) { found.position = store.keyspace.position }
+        if unsafe store.commitPoint.mustDelayReply(revealing: record) {
+            found.position = store.keyspace.position
+        }
         guard unsafe record.kind == .log, let text = unsafe work.from else { return found }
         if let offset = unsafe LogFrom.counted(text.bytes) {
-            guard let count = unsafe store.keyspace.count(in: Log(record), after: offset) else {
+            guard let count = unsafe store.keyspace.entryCount(in: Log(record), after: offset)
+            else {
                 return Self.incompleteLog
             }
             found.body = unsafe .logWithCount(record, count)
@@ -117,7 +121,7 @@ extension Shard {
         // A write waits even if it changed nothing: the answer to a repetition confirms the original.
         let record = unsafe work.kind == .get ? store.keyspace.get(key, at: turn.wallMs) : nil
         if unsafe work.kind != .get
-            || record.map({ unsafe store.commitPoint.mustDelay($0) }) == true
+            || record.map({ unsafe store.commitPoint.mustDelayReply(revealing: $0) }) == true
         {
             outcome.position = store.keyspace.position
         }
@@ -151,10 +155,10 @@ extension Store {
 
     package mutating func seek(_ log: Log, from: LogFrom) -> LogCursor {
         switch from {
-        case .start: unsafe seek(log, .start)
-        case .end: unsafe seek(log, .end)
-        case .last(let count): unsafe seek(log, .last(count))
-        case .after(let offset): unsafe seek(log, .after(offset))
+        case .start: unsafe seek(log, to: .start)
+        case .end: unsafe seek(log, to: .end)
+        case .last(let count): unsafe seek(log, to: .last(count))
+        case .after(let offset): unsafe seek(log, to: .after(offset))
         }
     }
 }

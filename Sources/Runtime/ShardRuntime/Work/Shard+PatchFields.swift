@@ -54,9 +54,9 @@ extension Shard {
                 } else if JSONKind(of: value) == .string {
                     let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: text[nameCount...])
                     let count = unsafe JSONString.decode(value, into: rest) ?? 0
-                    unsafe edits.put(field.bytes, rest.bytes.extracting(..<count))
+                    unsafe edits.put(field.bytes, value: rest.bytes.extracting(..<count))
                 } else {
-                    unsafe edits.put(field.bytes, value)
+                    unsafe edits.put(field.bytes, value: value)
                 }
             }
         }

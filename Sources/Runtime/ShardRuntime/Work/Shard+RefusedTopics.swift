@@ -13,7 +13,7 @@ extension Shard {
     )
         -> ErrorText
     {
-        let reason = ErrorText(Store.mayNotRead(store.rules(of: table), caller))
+        let reason = ErrorText(Store.readRefusalReason(under: store.rules(of: table), for: caller))
         return reason.naming(store.text(in: table, key: key, isKey: isKey))
     }
 

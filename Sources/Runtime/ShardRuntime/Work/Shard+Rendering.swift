@@ -15,8 +15,8 @@ extension Shard {
         let shown = outcome
         let owners = store.owners
         switch unsafe store.render(
-            form, record, of: work.table,
-            work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,
+            form, record: record, of: work.table,
+            as: work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,
             measure: { unsafe shown.bodyCount(owners) },
             write: { unsafe shown.writeBody(owners, into: &$0) })
         {
@@ -40,9 +40,9 @@ extension Shard {
         guard unsafe record.mayBeLongText, unsafe !store.hasTooManyParts(record) else {
             return true
         }
-        if !work.isDraft, replyMemory.hasMadeEnoughText() { return false }
+        if !work.isDraft, replyMemory.isRenderBudgetSpent() { return false }
         let count = unsafe record.valueCount + work.valueCount
-        return unsafe store.hasRoom(
+        return unsafe store.hasMemory(
             forText: min(count, store.textBytesMax(isCopied: record.kind == .json)))
     }
 }

@@ -12,7 +12,7 @@ extension Shard {
     /// says `mustWait`, the caller passes the work to `waitForRoom`.
     package mutating func runWork(_ work: TableWork) -> Outcome {
         if unsafe followsWaitingWrite(work) { return .later }
-        if store.agreesOnLogs, unsafe mustDivert(work) { return .later }
+        if store.usesConsensusForLogs, unsafe mustDivert(work) { return .later }
         var outcome = unsafe outcome(of: work)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
@@ -49,19 +49,20 @@ extension Shard {
             let count =
                 work.form == .total
                 ? 0
-                : unsafe store.events.interest.listeners(of: work.table, work.hash, work.key.bytes)
+                : unsafe store.events.interest.subscriberCount(
+                    in: work.table, hash: work.hash, key: work.key.bytes)
             return unsafe Outcome(status: .ok, body: .count(count + work.subscribersCounted))
         }
 
         // The reply contains the record, so there must be memory for it before anything is written.
         if work.valueCount > ReplyMemory.inlineBytesMax,
-            !clientMemory.admitsReply(to: work.valueCount, for: Tenant(work.caller))
+            !clientMemory.admitsReply(toRequestBytes: work.valueCount, for: Tenant(work.caller))
         {
-            replyMemory.callForRoom()
+            replyMemory.signalMemoryPressure()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
         let record = unsafe store.keyspace.get(key, at: turn.wallMs)
-        let access = store.writing(work.table, work.caller)
+        let access = store.writeAccess(to: work.table, for: work.caller)
         if let refusal = unsafe accessRefusal(work, record, access) { return refusal }
         if work.kind == .append, let repeated = unsafe repeatedAppend(work) { return repeated }
         if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
@@ -69,7 +70,7 @@ extension Shard {
         {
             return refusal
         }
-        if store.isHeldBack(work.caller), work.grows, !work.isDraft {
+        if store.isThrottled(work.caller), work.grows, !work.isDraft {
             var outcome = Outcome.error(
                 .serviceUnavailable,
                 "Writes arrive faster than snapshots can compact the journal: try again")
@@ -78,7 +79,8 @@ extension Shard {
         }
         var command = unsafe Command(
             .put, key, by: work.caller.principal,
-            reach: access.reach(at: work.key.bytes, deletes: work.kind == .delete),
+            writableOwners: access.writableOwners(
+                at: work.key.bytes, deletes: work.kind == .delete),
             value: work.form == .record
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
@@ -122,7 +124,7 @@ extension Shard {
         // matches data that an attacker has placed beside it.
         let isCompressible =
             unsafe record.valueCount >= ReplyMemory.inlineBytesMax
-            && store.shows(record, to: .nobody)
+            && store.isVisible(record, to: .nobody)
         if let field = unsafe work.ifNoneMatch {
             guard
                 let matches = unsafe EntityTag.matches(
@@ -139,7 +141,7 @@ extension Shard {
         }
         var found = unsafe Outcome.record(.ok, record)
         found.extras.isCompressible = isCompressible
-        if unsafe store.commitPoint.mustDelay(record) {
+        if unsafe store.commitPoint.mustDelayReply(revealing: record) {
             found.position = store.keyspace.position
         }
         return found
@@ -148,10 +150,11 @@ extension Shard {
     /// Why the client may not read the key; nil if it may.
     @inline(__always)
     public mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        let access = store.reading(work.table, work.caller)
+        let access = store.readAccess(to: work.table, for: work.caller)
         if access.reach == .all { return nil }
         let isOpen =
-            unsafe record.map { unsafe access.covers($0) } ?? (unsafe access.admits(work.key.bytes))
+            unsafe record.map { unsafe access.permits($0) }
+            ?? (unsafe access.mayDiscover(work.key.bytes))
         return unsafe isOpen ? nil : unseen(work, record)
     }
 
@@ -172,7 +175,7 @@ extension Shard {
                 "This table is not public: send Authorization: Bearer TOKEN, from POST /auth/NAME or, if its rule is granted, one whose read list names the key"
             )
         }
-        return .error(.forbidden, Store.mayNotRead(rules, work.caller))
+        return .error(.forbidden, Store.readRefusalReason(under: rules, for: work.caller))
     }
 
     package static var notOwner: StaticString {
@@ -188,18 +191,22 @@ extension Shard {
 
     /// Why the client may not write the key; nil if it may.
     public mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        unsafe accessRefusal(work, record, store.writing(work.table, work.caller))
+        unsafe accessRefusal(work, record, store.writeAccess(to: work.table, for: work.caller))
     }
 
     @inline(always)
     private mutating func accessRefusal(
         _ work: TableWork, _ record: Record?, _ access: Access
     ) -> Outcome? {
-        guard unsafe access.reach(at: work.key.bytes, deletes: work.kind == .delete) != .nothing
+        guard
+            unsafe access.writableOwners(at: work.key.bytes, deletes: work.kind == .delete)
+                != .nothing
         else {
-            return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.caller))
+            return .error(
+                .forbidden,
+                Store.writeRefusalReason(under: store.rules(of: work.table), for: work.caller))
         }
-        if let record = unsafe record, unsafe !access.covers(record) {
+        if let record = unsafe record, unsafe !access.permits(record) {
             return .error(.unauthorized, Self.notOwner)
         }
         return nil
@@ -238,7 +245,7 @@ extension Shard {
 
     /// The reply contains the present record if the client may read it.
     mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
-        guard unsafe store.shows(record, to: work.caller) else {
+        guard unsafe store.isVisible(record, to: work.caller) else {
             return .error(.preconditionFailed, "The record does not meet the precondition")
         }
         return unsafe .record(.preconditionFailed, record)
@@ -257,7 +264,7 @@ extension Shard {
                 .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
             )
         }
-        if unsafe record.mayBeLongText { unsafe replyMemory.countRendering(record.valueCount) }
+        if unsafe record.mayBeLongText { unsafe replyMemory.chargeRenderBudget(record.valueCount) }
         let most = unsafe JSONMergePatch.resultBytesMax(patch: patch, target: record.value.bytes)
         return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) {
             [command] room in
@@ -269,7 +276,7 @@ extension Shard {
         _ patch: RawSpan, into record: Record, _ command: consuming Command,
         room: UnsafeMutableRawBufferPointer
     ) -> Outcome {
-        let hashing = store.keyspace.hashing
+        let hashing = store.keyspace.hasher
         switch unsafe JSONMergePatch.apply(
             patch, to: record.value.bytes, into: room, hash: { hashing.hash($0, $1) })
         {
@@ -307,7 +314,7 @@ extension Shard {
 
     /// Runs a command on a key of this shard, without a look at the table's rules.
     @unsafe public mutating func outcome(of command: borrowing Command) -> Outcome {
-        let reply = unsafe store.change(command)
+        let reply = unsafe store.execute(command)
         switch reply.status {
         case .created, .updated, .found:
             guard let record = unsafe reply.record else { return .keyNotFound }

@@ -143,7 +143,7 @@ extension TableWork {
 
     /// Sets the table, and the hash by which the shards find the key.
     public mutating func address(to table: TableNumber, on shard: borrowing Shard) {
-        unsafe address(to: table, shard.store.keyspace.hashing)
+        unsafe address(to: table, shard.store.keyspace.hasher)
     }
 
     /// Sets the table, and the hash that depends on it.
@@ -165,7 +165,7 @@ extension Shard {
             unsafe value.withUnsafeBytes { value in
                 var work = unsafe TableWork(
                     kind: kind, form: form, caller: caller, key: key, value: value)
-                unsafe work.address(to: table, store.keyspace.hashing)
+                unsafe work.address(to: table, store.keyspace.hasher)
                 return unsafe body(&self, &work)
             }
         }

@@ -64,7 +64,7 @@ public struct AccountMirror {
             let json = Array(row[2].utf8)
             if table == "accounts" {
                 if let account = Account(encoded: json.bytes) {
-                    owners.name(account)
+                    owners.registerName(of: account)
                     accounts.append(account)
                     continue
                 }

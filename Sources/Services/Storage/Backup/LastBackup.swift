@@ -16,15 +16,15 @@ public final class LastBackup: Sendable {
     public init(directory: String) { path = directory + "/last-backup" }
 
     /// Call at the start. A node that never made a backup expects none.
-    public func expectNext() {
+    public func loadLastBackupTime() {
         var status = stat()
         guard unsafe stat(path, &status) == 0 else { return }
-        expectNext(afterS: status.st_mtim.tv_sec)
+        scheduleOverdueWarning(afterS: status.st_mtim.tv_sec)
     }
 
     /// Waits for the disk, so no shard calls it.
-    func record(_ log: Logger) {
-        expectNext(afterS: Int(Clock.wallMs() / 1000))
+    func recordBackup(log: Logger) {
+        scheduleOverdueWarning(afterS: Int(Clock.wallMs() / 1000))
         // Truncating sets the time.
         let fd = unsafe open(path, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0o600)
         guard fd >= 0 else {
@@ -34,7 +34,7 @@ public final class LastBackup: Sendable {
         close(fd)
     }
 
-    private func expectNext(afterS lastS: Int) {
+    private func scheduleOverdueWarning(afterS lastS: Int) {
         time.withLock { $0 = lastS }
         let ageMs = UInt64(clamping: Int(Clock.wallMs() / 1000) - lastS) * 1000
         problems.raise(

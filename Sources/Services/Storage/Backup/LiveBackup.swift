@@ -7,7 +7,7 @@ public import Machine
 /// The snapshot's worker opens and reads the files, one block ahead of the shard that sends them.
 /// So the shard never waits for the disk, and a slow client costs no memory.
 public final class LiveBackup: @unchecked Sendable {
-    public enum Next: Sendable {
+    public enum ReadResult: Sendable {
         /// The shard is woken when there is more.
         case waiting
         case block([UInt8], totalBytes: Int, isLast: Bool)
@@ -19,7 +19,7 @@ public final class LiveBackup: @unchecked Sendable {
     /// The groups whose records and files count in this backup.
     let groups: GroupSet
     private let waker: Waker
-    private let ready = Guarded(Next.waiting)
+    private let ready = Guarded(ReadResult.waiting)
     /// Only the worker touches it. Closing a deleted file waits for the disk, too.
     private var writer: BackupWriter?
     /// Keeps the bytes of files on the disk while the backup exists. Only its shard sets it.
@@ -37,41 +37,43 @@ public final class LiveBackup: @unchecked Sendable {
     ) {
         self.groups = groups
         self.snapshotter = snapshotter
-        options = RestoredOptions.contents(rules)
+        options = RestoredOptions.fileContents(for: rules)
         self.waker = waker
         guard snapshotter.admit(self) else { return nil }
-        noteProgress()
+        recordProgress()
     }
 
     /// Fixes the start: the backup has every change that this node has made so far.
-    public func start(at nowMs: UInt64) { snapshotter.requestForBackup(self, at: nowMs) }
+    public func fixStartPoint(at nowMs: UInt64) {
+        snapshotter.requestSnapshot(for: self, at: nowMs)
+    }
 
     /// Tells the list of problems that the backup moves.
-    public func noteProgress() { snapshotter.noteProgress(of: self) }
+    public func recordProgress() { snapshotter.recordProgress(of: self) }
 
-    public func fail(_ reason: String) { offer(.failed(reason)) }
+    public func fail(_ reason: String) { publishResult(.failed(reason)) }
 
-    public func next() -> Next {
+    public func takeNextBlock() -> ReadResult {
         let next = ready.withLock { ready in
             defer { ready = .waiting }
             return ready
         }
         if case .block = next {
             hasBegun = true
-            noteProgress()
+            recordProgress()
         }
-        if case .block(_, _, false) = next { snapshotter.onWorker { [self] in readBlock() } }
+        if case .block(_, _, false) = next { snapshotter.runOnWorker { [self] in readBlock() } }
         return next
     }
 
     /// Call this once, when the reply is complete or its client has gone.
     public func end() {
-        if snapshotter.isAdmitted(self) { snapshotter.onWorker { [self] in release() } }
+        if snapshotter.isAdmitted(self) { snapshotter.runOnWorker { [self] in closeFiles() } }
     }
 
     // MARK: The worker's side
 
-    func open(_ disk: FileDisk, endingAt ends: [UInt64]) {
+    func openFiles(_ disk: FileDisk, endingAt ends: [UInt64]) {
         guard snapshotter.isAdmitted(self) else { return }
         do throws(JournalFailure) {
             writer = try BackupWriter(disk, options: options, endingAt: ends) {
@@ -87,21 +89,21 @@ public final class LiveBackup: @unchecked Sendable {
     private func readBlock() {
         guard let writer else { return }
         do throws(JournalFailure) {
-            let bytes = try writer.next()
+            let bytes = try writer.nextBlock()
             // The client may ask for the next backup as soon as it has this block.
-            if writer.isAtEnd { release() }
-            offer(.block(bytes, totalBytes: writer.bytes, isLast: writer.isAtEnd))
+            if writer.isAtEnd { closeFiles() }
+            publishResult(.block(bytes, totalBytes: writer.bytes, isLast: writer.isAtEnd))
         } catch {
             fail("\(error)")
         }
     }
 
-    private func release() {
+    private func closeFiles() {
         writer = nil
-        snapshotter.dismiss(self)
+        snapshotter.removeBackup(self)
     }
 
-    private func offer(_ next: Next) {
+    private func publishResult(_ next: ReadResult) {
         ready.withLock { if case .failed = $0 {} else { $0 = next } }
         waker.wake()
     }

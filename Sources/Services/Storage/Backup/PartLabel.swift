@@ -22,8 +22,8 @@ public struct PartLabel {
 
     public init?(encoded: [UInt8]) {
         var read = Unpacker(encoded)
-        groups = GroupSet(rawValue: read.take(UInt128.self))
-        exceptions = Set(read.takeTexts().map { Array($0.utf8) })
-        guard read.isWhole else { return nil }
+        groups = GroupSet(rawValue: read.read(UInt128.self))
+        exceptions = Set(read.readTexts().map { Array($0.utf8) })
+        guard read.isValid else { return nil }
     }
 }

@@ -43,19 +43,19 @@ public final class RestoreTarget {
         self.directory = directory
         try Self.requireEmpty(directory)
         discard()
-        try asking { () throws(DiskFailure) in
+        try mappingDiskFailure { () throws(DiskFailure) in
             try disk.makeDirectory(Self.folder)
-            try disk.makeDirectory(staged(FileNames.journals))
+            try disk.makeDirectory(stagedPath(FileNames.journals))
         }
     }
 
     public func add(_ piece: BackupReader.Piece) throws(LoadFailure) {
-        try asking { () throws(DiskFailure) in
+        try mappingDiskFailure { () throws(DiskFailure) in
             switch piece {
             case .file(let path):
                 try closeFile()
                 if path.hasPrefix(FileNames.files) { try makeFilesFolder() }
-                file = (try disk.create(staged(path)), 0)
+                file = (try disk.create(stagedPath(path)), 0)
             case .contents(let bytes):
                 guard let (open, offset) = file else { return }
                 try disk.write(open, Array(bytes), at: offset)
@@ -69,32 +69,32 @@ public final class RestoreTarget {
     public var stagingPath: String { "\(directory)/\(Self.folder)" }
 
     public func stagingDisk() throws(LoadFailure) -> FileDisk {
-        try asking { () throws(DiskFailure) in
+        try mappingDiskFailure { () throws(DiskFailure) in
             FileDisk(directory: try disk.open(Self.folder, forWriting: false).number)
         }
     }
 
     /// Takes the synced bytes of a user's file from a path below `stagingPath`.
     public func addFile(movingFrom path: String, as name: String) throws(LoadFailure) {
-        try asking { () throws(DiskFailure) in
+        try mappingDiskFailure { () throws(DiskFailure) in
             try makeFilesFolder()
             try disk.rename(
                 String(path.dropFirst(directory.count + 1)),
-                to: staged("\(FileNames.files)/\(name)"))
+                to: stagedPath("\(FileNames.files)/\(name)"))
         }
     }
 
     private func makeFilesFolder() throws(DiskFailure) {
-        if !hasFiles { try disk.makeDirectory(staged(FileNames.files)) }
+        if !hasFiles { try disk.makeDirectory(stagedPath(FileNames.files)) }
         hasFiles = true
     }
 
     /// Reads the files as `needletail check` does, and moves them into place.
     public func finish() throws(LoadFailure) {
-        let report = try asking { () throws(DiskFailure) in
+        let report = try mappingDiskFailure { () throws(DiskFailure) in
             try closeFile()
-            try disk.syncDirectory(staged(FileNames.journals))
-            if hasFiles { try disk.syncDirectory(staged(FileNames.files)) }
+            try disk.syncDirectory(stagedPath(FileNames.journals))
+            if hasFiles { try disk.syncDirectory(stagedPath(FileNames.files)) }
             let folder = try disk.open(Self.folder, forWriting: false)
             defer { disk.close(folder) }
             return try Salvage(FileDisk(directory: folder.number)).report
@@ -104,14 +104,14 @@ public final class RestoreTarget {
                 "the backup's file \(damage.file) at byte \(damage.offset): \(damage.what)")
         }
         guard report.node != nil else { throw LoadFailure("the backup has no manifest") }
-        try asking { () throws(DiskFailure) in
+        try mappingDiskFailure { () throws(DiskFailure) in
             let names = try disk.list(Self.folder)
             for name in [
                 FileNames.snapshot, FileNames.journals, FileNames.files, FileNames.options,
                 FileNames.manifest,
             ]
             where names.contains(name) {
-                try disk.rename(staged(name), to: name)
+                try disk.rename(stagedPath(name), to: name)
                 try disk.syncDirectory("")
             }
         }
@@ -129,7 +129,7 @@ public final class RestoreTarget {
         unsafe rmdir(path)
     }
 
-    private func staged(_ path: String) -> String { "\(Self.folder)/\(path)" }
+    private func stagedPath(_ path: String) -> String { "\(Self.folder)/\(path)" }
 
     private func closeFile() throws(DiskFailure) {
         guard let open = file.take()?.open else { return }
@@ -137,7 +137,7 @@ public final class RestoreTarget {
         try disk.sync(open)
     }
 
-    private func asking<Result>(
+    private func mappingDiskFailure<Result>(
         _ calls: () throws(DiskFailure) -> Result
     ) throws(LoadFailure) -> Result {
         do throws(DiskFailure) { return try calls() } catch {

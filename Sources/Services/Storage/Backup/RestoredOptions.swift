@@ -11,7 +11,7 @@ public enum RestoredOptions {
     /// A running cluster must have these as the backup has them, because they guard its records.
     public static let required: [SharedOption] = [.tableRead, .tableWrite, .consistency]
 
-    public static func contents(_ rules: [String]) -> [UInt8] {
+    public static func fileContents(for rules: [String]) -> [UInt8] {
         let starts = SharedOption.allCases.map { $0.rule(forValue: "") }
         return rules.filter { starts.contains(where: $0.hasPrefix) }.flatMap { ($0 + "\n").utf8 }
     }

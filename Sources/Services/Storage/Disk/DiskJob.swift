@@ -6,7 +6,7 @@ import Machine
 final class DiskJob: BackgroundJob {
     enum Work {
         case sync(Sync)
-        case segment(JournalWriter.SegmentWish, zeroed: Bool)
+        case segment(JournalWriter.SegmentRequest, zeroed: Bool)
         case firstSegment(RunFiles, shard: Int)
         /// Cuts a full and synced segment to its length and closes it.
         case trim(JournalWriter.Trim)
@@ -34,8 +34,8 @@ final class DiskJob: BackgroundJob {
         do throws(DiskFailure) {
             switch work {
             case .sync(let work): for file in work.files { try disk.sync(file) }
-            case .segment(let missing, let zeroed):
-                segment = try missing.make(disk, zeroed: zeroed)
+            case .segment(let request, let zeroed):
+                segment = try request.createSegment(on: disk, zeroed: zeroed)
             case .firstSegment(let files, let shard):
                 segment = try files.firstSegment(of: shard)
             case .trim(let trim):

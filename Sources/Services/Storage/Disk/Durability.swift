@@ -28,7 +28,7 @@ public struct Durability: @unchecked Sendable {
     private struct Handover: ~Copyable {
         let isComplete = Atomic<Bool>(false)
         /// Shards that have taken over their data.
-        let taken = Atomic<Int>(0)
+        let readyShardCount = Atomic<Int>(0)
         /// Written before `isComplete` is set, and read after it.
         var snapshotter: Snapshotter? = nil
         var dumper: Dumper? = nil
@@ -43,7 +43,7 @@ public struct Durability: @unchecked Sendable {
     private static let jobsMax = 64 * 1024
 
     public static func make(
-        _ disk: FileDisk, in directory: String, _ configuration: Configuration, wakers: [Waker]
+        _ disk: FileDisk, in directory: String, configuration: Configuration, wakers: [Waker]
     ) throws(SystemError) -> Durability {
         // One shard's slow sync must not delay another shard's sync, nor the making of a segment. A
         // sync consists of steps that take a few microseconds, with waits for the disk between
@@ -72,8 +72,8 @@ public struct Durability: @unchecked Sendable {
     public var isLoaded: Bool { handover.value.isComplete.load(ordering: .acquiring) }
 
     /// Tells all shards that the files of earlier runs are read.
-    public func handOver(
-        _ loaded: Loading.Loaded, startedS: Int64, wakers: [Waker], _ log: Logger
+    public func publishLoadedFiles(
+        _ loaded: Loading.Loaded, startedS: Int64, wakers: [Waker], log: Logger
     ) throws(LoadFailure) {
         signals.journalBytes.store(loaded.journalBytes, ordering: .relaxed)
         signals.bytes.store(loaded.snapshotBytes, ordering: .relaxed)
@@ -98,17 +98,17 @@ public struct Durability: @unchecked Sendable {
     }
 
     /// Call when a client has got a whole backup.
-    public func recordBackup(_ log: Logger) {
-        snapshotter?.onWorker { [lastBackup] in lastBackup.record(log) }
+    public func recordBackup(log: Logger) {
+        snapshotter?.runOnWorker { [lastBackup] in lastBackup.recordBackup(log: log) }
     }
 
     /// Counts a shard that has taken over its data.
-    public func countTakenOver() { handover.value.taken.add(1, ordering: .relaxed) }
+    public func markShardReady() { handover.value.readyShardCount.add(1, ordering: .relaxed) }
 
     /// Whether all shards have taken over their data. Only then can one shard answer for the whole
     /// node.
     public var isReady: Bool {
-        handover.value.taken.load(ordering: .relaxed) == rowsInboxes.count
+        handover.value.readyShardCount.load(ordering: .relaxed) == rowsInboxes.count
     }
 
     /// nil until everything is loaded.
@@ -126,7 +126,7 @@ public struct Durability: @unchecked Sendable {
     /// configured one, twice the size of the last snapshot, and the memory of the records, because
     /// a snapshot has to read and pack all of them. So a node with many writes does not spend its
     /// time on snapshots.
-    func snapshotDueBytes(recordBytes: Int) -> UInt64 {
+    func snapshotThresholdBytes(recordBytes: Int) -> UInt64 {
         max(snapshotAfterBytes, 2 * signals.bytes.load(ordering: .relaxed), UInt64(recordBytes))
     }
 }

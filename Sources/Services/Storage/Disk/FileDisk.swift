@@ -40,15 +40,15 @@ public struct FileDisk: Disk {
     }
 
     public func open(_ path: String, forWriting: Bool) throws(DiskFailure) -> DiskFile {
-        try opened(.open, path, (forWriting ? O_RDWR : O_RDONLY) | O_CLOEXEC)
+        try openFile(.open, path: path, flags: (forWriting ? O_RDWR : O_RDONLY) | O_CLOEXEC)
     }
 
     public func create(_ path: String) throws(DiskFailure) -> DiskFile {
-        try opened(.create, path, O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC)
+        try openFile(.create, path: path, flags: O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC)
     }
 
-    private func opened(
-        _ call: DiskFailure.Call, _ path: String, _ flags: Int32
+    private func openFile(
+        _ call: DiskFailure.Call, path: String, flags: Int32
     ) throws(DiskFailure) -> DiskFile {
         let fd = unsafe openat(directory, path, flags, 0o600)
         guard fd >= 0 else { throw DiskFailure(call, path, errno: errno) }

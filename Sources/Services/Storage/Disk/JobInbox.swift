@@ -34,7 +34,7 @@ struct JobInbox<Work: BackgroundJob>: Sendable {
     }
 
     /// The jobs that have returned since the last call, oldest first.
-    func takeReturned() -> [Work] {
+    func takeCompletedJobs() -> [Work] {
         var returned: [Work] = []
         var next = unsafe inbox.drain()
         while let job = unsafe next {

@@ -17,7 +17,7 @@ public struct ShardJournal: ~Copyable {
     @usableFromInline let policy: FsyncPolicy
     private let workers: WorkerPool
     private let inbox: JobInbox<DiskJob>
-    private var jobsOut = 0
+    private var jobsInFlight = 0
     public internal(set) var isSyncing = false
     private var isMakingSegment = false
     /// When the policy demands the next sync, if anything was written since the last one.
@@ -32,10 +32,10 @@ public struct ShardJournal: ~Copyable {
     /// Journal space that is reserved for the end records of transactions in progress.
     private var reservedBytes = 0
 
-    /// `wantSync` asked for a sync of the journal up to this position, and of all segments before this
-    /// one.
-    private var wantedSync: CommitPosition = 0
-    private var wantedSegment: UInt32 = 0
+    /// `requestSync` asked for a sync of the journal up to this position, and of all segments
+    /// before this one.
+    private var requestedPosition: CommitPosition = 0
+    private var requestedSegment: UInt32 = 0
 
     private static let syncEveryMs: UInt64 = 1_000
     private static let retryEveryMs: UInt64 = 1_000
@@ -53,53 +53,53 @@ public struct ShardJournal: ~Copyable {
         inbox = JobInbox(waking: waker)
     }
 
-    // MARK: Room
+    // MARK: Capacity
 
-    /// Whether the journal has room for `bytes` more. Checked before a write is carried out, so that a
-    /// full disk refuses the write instead of losing it.
+    /// Whether the journal has space for `bytes` more. Checked before a write is executed, so that
+    /// a full disk refuses the write instead of losing it.
     @inline(__always)
-    mutating func hasRoom(_ bytes: Int) -> Bool {
+    mutating func hasCapacity(for bytes: Int) -> Bool {
         let bytes = bytes + reservedBytes
-        if writer.room(for: bytes) == .ready { return true }
-        return makeRoom(bytes)
+        if writer.checkSpace(for: bytes) == .ready { return true }
+        return growToFit(bytes)
     }
 
-    /// Reserves journal space. False: there is no room.
-    public mutating func reserve(_ bytes: Int) -> Bool {
-        guard hasRoom(bytes) else { return false }
+    /// Reserves journal space. False: there is no space.
+    public mutating func reserveSpace(_ bytes: Int) -> Bool {
+        guard hasCapacity(for: bytes) else { return false }
         reservedBytes += bytes
         return true
     }
 
-    mutating func releaseReserved(_ bytes: Int) {
+    mutating func releaseReservedSpace(_ bytes: Int) {
         reservedBytes -= bytes
         invariant(reservedBytes >= 0, "more journal space was released than reserved")
     }
 
     @inline(never)
-    private mutating func makeRoom(_ bytes: Int) -> Bool {
-        guard case .afterGrowing(let growth) = writer.room(for: bytes) else { return false }
+    private mutating func growToFit(_ bytes: Int) -> Bool {
+        guard case .afterGrowing(let growth) = writer.checkSpace(for: bytes) else { return false }
         grow(growth)
-        return writer.room(for: bytes) == .ready
+        return writer.checkSpace(for: bytes) == .ready
     }
 
     private mutating func grow(_ growth: JournalWriter.Growth) {
         do throws(DiskFailure) {
             try disk.allocate(growth.file, bytes: growth.bytes)
-            writer.grown(growth)
+            writer.didGrow(growth)
         } catch {
-            writer.failed(error, during: .growth)
+            writer.didFail(error, during: .growth)
         }
     }
 
-    /// See `JournalWriter.rotate`.
-    mutating func rotate() -> Bool { writer.rotate() }
+    /// See `JournalWriter.tryRotateSegment`.
+    mutating func rotate() -> Bool { writer.tryRotateSegment() }
 
     /// Requests a sync soon, whatever the policy says: up to a position, and of all segments before
     /// `segment`.
-    public mutating func wantSync(upTo position: CommitPosition, from segment: UInt32) {
-        wantedSync = max(wantedSync, position)
-        wantedSegment = max(wantedSegment, segment)
+    public mutating func requestSync(upTo position: CommitPosition, from segment: UInt32) {
+        requestedPosition = max(requestedPosition, position)
+        requestedSegment = max(requestedSegment, segment)
     }
 
     @unsafe public mutating func append(_ record: borrowing JournalRecord) {
@@ -109,11 +109,11 @@ public struct ShardJournal: ~Copyable {
     public mutating func append(_ end: TransactionEnd) -> CommitPosition { writer.append(end) }
 
     /// Why writes are refused; nil if they are accepted.
-    public var trouble: DiskTrouble? {
+    public var diskProblem: DiskProblem? {
         mutating get {
             switch writer.state {
             case .healthy: nil
-            case .short, .writesShort, .unopened:
+            case .lowOnSpace, .writeOutOfSpace, .unopened:
                 writer.failure?.isOutOfSpace == true ? .full : .stuck
             case .failed: .failed
             }
@@ -123,9 +123,9 @@ public struct ShardJournal: ~Copyable {
     /// See `JournalWriter.openSequence`.
     var openSequence: UInt32 { mutating get { writer.openSequence } }
 
-    /// See `JournalWriter.covers`.
-    public mutating func covers(_ end: CommitPosition, from segment: UInt32) -> Bool {
-        writer.covers(end, from: segment)
+    /// See `JournalWriter.isReadyForSnapshot`.
+    public mutating func isSynced(upTo end: CommitPosition, from segment: UInt32) -> Bool {
+        writer.isReadyForSnapshot(endingAt: end, from: segment)
     }
 
     /// The failure of a journal that takes no more writes.
@@ -137,21 +137,23 @@ public struct ShardJournal: ~Copyable {
 
     /// Writes the records that the turn has appended. False: the disk refused, and no reply may
     /// reveal the turn's writes.
-    public mutating func write(at nowMs: UInt64) -> Bool {
+    public mutating func writePending(at nowMs: UInt64) -> Bool {
         isRetrying = writer.state != .healthy && nowMs >= retryMs
         if isRetrying { retryMs = nowMs + Self.retryEveryMs }
-        let asks = writer.state == .healthy || isRetrying
-        // Records that were accepted while space is short already have their place in the file, and
+        let mayGrow = writer.state == .healthy || isRetrying
+        // Records that were accepted while space is short already have their space in the file, and
         // are written as usual. But the file grows, and a refused write is repeated, only when it
         // is time to try again.
-        if writer.state == .writesShort, !isRetrying { return writer.written == writer.appended }
-        if asks, let growth = writer.wantsGrowth { grow(growth) }
+        if writer.state == .writeOutOfSpace, !isRetrying {
+            return writer.written == writer.appended
+        }
+        if mayGrow, let growth = writer.wantsGrowth { grow(growth) }
         while let write = writer.pendingWrite() {
             do throws(DiskFailure) {
                 unsafe try disk.write(write.file, at: write.offset, write.bytes)
-                writer.wrote()
+                writer.didWrite()
             } catch {
-                writer.failed(error, during: .write)
+                writer.didFail(error, during: .write)
                 retryMs = nowMs + Self.retryEveryMs
                 return false
             }
@@ -161,23 +163,25 @@ public struct ShardJournal: ~Copyable {
 
     /// Starts the work that waits for the disk: a sync if one is due or `isSyncWanted`, the next
     /// segment, and the cutting of full segments. `stamp` is the latest stamp.
-    public mutating func startWork(at nowMs: UInt64, isSyncWanted: Bool, stamp: Stamp) {
-        let isWanted = isSyncWanted || !writer.covers(wantedSync, from: wantedSegment)
+    public mutating func startDiskJobs(at nowMs: UInt64, isSyncWanted: Bool, stamp: Stamp) {
+        let isWanted =
+            isSyncWanted
+            || !writer.isReadyForSnapshot(endingAt: requestedPosition, from: requestedSegment)
         if writer.wantsSync, !isSyncing, isWanted || isSyncDue(at: nowMs) {
-            startSync(at: nowMs, stamp)
+            startSync(at: nowMs, stamp: stamp)
         } else if writer.wantsWatermark, nowMs >= nextSyncMs {
             // When no more writes come, a last record in the journal says how far it is synced.
             writer.appendWatermark()
-            _ = write(at: nowMs)
-            startSync(at: nowMs, stamp)
+            _ = writePending(at: nowMs)
+            startSync(at: nowMs, stamp: stamp)
         }
         if !isMakingSegment, writer.state == .healthy || isRetrying,
-            let missing = writer.wantsSegment()
+            let request = writer.requestSpareSegment()
         {
-            isMakingSegment = submit(.segment(missing, zeroed: policy.zeroesSegments))
+            isMakingSegment = submit(.segment(request, zeroed: policy.zeroesSegments))
         }
         if isRetrying { requestFirstSegment() }
-        while let trim = writer.nextTrim() {
+        while let trim = writer.takeSegmentToTrim() {
             if !submit(.trim(trim)) { disk.close(trim.file) }
         }
     }
@@ -190,8 +194,8 @@ public struct ShardJournal: ~Copyable {
 
     /// Starts the next sync in the middle of a turn: with `always`, clients wait for it. `stamp` is
     /// the latest stamp that is written.
-    mutating func syncNext(at nowMs: UInt64, stamp: Stamp) {
-        if policy == .always, writer.wantsSync, !isSyncing { startSync(at: nowMs, stamp) }
+    mutating func startNextSync(at nowMs: UInt64, stamp: Stamp) {
+        if policy == .always, writer.wantsSync, !isSyncing { startSync(at: nowMs, stamp: stamp) }
     }
 
     /// Whether a sync is in flight that all writers wait for.
@@ -206,11 +210,11 @@ public struct ShardJournal: ~Copyable {
         }
     }
 
-    private mutating func startSync(at nowMs: UInt64, _ stamp: Stamp) {
+    private mutating func startSync(at nowMs: UInt64, stamp: Stamp) {
         guard let sync = writer.beginSync() else { return }
         var files: [DiskFile] = []
-        for number in 0..<sync.files { files.append(writer.syncFile(number)) }
-        // The queue has room for all jobs that can exist at a time.
+        for number in 0..<sync.files { files.append(writer.fileToSync(at: number)) }
+        // The queue has capacity for all jobs that can exist at a time.
         let isSubmitted = submit(.sync(DiskJob.Sync(sync: sync, files: files, stamp: stamp)))
         invariant(isSubmitted, "no room for a sync among the disk's jobs")
         isSyncing = true
@@ -237,39 +241,39 @@ public struct ShardJournal: ~Copyable {
 
     private mutating func submit(_ work: DiskJob.Work) -> Bool {
         guard inbox.submit(DiskJob(work, disk), to: workers) else { return false }
-        jobsOut += 1
+        jobsInFlight += 1
         return true
     }
 
-    /// Whether `takeFinished` has something to do.
+    /// Whether `collectFinishedJobs` has something to do.
     var hasFinishedWork: Bool { !inbox.isEmpty }
 
     /// Collects the jobs that workers have finished. Returns the position and the stamp up to which
     /// the journal is now durable, if they changed.
-    mutating func takeFinished() -> (CommitPosition, Stamp)? {
+    mutating func collectFinishedJobs() -> (CommitPosition, Stamp)? {
         var safe: (CommitPosition, Stamp)?
-        for job in inbox.takeReturned() {
-            jobsOut -= 1
+        for job in inbox.takeCompletedJobs() {
+            jobsInFlight -= 1
             switch job.work {
             case .sync(let work):
                 isSyncing = false
                 syncs += 1
                 if let failure = job.failure {
-                    writer.failed(failure, during: .sync)
+                    writer.didFail(failure, during: .sync)
                 } else {
-                    writer.synced(work.sync)
+                    writer.didSync(work.sync)
                     safe = (writer.synced, work.stamp)
                 }
             case .segment, .firstSegment:
                 isMakingSegment = false
                 if let segment = job.segment {
                     if writer.state == .unopened {
-                        writer.firstSegmentReady(segment)
+                        writer.didCreateFirstSegment(segment)
                     } else {
-                        writer.segmentReady(segment)
+                        writer.didCreateSpareSegment(segment)
                     }
                 } else if let failure = job.failure {
-                    writer.failed(failure, during: .segment)
+                    writer.didFail(failure, during: .segment)
                 }
             // A segment that could not be cut has zeros at its end, which do no harm.
             case .trim: break
@@ -283,33 +287,33 @@ public struct ShardJournal: ~Copyable {
     /// Writes and syncs the rest of the journal. The shard does this last, on its own thread, because
     /// nobody waits for it any more. nil: the disk refused.
     public mutating func finish(at nowMs: UInt64) -> JournalEnd? {
-        while jobsOut > 0 {
+        while jobsInFlight > 0 {
             if inbox.isEmpty {
                 usleep(100)
             } else {
-                _ = takeFinished()
+                _ = collectFinishedJobs()
             }
         }
-        _ = write(at: nowMs)
+        _ = writePending(at: nowMs)
         // Also on a full disk: what was written was acknowledged.
-        syncHere()
+        syncBlocking()
         guard writer.state == .healthy, writer.synced == writer.appended else { return nil }
-        while let trim = writer.nextTrim() { trim.cut(disk) }
-        let spare = writer.takeSpare().map {
+        while let trim = writer.takeSegmentToTrim() { trim.truncateAndClose(on: disk) }
+        let spare = writer.takeSpareSegment().map {
             disk.close($0.file)
-            return FileNames.segment(
+            return FileNames.segmentPath(
                 epoch: writer.epoch.number, shard: writer.shard, sequence: $0.sequence)
         }
         return JournalEnd(position: writer.appended, open: writer.lastTrim, spare: spare)
     }
 
-    private mutating func syncHere() {
+    private mutating func syncBlocking() {
         guard let sync = writer.beginSync() else { return }
         do throws(DiskFailure) {
-            for number in 0..<sync.files { try disk.sync(writer.syncFile(number)) }
-            writer.synced(sync)
+            for number in 0..<sync.files { try disk.sync(writer.fileToSync(at: number)) }
+            writer.didSync(sync)
         } catch {
-            writer.failed(error, during: .sync)
+            writer.didFail(error, during: .sync)
         }
     }
 }
@@ -325,7 +329,7 @@ public struct JournalEnd {
 
 extension JournalWriter.Trim {
     /// A segment that can't be cut has zeros at its end, which do no harm.
-    func cut(_ disk: FileDisk) {
+    func truncateAndClose(on disk: FileDisk) {
         try? disk.truncate(file, bytes: bytes)
         disk.close(file)
     }

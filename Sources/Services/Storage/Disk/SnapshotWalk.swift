@@ -17,13 +17,13 @@ struct SnapshotWalk {
         /// All rows were handed to the worker. Waits until all shards have come this far.
         case walked
         /// No long writer begins here. Waits for the last one in progress to end.
-        case calming
+        case drainingLongWriters
         /// No long writer is in progress here. Waits until this is true of all shards.
-        case calm
+        case longWritersDrained
         /// No transaction begins here. Waits for the last one in progress to end.
-        case settling
+        case drainingWriters
         /// No transaction is in progress here. Waits until this is true of all shards.
-        case settled
+        case writersDrained
         /// The shard has reported where its journal ends. Waits until all shards have; then
         /// transactions may begin again.
         case ended
@@ -41,7 +41,7 @@ struct SnapshotWalk {
     var segment: UInt32 = 0
     /// Row buffers that are free, and how many are with the worker.
     var free: [RowsJob] = []
-    var rowsOut = 0
+    var buffersInFlight = 0
     /// The size of the journal when its growth was last counted.
     var countedJournalBytes: UInt64 = 0
     /// When the next periodic snapshot is due.
@@ -69,7 +69,7 @@ extension Store {
     /// keyspace, with the numbers of transactions that write on this shard. Returns when the scan of
     /// records began; nil: there was none.
     public mutating func continueSnapshot(longWriters: Int, activeWriters: Int) -> UInt64? {
-        if shard == 0, nowMs >= snapshot.nextMs { snapshotByTime() }
+        if shard == 0, nowMs >= snapshot.nextMs { requestPeriodicSnapshot() }
         if snapshot.stage == .none {
             let latest = durability.signals.number.load(ordering: .relaxed)
             guard snapshot.number != latest, durability.signals.isRunning else {
@@ -79,18 +79,18 @@ extension Store {
             snapshot.stage = .rotating
         }
         guard let snapshotter = durability.snapshotter, let journal else { return nil }
-        readRows()
+        reclaimSnapshotBuffers()
         // A failed journal gets no new segment. The snapshot then fails in its last stage, as after
         // any other failure.
         if snapshot.stage == .rotating,
             unsafe journal.unsafeValue.journalFailure != nil || journal.unsafeValue.rotate()
         {
             snapshot.segment = unsafe journal.unsafeValue.openSequence
-            snapshotter.begin(
+            snapshotter.shardDidBegin(
                 shard, start: journal.value.writer.appended, segment: snapshot.segment)
             snapshot.stage = .waiting
         }
-        if snapshot.stage == .rotating, unsafe journal.unsafeValue.trouble != nil {
+        if snapshot.stage == .rotating, unsafe journal.unsafeValue.diskProblem != nil {
             snapshotter.failBackup(
                 because:
                     "the disk has no room for a snapshot; free space, or stop the node and back up its directory"
@@ -99,19 +99,20 @@ extension Store {
         if snapshot.stage == .waiting,
             durability.signals.stage.load(ordering: .acquiring) == .walking
         {
-            beginWalk(snapshotter)
+            beginSnapshotWalk(snapshotter)
         }
         let startNs = snapshot.stage == .walking ? Clock.monotonicNs() : nil
-        if let startNs { continueWalk(snapshotter, since: startNs) }
+        if let startNs { continueSnapshotWalk(snapshotter, since: startNs) }
         if snapshot.stage.rawValue >= SnapshotWalk.Stage.walked.rawValue {
-            continueEnding(snapshotter, longWriters: longWriters, activeWriters: activeWriters)
+            continueFinalSnapshotStages(
+                snapshotter, longWriters: longWriters, activeWriters: activeWriters)
         }
         if snapshot.stage == .syncing,
-            unsafe journal.unsafeValue.covers(snapshot.end, from: snapshot.segment)
+            unsafe journal.unsafeValue.isSynced(upTo: snapshot.end, from: snapshot.segment)
                 || journal.value.writer.state == .failed
         {
             snapshot.stage = .none
-            unsafe snapshotter.synced(journalFailure: journal.unsafeValue.journalFailure)
+            unsafe snapshotter.shardDidSync(journalFailure: journal.unsafeValue.journalFailure)
         }
         return startNs
     }
@@ -127,42 +128,42 @@ extension Store {
     /// Whether the snapshot needs the node to begin no long writer, or no writer at all.
     public var snapshotBlocks: (longWriters: Bool, allWriters: Bool) {
         switch snapshot.stage {
-        case .calming, .calm: (true, false)
-        case .settling, .settled, .ended: (true, true)
+        case .drainingLongWriters, .longWritersDrained: (true, false)
+        case .drainingWriters, .writersDrained, .ended: (true, true)
         case .none, .rotating, .waiting, .walking, .walked, .syncing: (false, false)
         }
     }
 
     /// The stages after the scan of the records. They find a moment when no transaction is in
     /// progress on any shard. The part of the journal that belongs to the snapshot ends there.
-    private mutating func continueEnding(
+    private mutating func continueFinalSnapshotStages(
         _ snapshotter: Snapshotter, longWriters: Int, activeWriters: Int
     ) {
         let stage = durability.signals.stage.load(ordering: .acquiring)
-        if snapshot.stage == .walked, stage == .calming {
-            snapshot.stage = .calming
+        if snapshot.stage == .walked, stage == .drainingLongWriters {
+            snapshot.stage = .drainingLongWriters
         }
-        if snapshot.stage == .calming, longWriters == 0 {
-            snapshot.stage = .calm
-            snapshotter.calmed()
+        if snapshot.stage == .drainingLongWriters, longWriters == 0 {
+            snapshot.stage = .longWritersDrained
+            snapshotter.shardDidDrainLongWriters()
         }
-        if snapshot.stage == .calm,
-            durability.signals.stage.load(ordering: .acquiring) == .settling
+        if snapshot.stage == .longWritersDrained,
+            durability.signals.stage.load(ordering: .acquiring) == .drainingWriters
         {
-            snapshot.stage = .settling
+            snapshot.stage = .drainingWriters
         }
-        if snapshot.stage == .settling, activeWriters == 0 {
-            snapshot.stage = .settled
-            snapshotter.settled()
+        if snapshot.stage == .drainingWriters, activeWriters == 0 {
+            snapshot.stage = .writersDrained
+            snapshotter.shardDidDrainWriters()
         }
-        if snapshot.stage == .settled,
+        if snapshot.stage == .writersDrained,
             durability.signals.stage.load(ordering: .acquiring) == .ending,
             let journal
         {
             snapshot.stage = .ended
             snapshot.end = journal.value.writer.appended
-            unsafe journal.unsafeValue.wantSync(upTo: snapshot.end, from: snapshot.segment)
-            snapshotter.ended(shard, end: snapshot.end)
+            unsafe journal.unsafeValue.requestSync(upTo: snapshot.end, from: snapshot.segment)
+            snapshotter.shardDidEndJournal(shard, at: snapshot.end)
         }
         if snapshot.stage == .ended,
             durability.signals.stage.load(ordering: .acquiring) == .syncing
@@ -172,15 +173,15 @@ extension Store {
     }
 
     /// Whether the next turn should begin without sleeping.
-    public func snapshotContinues(longWriters: Int, activeWriters: Int) -> Bool {
-        if snapshot.stage == .calming { return longWriters == 0 }
-        if snapshot.stage == .settling { return activeWriters == 0 }
+    public func canContinueSnapshot(longWriters: Int, activeWriters: Int) -> Bool {
+        if snapshot.stage == .drainingLongWriters { return longWriters == 0 }
+        if snapshot.stage == .drainingWriters { return activeWriters == 0 }
         // After the last record, the scan only waits for the worker to write its rows. The
         // worker wakes the shard when it returns them.
         return snapshot.stage == .walking && snapshot.canContinue
     }
 
-    private mutating func beginWalk(_ snapshotter: Snapshotter) {
+    private mutating func beginSnapshotWalk(_ snapshotter: Snapshotter) {
         snapshot.stage = .walking
         snapshot.cursor = 0
         snapshot.isAtEnd = false
@@ -189,64 +190,66 @@ extension Store {
         }
     }
 
-    private mutating func continueWalk(_ snapshotter: Snapshotter, since start: UInt64) {
+    private mutating func continueSnapshotWalk(_ snapshotter: Snapshotter, since start: UInt64) {
         while snapshot.canContinue {
             let job = snapshot.free[0]
             if !job.rows.isFull, !snapshot.isAtEnd {
-                snapshot.isAtEnd = !step(job.rows)
+                snapshot.isAtEnd = !copyNextRecords(into: job.rows)
             }
             // If the worker's queue is full, the rows are handed over in a later turn.
-            if job.rows.isFull || snapshot.isAtEnd, !handOver(job, snapshotter) {
+            if job.rows.isFull || snapshot.isAtEnd, !submitRows(job, to: snapshotter) {
                 break
             }
             if Clock.monotonicNs() &- start >= SnapshotWalk.sliceNsMax { break }
         }
         guard snapshot.isAtEnd, !snapshot.canContinue,
-            snapshot.rowsOut == 0
+            snapshot.buffersInFlight == 0
         else { return }
         snapshot.free.removeAll()
         snapshot.stage = .walked
-        snapshotter.walked()
+        snapshotter.shardDidFinishWalk()
     }
 
     /// Copies the next records; false when they were the last.
-    private mutating func step(_ rows: SnapshotRows) -> Bool {
+    private mutating func copyNextRecords(into rows: SnapshotRows) -> Bool {
         var cursor = snapshot.cursor
         let owners = owners
         let types = contentTypes
-        let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
         let withCleared = isInCluster
-        let isMore = unsafe keyspace.walk(
+        let isMore = unsafe keyspace.scanRecords(
             &cursor, withCleared: withCleared, bytesMax: SnapshotWalk.stepBytesMax
         ) { record in
-            // As `learn` does, which cannot be called while the keyspace is borrowed.
-            if unsafe Int(record.table) >= tables.count { registry.update(&tables) }
+            // As `ensureTableIsKnown` does, which cannot be called while the keyspace is borrowed.
+            if unsafe Int(record.table) >= tables.count { registry.refreshCopy(&tables) }
             let info = unsafe tables[record.table]
             let owner = unsafe owners.identifier(of: record.owner.rawValue)
             unsafe rows.add(
                 JournalRecord(
-                    walked: record, slot: Slot.of(record.key.bytes, offset: info.slotOffset),
+                    walked: record, slot: Slot.forKey(record.key.bytes, offset: info.slotOffset),
                     owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
-                    table: tables.name(record.table) ?? nobody,
-                    contentType: types.stored(record)))
+                    table: tables.name(of: record.table) ?? empty,
+                    contentType: types.storedText(of: record)))
         }
         snapshot.cursor = cursor
         return isMore
     }
 
-    private mutating func handOver(_ job: RowsJob, _ snapshotter: Snapshotter) -> Bool {
+    private mutating func submitRows(_ job: RowsJob, to snapshotter: Snapshotter) -> Bool {
         if job.rows.isEmpty { return true }
-        guard snapshotter.add(job, returningTo: durability.rowsInboxes[shard]) else { return false }
+        guard snapshotter.submit(job, returningTo: durability.rowsInboxes[shard]) else {
+            return false
+        }
         snapshot.free.removeFirst()
-        snapshot.rowsOut += 1
+        snapshot.buffersInFlight += 1
         return true
     }
 
-    private mutating func readRows() {
-        for job in durability.rowsInboxes[shard].takeReturned() {
+    private mutating func reclaimSnapshotBuffers() {
+        for job in durability.rowsInboxes[shard].takeCompletedJobs() {
             snapshot.free.append(job)
-            snapshot.rowsOut -= 1
+            snapshot.buffersInFlight -= 1
         }
     }
 
@@ -254,7 +257,7 @@ extension Store {
 
     /// Counts the growth of the journal, and requests a snapshot when it has grown enough since the
     /// last one.
-    public mutating func noteJournalGrowth() {
+    public mutating func recordJournalGrowth() {
         guard let journal else { return }
         let written = journal.value.writer.bytesWritten
         // During a snapshot the growth of other shards' journals matters, too.
@@ -265,14 +268,14 @@ extension Store {
         snapshot.countedJournalBytes = written
         // Keys are spread evenly, so each of the other shards has about as many bytes.
         let recordBytes = keyspace.liveBytes * shardCount
-        let dueBytes = durability.snapshotDueBytes(recordBytes: recordBytes)
+        let dueBytes = durability.snapshotThresholdBytes(recordBytes: recordBytes)
         if total >= dueBytes { requestSnapshot() }
         isJournalBehind =
             total >= 2 * dueBytes + UInt64(Store.lateBytesMax)
             && durability.signals.isRunning
     }
 
-    private mutating func snapshotByTime() {
+    private mutating func requestPeriodicSnapshot() {
         snapshot.nextMs = nowMs + durability.snapshotEveryMs
         if hasSnapshotWork { requestSnapshot() }
     }
@@ -291,9 +294,9 @@ extension Store {
     }
 
     /// The journal's own files may have filled the disk. A snapshot replaces them with a smaller file.
-    public mutating func relieveDisk() {
+    public mutating func requestSnapshotIfDiskIsFull() {
         guard let journal, journal.value.isRetrying,
-            unsafe journal.unsafeValue.trouble == .full,
+            unsafe journal.unsafeValue.diskProblem == .full,
             journal.value.writer.state != .unopened,
             hasSnapshotWork
         else { return }

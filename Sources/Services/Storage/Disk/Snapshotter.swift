@@ -9,16 +9,16 @@ public import Synchronization
 ///
 /// One snapshot runs at a time, in steps that block no shard:
 ///
-/// 1. Each shard begins a new segment of its journal and reports where it begins (`begin`). When all
+/// 1. Each shard begins a new segment of its journal and reports where it begins (`shardDidBegin`). When all
 ///    have, a worker creates the file.
 /// 2. Each shard walks its records and hands them over in rows, which the worker packs and writes
-///    (`walked`). A backup in a cluster then waits until all shards have stopped merging at one cut
-///    (`holdsMerges`), which divides no transaction of another node.
-/// 3. No shard begins a long transaction until none is in progress anywhere (`calmed`), and then
-///    the same for short ones (`settled`). Then each reports how far its journal goes (`ended`). So
+///    (`shardDidFinishWalk`). A backup in a cluster then waits until all shards have stopped merging at one cut
+///    (`mustPauseMerges`), which divides no transaction of another node.
+/// 3. No shard begins a long transaction until none is in progress anywhere (`shardDidDrainLongWriters`), and then
+///    the same for short ones (`shardDidDrainWriters`). Then each reports how far its journal goes (`shardDidEndJournal`). So
 ///    every transaction that a walk has seen is complete, and nobody has to look up its outcome in
 ///    journals that are deleted by then.
-/// 4. Once every journal is synced up to there (`synced`), the worker finishes the file, replaces
+/// 4. Once every journal is synced up to there (`shardDidSync`), the worker finishes the file, replaces
 ///    the previous snapshot, writes the manifest, and removes files that are no longer needed.
 public final class Snapshotter: @unchecked Sendable {
     /// Results of the snapshots so far.
@@ -38,7 +38,7 @@ public final class Snapshotter: @unchecked Sendable {
         var segments: [UInt32]
         var ends: [CommitPosition]
         /// Shards that have not finished the current stage.
-        var missing: Int
+        var pendingShardCount: Int
         var file: SnapshotFile?
         var failure: DiskFailure?
         var beganMs: UInt64
@@ -93,47 +93,47 @@ public final class Snapshotter: @unchecked Sendable {
 
     /// Starts a snapshot. False: one is running, or one failed a moment ago.
     @discardableResult
-    public func request(at nowMs: UInt64) -> Bool {
+    public func requestSnapshot(at nowMs: UInt64) -> Bool {
         let isStarted = state.withLock { state in
             guard state.run == nil, nowMs >= state.retryMs else { return false }
             let none = [CommitPosition](repeating: 0, count: epoch.shards)
             state.run = Run(
                 starts: none, segments: Array(repeating: 0, count: epoch.shards), ends: none,
-                missing: epoch.shards, beganMs: nowMs,
+                pendingShardCount: epoch.shards, beganMs: nowMs,
                 journalBytesAtStart: signals.value.journalBytes.load(ordering: .relaxed),
                 backup: state.isBackupWaiting ? state.backup : nil)
             state.isBackupWaiting = false
             signals.value.number.add(1, ordering: .relaxed)
             signals.value.stage.store(.beginning, ordering: .releasing)
-            noteProgress(state)
+            recordProgress(state)
             return true
         }
-        if isStarted { wakeAll() }
+        if isStarted { wakeShards() }
         return isStarted
     }
 
-    private func wakeAll() { for waker in wakers { waker.wake() } }
+    private func wakeShards() { for waker in wakers { waker.wake() } }
 
     /// Call under the lock, so that a late call can't follow the end of the snapshot.
-    private func noteProgress(_ state: State) {
+    private func recordProgress(_ state: State) {
         guard state.run != nil else { return }
         problems.raise(
             .snapshotStalled, "The snapshot has made no progress for 30 s, so the journal grows.",
             afterMs: Problem.stallMs)
         if state.isBackupWaiting || state.run?.backup != nil, state.backup != nil {
-            Self.noteBackupProgress()
+            Self.recordBackupProgress()
         }
     }
 
     // MARK: Backups
 
-    private static func noteBackupProgress() {
+    private static func recordBackupProgress() {
         problems.raise(
             .backupStalled, "A backup has made no progress for 30 s.", afterMs: Problem.stallMs)
     }
 
-    func noteProgress(of backup: LiveBackup) {
-        state.withLock { if $0.backup === backup { Self.noteBackupProgress() } }
+    func recordProgress(of backup: LiveBackup) {
+        state.withLock { if $0.backup === backup { Self.recordBackupProgress() } }
     }
 
     /// False: another backup is in progress.
@@ -146,7 +146,7 @@ public final class Snapshotter: @unchecked Sendable {
 
     func isAdmitted(_ backup: LiveBackup) -> Bool { state.withLock { $0.backup === backup } }
 
-    func dismiss(_ backup: LiveBackup) {
+    func removeBackup(_ backup: LiveBackup) {
         state.withLock {
             guard $0.backup === backup else { return }
             $0.backup = nil
@@ -156,18 +156,18 @@ public final class Snapshotter: @unchecked Sendable {
     }
 
     /// Starts a snapshot for a backup: now, or when the running one has ended.
-    func requestForBackup(_ backup: LiveBackup, at nowMs: UInt64) {
+    func requestSnapshot(for backup: LiveBackup, at nowMs: UInt64) {
         state.withLock { if $0.backup === backup { $0.isBackupWaiting = true } }
-        serveWaitingBackup(at: nowMs)
+        startWaitingBackup(at: nowMs)
     }
 
-    private func serveWaitingBackup(at nowMs: UInt64) {
+    private func startWaitingBackup(at nowMs: UInt64) {
         let (backup, retryMs) = state.withLock {
             ($0.isBackupWaiting ? $0.backup : nil, $0.retryMs)
         }
         guard let backup else { return }
         if nowMs < retryMs { return backup.fail("a snapshot failed less than a minute ago") }
-        request(at: nowMs)
+        requestSnapshot(at: nowMs)
     }
 
     /// A journal gets no new segment. The snapshot waits for space, but a backup's client must not.
@@ -183,22 +183,23 @@ public final class Snapshotter: @unchecked Sendable {
 
     /// The snapshot of a backup, from the end of its walks until its journals' ends are fixed.
     public var endingBackup: (snapshot: UInt64, groups: GroupSet)? {
-        state.withLock { endingBackup($0) }
+        state.withLock { backupAwaitingJournalEnds($0) }
     }
 
-    private func endingBackup(_ state: State) -> (snapshot: UInt64, groups: GroupSet)? {
+    private func backupAwaitingJournalEnds(_ state: State) -> (snapshot: UInt64, groups: GroupSet)?
+    {
         guard let backup = state.run?.backup else { return nil }
         switch signals.value.stage.load(ordering: .acquiring) {
-        case .cutting, .calming, .settling, .ending:
+        case .cutting, .drainingLongWriters, .drainingWriters, .ending:
             return (signals.value.number.load(ordering: .relaxed), backup.groups)
         case .idle, .beginning, .walking, .syncing, .finishing: return nil
         }
     }
 
     /// A shard has merged all that lies before the cut. True: it must merge no more yet.
-    public func holdsMerges(of shard: Int, forSnapshot number: UInt64) -> Bool {
+    public func mustPauseMerges(of shard: Int, forSnapshot number: UInt64) -> Bool {
         state.withLock { state in
-            guard endingBackup(state)?.snapshot == number else { return false }
+            guard backupAwaitingJournalEnds(state)?.snapshot == number else { return false }
             state.run?.atCut.insert(shard)
             if state.run?.atCut.count == epoch.shards { endCutting() }
             return true
@@ -208,8 +209,8 @@ public final class Snapshotter: @unchecked Sendable {
     /// Lets the snapshot go on, if it waits for a cut.
     public func endCutting() {
         let result = signals.value.stage.compareExchange(
-            expected: .cutting, desired: .calming, ordering: .acquiringAndReleasing)
-        if result.exchanged { wakeAll() }
+            expected: .cutting, desired: .drainingLongWriters, ordering: .acquiringAndReleasing)
+        if result.exchanged { wakeShards() }
     }
 
     /// Fails the backup. Its snapshot ends as any other does.
@@ -218,79 +219,79 @@ public final class Snapshotter: @unchecked Sendable {
         endCutting()
     }
 
-    func onWorker(_ body: @escaping @Sendable () -> Void) { WorkerStep.submit(to: worker, body) }
+    func runOnWorker(_ body: @escaping @Sendable () -> Void) { WorkerStep.submit(to: worker, body) }
 
     // MARK: What shards say
 
     /// A shard has begun a new segment of its journal. All changes up to `start` are in earlier
     /// segments.
-    func begin(_ shard: Int, start: CommitPosition, segment: UInt32) {
+    func shardDidBegin(_ shard: Int, start: CommitPosition, segment: UInt32) {
         let isLast = state.withLock { state in
             state.run?.starts[shard] = start
             state.run?.segments[shard] = segment
-            return countDown(&state)
+            return countDownShards(&state)
         }
         if isLast { WorkerStep.submit(to: worker) { [self] in makeFile() } }
     }
 
     /// Called when a shard has scanned all its records.
-    func walked() {
+    func shardDidFinishWalk() {
         let isForBackup = state.withLock { $0.run?.backup != nil }
-        count(then: isForBackup ? .cutting : .calming)
+        completeStage(thenBegin: isForBackup ? .cutting : .drainingLongWriters)
     }
 
     /// Called when a shard has no long writer in progress and blocks new ones.
-    func calmed() { count(then: .settling) }
+    func shardDidDrainLongWriters() { completeStage(thenBegin: .drainingWriters) }
 
     /// Called when a shard has no transaction in progress and blocks new ones.
-    func settled() { count(then: .ending) }
+    func shardDidDrainWriters() { completeStage(thenBegin: .ending) }
 
     /// Called with the journal position `end` that covers every change that the shard's scan has seen.
-    func ended(_ shard: Int, end: CommitPosition) {
+    func shardDidEndJournal(_ shard: Int, at end: CommitPosition) {
         state.withLock { $0.run?.ends[shard] = end }
-        count(then: .syncing)
+        completeStage(thenBegin: .syncing)
     }
 
-    /// Called when a shard's journal is synced up to its `clear`. With `journalFailure` the
-    /// journal's content is unknown, so the snapshot fails.
-    func synced(journalFailure: DiskFailure?) {
+    /// Called when a shard's journal is synced up to the end that it has reported. With
+    /// `journalFailure` the journal's content is unknown, so the snapshot fails.
+    func shardDidSync(journalFailure: DiskFailure?) {
         let isLast = state.withLock { state in
             if let journalFailure { state.run?.failure = journalFailure }
-            return countDown(&state)
+            return countDownShards(&state)
         }
         guard isLast else { return }
         signals.value.stage.store(.finishing, ordering: .releasing)
-        WorkerStep.submit(to: worker) { [self] in finish() }
+        WorkerStep.submit(to: worker) { [self] in finishSnapshot() }
     }
 
     /// One more shard has finished a stage. The last one begins the next stage.
-    private func count(then next: SnapshotSignals.Stage) {
+    private func completeStage(thenBegin next: SnapshotSignals.Stage) {
         let isLast = state.withLock { state in
-            guard countDown(&state) else { return false }
-            state.run?.missing = epoch.shards
+            guard countDownShards(&state) else { return false }
+            state.run?.pendingShardCount = epoch.shards
             return true
         }
         guard isLast else { return }
         signals.value.stage.store(next, ordering: .releasing)
-        wakeAll()
+        wakeShards()
     }
 
-    private func countDown(_ state: inout State) -> Bool {
+    private func countDownShards(_ state: inout State) -> Bool {
         guard state.run != nil else { return false }
-        noteProgress(state)
-        state.run!.missing -= 1
-        return state.run!.missing == 0
+        recordProgress(state)
+        state.run!.pendingShardCount -= 1
+        return state.run!.pendingShardCount == 0
     }
 
     /// Gives rows to the worker, which packs and writes them and returns them to the shard's inbox.
-    func add(_ job: RowsJob, returningTo inbox: JobInbox<RowsJob>) -> Bool {
+    func submit(_ job: RowsJob, returningTo inbox: JobInbox<RowsJob>) -> Bool {
         inbox.submit(job, to: worker)
     }
 
     // MARK: The end
 
     /// A shard's journal is synced, and nothing more will be written to it.
-    func finished(_ shard: Int, _ end: JournalEnd) {
+    func shardDidCloseJournal(_ shard: Int, at end: JournalEnd) {
         state.withLock { $0.journalEnds[shard] = end }
     }
 
@@ -298,14 +299,15 @@ public final class Snapshotter: @unchecked Sendable {
     /// files are cut to that length. So the next start can tell a file that lost its end from one
     /// that was cut on purpose. If any step fails, the files keep their length and the next start
     /// finds their ends.
-    public func close() {
+    public func closeJournals() {
         state.withLock { state in
             let ends = state.journalEnds.compactMap(\.self)
             guard state.run == nil, ends.count == epoch.shards,
-                (try? state.manifest.closed(at: ends.map(\.position)).write(disk)) != nil
+                (try? state.manifest.afterCleanShutdown(endingAt: ends.map(\.position)).write(
+                    to: disk)) != nil
             else { return }
             for end in ends {
-                end.open.cut(disk)
+                end.open.truncateAndClose(on: disk)
                 if let spare = end.spare { try? disk.remove(spare) }
             }
         }
@@ -315,7 +317,7 @@ public final class Snapshotter: @unchecked Sendable {
 
     fileprivate func write(_ rows: SnapshotRows) {
         let file = state.withLock { state in
-            noteProgress(state)
+            recordProgress(state)
             return state.run?.failure == nil ? state.run?.file : nil
         }
         guard let file else { return rows.clear() }
@@ -324,7 +326,7 @@ public final class Snapshotter: @unchecked Sendable {
         // memory pages are released. This happens only once per snapshot.
         defer { if isFirst { StartupPages.release() } }
         do throws(DiskFailure) {
-            try file.add(rows)
+            try file.writeBlock(rows)
         } catch {
             state.withLock { $0.run?.failure = error }
         }
@@ -344,12 +346,12 @@ public final class Snapshotter: @unchecked Sendable {
         }
         // Shards scan their records even if the file could not be created. So every snapshot, good
         // or failed, passes through the same stages.
-        state.withLock { $0.run?.missing = epoch.shards }
+        state.withLock { $0.run?.pendingShardCount = epoch.shards }
         signals.value.stage.store(.walking, ordering: .releasing)
-        wakeAll()
+        wakeShards()
     }
 
-    private func finish() {
+    private func finishSnapshot() {
         defer { StartupPages.release() }
         let nowMs = Clock.monotonicMs()
         guard let run = state.withLock({ $0.run }) else { return }
@@ -359,13 +361,13 @@ public final class Snapshotter: @unchecked Sendable {
                 try file.finish(ends: run.ends)
                 try file.publish()
                 let manifest = state.withLock { $0.manifest }
-                    .covered(by: file.header, firstSegments: run.segments)
-                try manifest.write(disk)
+                    .afterSnapshot(file.header, firstSegments: run.segments)
+                try manifest.write(to: disk)
                 state.withLock { $0.manifest = manifest }
                 signals.value.journalBytes.subtract(run.journalBytesAtStart, ordering: .relaxed)
                 signals.value.bytes.store(UInt64(file.bytes), ordering: .relaxed)
                 // A file that can't be removed now is removed at the next start.
-                for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }
+                for path in (try? manifest.obsoleteFiles(on: disk)) ?? [] { try? disk.remove(path) }
             } catch {
                 failure = error
             }
@@ -381,7 +383,7 @@ public final class Snapshotter: @unchecked Sendable {
             log.info(
                 "snapshot", ("records", file.footer.records), ("bytes", file.bytes),
                 ("ms", durationMs))
-            run.backup?.open(disk, endingAt: run.ends)
+            run.backup?.openFiles(disk, endingAt: run.ends)
         }
         lateBytes.withLock { $0 = [:] }
         state.withLock { state in
@@ -405,8 +407,8 @@ public final class Snapshotter: @unchecked Sendable {
             signals.value.stage.store(.idle, ordering: .releasing)
             signals.value.ended.add(1, ordering: .releasing)
         }
-        serveWaitingBackup(at: nowMs)
-        wakeAll()
+        startWaitingBackup(at: nowMs)
+        wakeShards()
     }
 }
 
@@ -415,7 +417,8 @@ public final class Snapshotter: @unchecked Sendable {
 public struct SnapshotSignals: ~Copyable {
     /// The stage of the running snapshot.
     public enum Stage: UInt8, AtomicRepresentable {
-        case idle, beginning, walking, cutting, calming, settling, ending, syncing, finishing
+        case idle, beginning, walking, cutting, drainingLongWriters, drainingWriters, ending,
+            syncing, finishing
     }
 
     /// The number of the running or last snapshot. Shards compare it with the last one that they

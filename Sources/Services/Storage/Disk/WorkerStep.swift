@@ -18,7 +18,7 @@ final class WorkerStep: BackgroundJob {
     }
 
     func run() {
-        _ = Self.inbox.takeReturned()
+        _ = Self.inbox.takeCompletedJobs()
         body()
     }
 }

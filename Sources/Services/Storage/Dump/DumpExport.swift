@@ -30,7 +30,7 @@ public final class DumpExport {
         temporaryPath = path + ".new"
         fd = unsafe open(temporaryPath, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0o600)
         writer = RDBWriter(at: Int64(Clock.wallMs()) / 1000, dialect: dialect)
-        for text in libraries { writer.library(text) }
+        for text in libraries { writer.writeLibrary(text) }
         guard fd >= 0 else {
             throw SystemError(
                 "open \(temporaryPath)", errno, hint: "give a path that can be written")
@@ -41,9 +41,9 @@ public final class DumpExport {
 
     /// Selects the database of the records that follow. `records` tells a reader how many to
     /// expect.
-    public func select(_ database: UInt64, records: Int) {
+    public func selectDatabase(_ database: UInt64, records: Int) {
         self.database = database
-        writer.select(database, records: records, expiring: 0)
+        writer.selectDatabase(database, records: records, expiring: 0)
     }
 
     func add(_ row: DumpRow) throws(SystemError) {
@@ -51,13 +51,13 @@ public final class DumpExport {
         let expiresAtMs = row.expiresAtMs == 0 ? nil : row.expiresAtMs
         switch row.kind {
         case .list:
-            let list = unsafe ListForm(row.value.unsafeBuffer)
-            var place = 0
+            let list = unsafe ListEncoding(row.value.unsafeBuffer)
+            var offset = 0
             writer.beginList()
-            while place < list.used {
-                let (element, next) = unsafe list.element(at: place)
-                unsafe writer.element(Array(element))
-                place = next
+            while offset < list.used {
+                let (element, next) = unsafe list.element(at: offset)
+                unsafe writer.appendListElement(Array(element))
+                offset = next
             }
             writer.endList(key, expiresAtMs: expiresAtMs)
         case .hash, .set, .sortedSet:
@@ -68,23 +68,26 @@ public final class DumpExport {
                 case .set: .set
                 default: .sortedSet
                 }
-            unsafe writer.begin(
-                kind, key, members.count, expiresAtMs: expiresAtMs,
-                earliestEndMs: members.earliestEndMs)
-            unsafe members.each(0..<members.count) { member in
+            unsafe writer.beginCollection(
+                kind, key: key, count: members.count, expiresAtMs: expiresAtMs,
+                earliestExpiryMs: members.earliestExpiryMs)
+            unsafe members.forEach(0..<members.count) { member in
                 if row.kind == .hash {
-                    return writer.field(
-                        Array(member.name), Array(member.value), endMs: member.endMs)
+                    return writer.writeField(
+                        Array(member.name), value: Array(member.value), expiryMs: member.expiresAtMs
+                    )
                 }
-                writer.text(Array(member.name))
-                if row.kind == .sortedSet { writer.score(member.score) }
+                writer.writeMember(Array(member.name))
+                if row.kind == .sortedSet { writer.writeScore(member.score) }
             }
-        case .log: return try addPart(row.value, key, expiresAtMs)
-        case .json: writer.string(key, Self.text(row.value), expiresAtMs: expiresAtMs)
-        case .bytes: writer.string(key, Array(row.value), expiresAtMs: expiresAtMs)
+        case .log: return try addStreamPart(row.value, key: key, expiresAtMs: expiresAtMs)
+        case .json:
+            writer.writeStringEntry(
+                key, value: Self.redisString(fromJSON: row.value), expiresAtMs: expiresAtMs)
+        case .bytes: writer.writeStringEntry(key, value: Array(row.value), expiresAtMs: expiresAtMs)
         }
         written += 1
-        if writer.count >= Self.bufferBytes { try drain() }
+        if writer.count >= Self.bufferBytes { try flushBuffer() }
     }
 
     /// Adds a record of any kind, in one step.
@@ -97,31 +100,31 @@ public final class DumpExport {
         }
         guard let stream = unsafe RDBStream(record, in: &keyspace) else { throw incomplete }
         try unsafe add(
-            stream, unsafe Array(record.key), record.expiresAt == 0 ? nil : record.expiresAt)
+            stream, key: unsafe Array(record.key),
+            expiresAtMs: record.expiresAt == 0 ? nil : record.expiresAt)
     }
 
     /// The file needs a stream in one piece, so its parts are gathered.
-    private func addPart(_ value: RawSpan, _ key: [UInt8], _ expiresAtMs: Int64?)
+    private func addStreamPart(_ value: RawSpan, key: [UInt8], expiresAtMs: Int64?)
         throws(SystemError)
     {
-        let (part, label, bytesAt) = DumpRows.part(value)
+        let (part, label, bytesAt) = DumpRows.parseStreamPart(value)
         switch part {
         case .broken: throw incomplete
         case .end, .dropped:
             let stream = streams[database]?.removeValue(forKey: key)
-            if let stream, part == .end { try add(stream, key, expiresAtMs) }
+            if let stream, part == .end { try add(stream, key: key, expiresAtMs: expiresAtMs) }
         default:
-            streams[database, default: [:]][key, default: RDBStream()].take(
-                part, label, value.extracting(droppingFirst: bytesAt))
+            streams[database, default: [:]][key, default: RDBStream()].addPart(
+                part, label: label, bytes: value.extracting(droppingFirst: bytesAt))
         }
     }
 
-    private func add(_ stream: RDBStream, _ key: [UInt8], _ expiresAtMs: Int64?) throws(SystemError)
-    {
+    private func add(_ stream: RDBStream, key: [UInt8], expiresAtMs: Int64?) throws(SystemError) {
         writer.write(
             RDBEntry(database: 0, key: key, value: .stream(stream), expiresAtMs: expiresAtMs))
         written += 1
-        if writer.count >= Self.bufferBytes { try drain() }
+        if writer.count >= Self.bufferBytes { try flushBuffer() }
     }
 
     private var incomplete: SystemError {
@@ -131,17 +134,17 @@ public final class DumpExport {
     /// Converts a record's value to its Redis form. nil: a page of a log is not on this node.
     static func value(of record: Record, in keyspace: inout Keyspace) -> RDBValue? {
         switch unsafe record.kind {
-        case .json: return .string(unsafe text(record.value.bytes))
+        case .json: return .string(unsafe redisString(fromJSON: record.value.bytes))
         case .bytes: return .string(unsafe Array(record.value))
         case .log: return unsafe RDBStream(record, in: &keyspace).map { .stream($0) }
         case .list:
-            let list = unsafe ListForm(record.value)
+            let list = unsafe ListEncoding(record.value)
             var elements: [[UInt8]] = []
-            var place = 0
-            while place < list.used {
-                let (element, next) = unsafe list.element(at: place)
+            var offset = 0
+            while offset < list.used {
+                let (element, next) = unsafe list.element(at: offset)
                 unsafe elements.append(Array(element))
-                place = next
+                offset = next
             }
             return .list(elements)
         case .hash, .set, .sortedSet:
@@ -149,24 +152,24 @@ public final class DumpExport {
             let all = 0..<members.count
             if unsafe record.kind == .sortedSet {
                 var scored: [RDBScored] = []
-                unsafe members.each(all) { scored.append(RDBScored(Array($0.name), $0.score)) }
+                unsafe members.forEach(all) { scored.append(RDBScored(Array($0.name), $0.score)) }
                 return .sortedSet(scored)
             }
             var parts: [[UInt8]] = []
             var endsMs: [Int64] = []
-            unsafe members.each(all) { member in
-                if unsafe members.hasEnds { endsMs.append(member.endMs) }
+            unsafe members.forEach(all) { member in
+                if unsafe members.hasExpiries { endsMs.append(member.expiresAtMs) }
                 parts.append(Array(member.name))
                 if unsafe record.kind == .hash { parts.append(Array(member.value)) }
             }
-            return unsafe record.kind == .hash ? .hash(parts, endsMs: endsMs) : .set(parts)
+            return unsafe record.kind == .hash ? .hash(parts, expiriesMs: endsMs) : .set(parts)
         }
     }
 
     /// Completes and syncs the file, which then replaces the previous dump.
-    public func end() throws(SystemError) {
-        writer.end()
-        try drain()
+    public func finish() throws(SystemError) {
+        writer.finish()
+        try flushBuffer()
         guard fsync(fd) == 0 else { throw SystemError("sync \(temporaryPath)", errno) }
         guard unsafe rename(temporaryPath, path) == 0 else {
             throw SystemError("rename \(temporaryPath)", errno)
@@ -177,13 +180,13 @@ public final class DumpExport {
     /// Deletes the temporary file. The previous dump stays.
     func abandon() { _ = unsafe unlink(temporaryPath) }
 
-    private func drain() throws(SystemError) {
-        guard FileBytes.write(writer.drain(), to: fd) else {
+    private func flushBuffer() throws(SystemError) {
+        guard FileBytes.write(writer.takeOutput(), to: fd) else {
             throw SystemError("write \(temporaryPath)", errno, hint: "free space on the disk")
         }
     }
 
-    private static func text(_ json: RawSpan) -> [UInt8] {
+    private static func redisString(fromJSON json: RawSpan) -> [UInt8] {
         guard json.first == UInt8(ascii: "\"") else { return Array(json) }
         return JSONString.decoded(json) ?? []
     }

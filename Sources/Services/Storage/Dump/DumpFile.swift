@@ -19,20 +19,20 @@ public struct DumpFile {
     /// An import holds one stream in memory at a time.
     private static let streamBytesMax = 4 << 30
 
-    /// Passes every entry to `take`, and returns the reader with its totals. A damaged file throws
+    /// Passes every entry to `body`, and returns the reader with its totals. A damaged file throws
     /// where the damage is found, which may be after entries were passed on.
-    public func read(_ take: (RDBEntry) throws(LoadFailure) -> Void) throws(LoadFailure)
+    public func readEntries(_ body: (RDBEntry) throws(LoadFailure) -> Void) throws(LoadFailure)
         -> RDBReader
     {
         let fd = unsafe open(path, O_RDONLY | O_CLOEXEC)
-        guard fd >= 0 else { throw failure("open", errno) }
+        guard fd >= 0 else { throw failure(of: "open", errno: errno) }
         defer { close(fd) }
         var reader = RDBReader(limits: limits)
         var window = [UInt8](repeating: 0, count: Self.windowBytes)
         var hasEnded = false
         while true {
             switch reader.next() {
-            case .entry(let entry): try take(entry)
+            case .entry(let entry): try body(entry)
             case .damage(let damage): throw self.failure(damage)
             case .end where hasEnded: return reader
             case .needMore where hasEnded:
@@ -41,7 +41,7 @@ public struct DumpFile {
             case .end, .needMore:
                 let count = unsafe Glibc.read(fd, &window, window.count)
                 if count < 0, errno == EINTR { continue }
-                guard count >= 0 else { throw failure("read", errno) }
+                guard count >= 0 else { throw failure(of: "read", errno: errno) }
                 hasEnded = count == 0
                 unsafe window.withUnsafeBytes {
                     unsafe reader.feed(UnsafeRawBufferPointer(rebasing: $0[..<count]))
@@ -52,13 +52,13 @@ public struct DumpFile {
 
     /// Reads the whole file only to check it and to count its contents.
     public func verify() throws(LoadFailure) -> RDBTotals {
-        try read { (_) throws(LoadFailure) in }.totals
+        try readEntries { (_) throws(LoadFailure) in }.totals
     }
 
     /// Gives the file a second name. Does nothing if an earlier import has done so already.
-    public func keep(as other: String) throws(LoadFailure) {
+    public func hardLink(as other: String) throws(LoadFailure) {
         guard unsafe link(path, other) != 0 else { return }
-        if errno == EEXIST, isSame(as: other) { return }
+        if errno == EEXIST, isSameFile(as: other) { return }
         let code = errno
         throw LoadFailure(
             "some of \(path) can't be imported, and the file can't be kept as \(other): "
@@ -66,7 +66,7 @@ public struct DumpFile {
         )
     }
 
-    private func isSame(as other: String) -> Bool {
+    private func isSameFile(as other: String) -> Bool {
         var one = stat()
         var two = stat()
         return unsafe stat(path, &one) == 0 && stat(other, &two) == 0 && one.st_ino == two.st_ino
@@ -77,7 +77,7 @@ public struct DumpFile {
             "\(path), \(damage); nothing was imported: fetch it again, or move it away")
     }
 
-    private func failure(_ call: String, _ code: Int32) -> LoadFailure {
+    private func failure(of call: String, errno code: Int32) -> LoadFailure {
         LoadFailure("cannot \(call) \(path): \(SystemError.message(for: code))")
     }
 }

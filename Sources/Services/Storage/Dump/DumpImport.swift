@@ -31,7 +31,7 @@ public struct DumpImport {
         case notNew
         case whole
         /// Some records of the file could not be imported.
-        case inPart
+        case partial
     }
 
     /// Imports the file if it exists and the directory has never had records.
@@ -45,18 +45,18 @@ public struct DumpImport {
     /// a later write to its own name does not destroy them.
     public func run(keepingAs kept: String? = nil) throws(LoadFailure) -> Outcome {
         try discardUnfinished()
-        guard try isNew() else { return .notNew }
+        guard try hasNoPriorData() else { return .notNew }
         let began = Clock.monotonicMs()
         let totals = try file.verify()
         // Empty lists may be left out: they do not exist in Redis either.
-        let isWhole = totals.passedOver == totals.emptyLists
-        if !isWhole, let kept { try file.keep(as: kept) }
+        let isWhole = totals.skippedCount == totals.emptyLists
+        if !isWhole, let kept { try file.hardLink(as: kept) }
         do throws(DiskFailure) {
             let mark = try disk.create(Self.mark)
             disk.close(mark)
             try disk.syncDirectory("")
         } catch { throw LoadFailure(error, in: directory) }
-        let (reader, expired) = try write()
+        let (reader, expired) = try writeSnapshot()
         do throws(DiskFailure) {
             try disk.remove(Self.mark)
             try disk.syncDirectory("")
@@ -72,10 +72,10 @@ public struct DumpImport {
                 "not imported", ("what", warning), ("file", file.path),
                 ("kept", kept ?? file.path))
         }
-        return isWhole ? .whole : .inPart
+        return isWhole ? .whole : .partial
     }
 
-    private func isNew() throws(LoadFailure) -> Bool {
+    private func hasNoPriorData() throws(LoadFailure) -> Bool {
         do throws(JournalFailure) {
             return try Recovery.open(disk).isEmpty
         } catch {
@@ -100,9 +100,9 @@ public struct DumpImport {
     }
 
     /// Writes the snapshot, and the manifest of a run that did nothing else.
-    private func write() throws(LoadFailure) -> (RDBReader, expired: Int) {
+    private func writeSnapshot() throws(LoadFailure) -> (RDBReader, expired: Int) {
         let snapshot: SnapshotFile
-        do throws(DiskFailure) { snapshot = try .ofNewNode(disk) } catch {
+        do throws(DiskFailure) { snapshot = try .forEmptyNode(on: disk) } catch {
             throw LoadFailure(error, in: directory)
         }
         let rows = SnapshotRows(shard: 0)
@@ -112,20 +112,20 @@ public struct DumpImport {
         let reader: RDBReader
         do throws(LoadFailure) {
             var streams = try StreamImport(nowMs: nowMs)
-            reader = try file.read { (entry) throws(LoadFailure) in
+            reader = try file.readEntries { (entry) throws(LoadFailure) in
                 if let end = entry.expiresAtMs, end <= nowMs {
                     expired += 1
                     return
                 }
-                let table = DumpNames.table(of: entry.database)
+                let table = DumpNames.tableName(of: entry.database)
                 guard case .stream(let stream) = entry.value else {
-                    add(entry, in: table, clock.next(at: nowMs), to: rows)
-                    return try flush(rows, to: snapshot)
+                    add(entry, in: table, stamp: clock.next(at: nowMs), to: rows)
+                    return try flushIfFull(rows, to: snapshot)
                 }
                 try unsafe streams.add(stream, of: entry, in: table) {
                     (record, table) throws(LoadFailure) in
                     unsafe add(record, in: table, to: rows)
-                    try flush(rows, to: snapshot)
+                    try flushIfFull(rows, to: snapshot)
                 }
             }
         } catch {
@@ -133,13 +133,14 @@ public struct DumpImport {
             throw error
         }
         if !reader.libraries.isEmpty {
-            let stored = RDBValue.string(RDBPayload.make(libraries: reader.libraries))
+            let stored = RDBValue.string(RDBPayload.encode(libraries: reader.libraries))
             add(
                 RDBEntry(database: 0, key: StoredSetting.functionsName, value: stored),
-                in: ReservedTable.name(ReservedTable.settings), clock.next(at: nowMs), to: rows)
+                in: ReservedTable.name(of: ReservedTable.settings), stamp: clock.next(at: nowMs),
+                to: rows)
         }
         do throws(DiskFailure) {
-            try snapshot.publishAsOnlyRun(adding: rows, disk)
+            try snapshot.publishAsOnlyRun(adding: rows, on: disk)
         } catch {
             snapshot.abandon()
             throw LoadFailure(error, in: directory)
@@ -147,9 +148,9 @@ public struct DumpImport {
         return (reader, expired)
     }
 
-    private func flush(_ rows: SnapshotRows, to snapshot: SnapshotFile) throws(LoadFailure) {
+    private func flushIfFull(_ rows: SnapshotRows, to snapshot: SnapshotFile) throws(LoadFailure) {
         guard rows.isFull else { return }
-        do throws(DiskFailure) { try snapshot.add(rows) } catch {
+        do throws(DiskFailure) { try snapshot.writeBlock(rows) } catch {
             throw LoadFailure(error, in: directory)
         }
     }
@@ -162,29 +163,31 @@ public struct DumpImport {
         record.version = 1
         record.expiresAt = unsafe built.expiresAt
         record.valueKind = unsafe built.kind
-        unsafe add(record, built.key, built.written, in: table, to: rows)
+        unsafe add(record, key: built.key, value: built.usedValue, in: table, to: rows)
     }
 
-    private func add(_ entry: RDBEntry, in table: [UInt8], _ stamp: Stamp, to rows: SnapshotRows) {
+    private func add(_ entry: RDBEntry, in table: [UInt8], stamp: Stamp, to rows: SnapshotRows) {
         var record = JournalRecord()
         record.stamp = stamp
         record.created = stamp
         record.version = 1
         record.expiresAt = entry.expiresAtMs ?? 0
-        guard let (kind, value) = Self.value(of: entry.value) else { return }
+        guard let (kind, value) = Self.encodedValue(of: entry.value) else { return }
         record.valueKind = kind
         unsafe entry.key.withUnsafeBytes { key in
-            unsafe value.withUnsafeBytes { unsafe add(record, key, $0, in: table, to: rows) }
+            unsafe value.withUnsafeBytes {
+                unsafe add(record, key: key, value: $0, in: table, to: rows)
+            }
         }
     }
 
     private func add(
-        _ head: JournalRecord, _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer,
+        _ head: JournalRecord, key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer,
         in table: [UInt8], to rows: SnapshotRows
     ) {
         var record = head
         unsafe table.withUnsafeBytes { table in
-            record.slot = unsafe Slot.of(
+            record.slot = unsafe Slot.forKey(
                 key.bytes, offset: Slot.offset(.shared, table: table.bytes))
             unsafe record.table = table
             unsafe record.key = key
@@ -194,28 +197,28 @@ public struct DumpImport {
     }
 
     /// Encodes a value of Redis as the value of a record. nil: it is a stream, which takes several.
-    public static func value(of value: RDBValue) -> (ValueKind, [UInt8])? {
+    public static func encodedValue(of value: RDBValue) -> (ValueKind, [UInt8])? {
         switch value {
         case .stream: return nil
         case .string(let bytes): return (.bytes, bytes)
-        case .list(let elements): return (.list, list(of: elements))
+        case .list(let elements): return (.list, encodedList(of: elements))
         case .set(let members):
-            let bytes = collection(.set) { put in
+            let bytes = encodedCollection(.set) { put in
                 for member in members { put(member.bytes, 0) }
             }
             return (.set, bytes)
         case .hash(let parts, let endsMs):
             var fields = MemberBuffer()
-            fields.begin(.hash, seed: Randomness.uint64())
-            for place in 0..<parts.count / 2 {
-                let endMs = endsMs.isEmpty ? 0 : endsMs[place]
-                let name = parts[2 * place]
-                let value = parts[2 * place + 1]
-                fields.put(name.bytes, value: value.bytes, endMs: endMs)
+            fields.reset(to: .hash, seed: Randomness.uint64())
+            for index in 0..<parts.count / 2 {
+                let endMs = endsMs.isEmpty ? 0 : endsMs[index]
+                let name = parts[2 * index]
+                let value = parts[2 * index + 1]
+                fields.put(name.bytes, value: value.bytes, expiresAtMs: endMs)
             }
             return (.hash, unsafe Array(fields.value))
         case .sortedSet(let members):
-            let bytes = collection(.sortedSet) { put in
+            let bytes = encodedCollection(.sortedSet) { put in
                 for one in members {
                     put(one.member.bytes, one.score)
                 }
@@ -225,11 +228,11 @@ public struct DumpImport {
     }
 
     /// Encodes a set or a sorted set as the value of a record.
-    private static func collection(
+    private static func encodedCollection(
         _ kind: ValueKind, _ fill: ((RawSpan, Double) -> Void) -> Void
     ) -> [UInt8] {
         var members = MemberBuffer()
-        members.begin(kind, seed: Randomness.uint64())
+        members.reset(to: kind, seed: Randomness.uint64())
         fill { name, score in
             members.put(name, score: score)
         }
@@ -237,18 +240,18 @@ public struct DumpImport {
     }
 
     /// Encodes a list as the value of a record.
-    private static func list(of elements: [[UInt8]]) -> [UInt8] {
-        let used = elements.reduce(0) { $0 + ListForm.elementBytes($1.count) }
-        let count = ListForm.headBytes + used
-        return unsafe [UInt8](unsafeUninitializedCapacity: count) { room, filled in
-            let target = UnsafeMutableRawBufferPointer(room)
-            unsafe ListForm.writeHead(
-                count: elements.count, front: ListForm.headBytes, used: used,
+    private static func encodedList(of elements: [[UInt8]]) -> [UInt8] {
+        let used = elements.reduce(0) { $0 + ListEncoding.elementBytes($1.count) }
+        let count = ListEncoding.headBytes + used
+        return unsafe [UInt8](unsafeUninitializedCapacity: count) { buffer, filled in
+            let target = UnsafeMutableRawBufferPointer(buffer)
+            unsafe ListEncoding.writeHead(
+                count: elements.count, front: ListEncoding.headBytes, used: used,
                 to: target.baseAddress.unsafelyUnwrapped)
-            var place = ListForm.headBytes
+            var offset = ListEncoding.headBytes
             for element in elements {
                 unsafe element.withUnsafeBytes {
-                    unsafe place += ListForm.write($0, to: target, at: place)
+                    unsafe offset += ListEncoding.write($0, to: target, at: offset)
                 }
             }
             filled = count
@@ -258,7 +261,7 @@ public struct DumpImport {
 
 extension SnapshotFile {
     /// The snapshot of a new node with one shard.
-    public static func ofNewNode(_ disk: FileDisk) throws(DiskFailure) -> SnapshotFile {
+    public static func forEmptyNode(on disk: FileDisk) throws(DiskFailure) -> SnapshotFile {
         let epoch = Epoch(
             node: NodeID(high: Randomness.uint64(), low: Randomness.uint64()), number: 1,
             salt: Randomness.uint64(), shards: 1)
@@ -266,13 +269,13 @@ extension SnapshotFile {
     }
 
     /// Ends such a snapshot, and writes the manifest of a run that did nothing else.
-    public func publishAsOnlyRun(adding rows: SnapshotRows, _ disk: FileDisk) throws(DiskFailure) {
-        try add(rows)
+    public func publishAsOnlyRun(adding rows: SnapshotRows, on disk: FileDisk) throws(DiskFailure) {
+        try writeBlock(rows)
         try finish(ends: [0])
         try publish()
         let journals = [Manifest.Extent(start: 0, end: 0, firstSegment: 0)]
         let run = Manifest.Run(
             number: header.epoch.number, salt: header.epoch.salt, journals: journals)
-        try Manifest(node: header.epoch.node, snapshot: header.number, runs: [run]).write(disk)
+        try Manifest(node: header.epoch.node, snapshot: header.number, runs: [run]).write(to: disk)
     }
 }

@@ -1,6 +1,6 @@
 /// Maps Redis databases to tables: database 0 is `default`, any other number n is `db<n>`.
 public enum DumpNames {
-    public static func table(of database: UInt64) -> [UInt8] {
+    public static func tableName(of database: UInt64) -> [UInt8] {
         Array((database == 0 ? "default" : "db\(database)").utf8)
     }
 
@@ -9,7 +9,7 @@ public enum DumpNames {
         let name = String(decoding: table, as: UTF8.self)
         if name == "default" { return 0 }
         guard name.hasPrefix("db"), let number = UInt64(name.dropFirst(2)),
-            (1..<UInt64(RESPDatabases.count)).contains(number), Self.table(of: number) == table
+            (1..<UInt64(RESPDatabases.count)).contains(number), Self.tableName(of: number) == table
         else { return nil }
         return number
     }

@@ -26,27 +26,31 @@ final class DumpRows: @unchecked Sendable {
     var isFull: Bool { bytes.count >= Self.bytesTarget }
 
     func add(_ record: Record) {
-        unsafe add(record.kind, record.key.bytes, [], record.value.bytes, record.expiresAt)
+        unsafe addRow(
+            record.kind, key: record.key.bytes, head: [], rest: record.value.bytes,
+            expiresAt: record.expiresAt)
     }
 
     /// The value of a log's row is: part u8 · length of the label u16 · label · bytes.
-    func add(
-        _ part: StreamExport.Part, _ label: [UInt8], _ bytes: RawSpan,
+    func addStreamPart(
+        _ part: StreamExport.Part, label: [UInt8], bytes: RawSpan,
         of key: RawSpan, expiresAt: Int64
     ) {
         let head = [part.rawValue, UInt8(label.count & 0xFF), UInt8(label.count >> 8)] + label
-        add(.log, key, head, bytes, expiresAt)
+        addRow(.log, key: key, head: head, rest: bytes, expiresAt: expiresAt)
     }
 
-    static func part(_ value: RawSpan) -> (StreamExport.Part, label: [UInt8], bytesAt: Int) {
+    static func parseStreamPart(_ value: RawSpan) -> (
+        StreamExport.Part, label: [UInt8], bytesAt: Int
+    ) {
         let end = 3 + Int(value.integer(at: 1, as: UInt16.self))
         let part = StreamExport.Part(rawValue: value[0]) ?? .broken
         return (part, Array(value.extracting(3..<end)), end)
     }
 
     /// The value is `head` and `rest` together.
-    private func add(
-        _ kind: ValueKind, _ key: RawSpan, _ head: [UInt8], _ rest: RawSpan, _ expiresAt: Int64
+    private func addRow(
+        _ kind: ValueKind, key: RawSpan, head: [UInt8], rest: RawSpan, expiresAt: Int64
     ) {
         append(kind.rawValue)
         append(UInt16(key.count))
@@ -68,7 +72,7 @@ final class DumpRows: @unchecked Sendable {
     }
 
     /// Passes the rows to `body`, one after the other.
-    func each(_ body: (DumpRow) throws(SystemError) -> Void) throws(SystemError) {
+    func forEachRow(_ body: (DumpRow) throws(SystemError) -> Void) throws(SystemError) {
         let all = bytes
         var rest = all.bytes
         while !rest.isEmpty {

@@ -21,7 +21,7 @@ struct DumpWalk {
     var isFilled = false
     /// Row buffers that are free, and how many are with the worker.
     var free: [DumpRowsJob] = []
-    var rowsOut = 0
+    var buffersInFlight = 0
 
     /// Two row buffers keep both the shard and the worker busy.
     static let rowsPerShard = 2
@@ -36,52 +36,52 @@ extension Store {
         let latest = durability.signals.dump.load(ordering: .acquiring)
         guard dump.isWalking || dump.number != latest else { return nil }
         guard let dumper = durability.dumper else { return nil }
-        if !dump.isWalking { beginDump(latest, dumper) }
-        readDumpRows()
+        if !dump.isWalking { beginDump(latest, with: dumper) }
+        reclaimDumpBuffers()
         let start = Clock.monotonicNs()
         let isIdle = dump.free.isEmpty
         while let job = dump.free.first {
             if !dump.isFilled {
                 guard !dump.tables.isEmpty else { break }
-                fill(job.rows)
+                fillDumpRows(job.rows)
             }
             if dump.isFilled {
                 // If the worker's queue is full, the rows are handed over in a later turn.
-                guard dumper.add(job, returningTo: durability.dumpInboxes[shard]) else {
+                guard dumper.submit(job, returningTo: durability.dumpInboxes[shard]) else {
                     break
                 }
                 dump.free.removeFirst()
-                dump.rowsOut += 1
+                dump.buffersInFlight += 1
                 dump.isFilled = false
             }
             if Clock.monotonicNs() &- start >= SnapshotWalk.sliceNsMax { break }
         }
-        guard dump.tables.isEmpty, !dump.isFilled, dump.rowsOut == 0
+        guard dump.tables.isEmpty, !dump.isFilled, dump.buffersInFlight == 0
         else { return isIdle ? nil : start }
         dump.isWalking = false
         dump.free.removeAll()
-        dumper.walked()
+        dumper.shardDidFinishWalk()
         return isIdle ? nil : start
     }
 
     /// Whether the next turn should begin without sleeping.
-    public var dumpContinues: Bool {
+    public var canContinueDump: Bool {
         guard dump.isWalking, !dump.free.isEmpty else {
             return false
         }
         return dump.isFilled || !dump.tables.isEmpty
     }
 
-    private mutating func beginDump(_ number: UInt64, _ dumper: Dumper) {
-        registry.update(&tables)
+    private mutating func beginDump(_ number: UInt64, with dumper: Dumper) {
+        registry.refreshCopy(&tables)
         dump.number = number
         dump.isWalking = true
         dump.after = []
         var counts: [(database: UInt64, records: Int)] = []
         var leftOut = 0
         for table in ReservedTable.count..<TableNumber(tables.count) {
-            let count = keyspace.count(of: table)
-            guard count > 0, let name = unsafe tables.name(table) else { continue }
+            let count = keyspace.recordCount(of: table)
+            guard count > 0, let name = unsafe tables.name(of: table) else { continue }
             if tables[table].space == .shared,
                 let database = unsafe DumpNames.database(of: Array(name))
             {
@@ -95,25 +95,25 @@ extension Store {
         for _ in 0..<DumpWalk.rowsPerShard {
             dump.free.append(DumpRowsJob(for: dumper))
         }
-        dumper.begin(
-            counts, leftOut: leftOut, changes: keyspace.position)
+        dumper.shardDidBegin(
+            counts: counts, leftOut: leftOut, changes: keyspace.position)
     }
 
     /// Copies the next records of the current database. After its last record, the next database
     /// becomes the current one.
-    private mutating func fill(_ rows: DumpRows) {
+    private mutating func fillDumpRows(_ rows: DumpRows) {
         guard let (table, database) = dump.tables.last else { return }
         rows.database = database
-        if dump.stream != nil { return continueStream(in: table, rows) }
+        if dump.stream != nil { return continueDumpingStream(in: table, into: rows) }
         let after = dump.after
-        var page = keyspace.list(
+        var page = keyspace.beginListing(
             table, prefix: RawSpan(), after: after.bytes, steps: DumpWalk.stepRecords)
-        while !rows.isFull, let record = unsafe keyspace.next(&page, at: wallMs) {
-            if unsafe dump.primaryGroups[table]?.has(record) == false { continue }
+        while !rows.isFull, let record = unsafe keyspace.nextRecord(&page, at: wallMs) {
+            if unsafe dump.primaryGroups[table]?.contains(record) == false { continue }
             unsafe add(record, to: rows)
             guard let key = dump.stream?.key else { continue }
             dump.after = key
-            return continueStream(in: table, rows)
+            return continueDumpingStream(in: table, into: rows)
         }
         if page.isAtEnd {
             dump.after = []
@@ -127,15 +127,16 @@ extension Store {
 
     private mutating func add(_ record: Record, to rows: DumpRows) {
         guard unsafe record.kind == .log else { return unsafe rows.add(record) }
-        dump.stream = unsafe StreamExport(record, in: &keyspace) {
-            unsafe rows.add($0, $1, $2, of: record.key.bytes, expiresAt: 0)
+        dump.stream = unsafe StreamExport(record, in: &keyspace) { part, label, bytes in
+            unsafe rows.addStreamPart(
+                part, label: label, bytes: bytes, of: record.key.bytes, expiresAt: 0)
             return true
         }
     }
 
     /// Copies entries of the current log until the rows are full. If the log was replaced meanwhile,
     /// the dump gets the new value.
-    private mutating func continueStream(in table: TableNumber, _ rows: DumpRows) {
+    private mutating func continueDumpingStream(in table: TableNumber, into rows: DumpRows) {
         guard var stream = dump.stream.take() else { return }
         let name = stream.key
         defer { dump.isFilled = rows.isFull }
@@ -144,20 +145,21 @@ extension Store {
         if let record = unsafe record, unsafe record.kind == .log,
             unsafe record.created == stream.created
         {
-            last = unsafe stream.copy(Log(record), in: &keyspace) {
-                rows.add($0, $1, $2, of: name.bytes, expiresAt: 0)
+            last = unsafe stream.copyEntries(of: Log(record), in: &keyspace) { part, label, bytes in
+                rows.addStreamPart(part, label: label, bytes: bytes, of: name.bytes, expiresAt: 0)
                 return !rows.isFull
             }
         }
         guard let last else { return dump.stream = stream }
-        unsafe rows.add(last, [], RawSpan(), of: name.bytes, expiresAt: record?.expiresAt ?? 0)
+        unsafe rows.addStreamPart(
+            last, label: [], bytes: RawSpan(), of: name.bytes, expiresAt: record?.expiresAt ?? 0)
         if last == .dropped, let record = unsafe record { unsafe add(record, to: rows) }
     }
 
-    private mutating func readDumpRows() {
-        for job in durability.dumpInboxes[shard].takeReturned() {
+    private mutating func reclaimDumpBuffers() {
+        for job in durability.dumpInboxes[shard].takeCompletedJobs() {
             dump.free.append(job)
-            dump.rowsOut -= 1
+            dump.buffersInFlight -= 1
         }
     }
 }

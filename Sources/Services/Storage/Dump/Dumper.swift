@@ -33,7 +33,7 @@ public final class Dumper: @unchecked Sendable {
 
     private struct Run {
         /// Shards that have not finished.
-        var missing: Int
+        var pendingShardCount: Int
         var beganMs: UInt64
         /// How many changes the shards had made when they began.
         var changes: UInt64 = 0
@@ -76,28 +76,28 @@ public final class Dumper: @unchecked Sendable {
     public var metrics: Metrics { state.withLock { $0.metrics } }
 
     /// Begins a dump and returns its number; nil if one is running.
-    public func request(at nowMs: UInt64, libraries: [[UInt8]]) -> UInt64? {
+    public func requestDump(at nowMs: UInt64, libraries: [[UInt8]]) -> UInt64? {
         let isStarted = state.withLock { state in
             guard state.run == nil else { return false }
-            state.run = Run(missing: shards, beganMs: nowMs)
+            state.run = Run(pendingShardCount: shards, beganMs: nowMs)
             state.metrics.beganMs = nowMs
             return true
         }
         guard isStarted else { return nil }
         // The file must be open before a shard hands over rows.
-        WorkerStep.submit(to: worker) { [self] in open(libraries) }
+        WorkerStep.submit(to: worker) { [self] in openFile(libraries: libraries) }
         let number = signals.value.dump.add(1, ordering: .releasing).newValue
-        wakeAll()
+        wakeShards()
         return number
     }
 
-    private func wakeAll() { for waker in wakers { waker.wake() } }
+    private func wakeShards() { for waker in wakers { waker.wake() } }
 
     // MARK: Called by shards
 
     /// A shard begins. `counts` has its records in each database, and `leftOut` those in tables
     /// that are not databases.
-    func begin(_ counts: [(database: UInt64, records: Int)], leftOut: Int, changes: UInt64) {
+    func shardDidBegin(counts: [(database: UInt64, records: Int)], leftOut: Int, changes: UInt64) {
         state.withLock { state in
             for (database, records) in counts {
                 state.run?.counts[database, default: 0] += records
@@ -109,23 +109,23 @@ public final class Dumper: @unchecked Sendable {
 
     /// Gives rows to the worker, which writes them and returns them to the shard's inbox. False:
     /// the worker's queue is full.
-    func add(_ job: DumpRowsJob, returningTo inbox: JobInbox<DumpRowsJob>) -> Bool {
+    func submit(_ job: DumpRowsJob, returningTo inbox: JobInbox<DumpRowsJob>) -> Bool {
         inbox.submit(job, to: worker)
     }
 
     /// A shard has finished, and all its rows have been returned.
-    func walked() {
+    func shardDidFinishWalk() {
         let isLast = state.withLock { state in
-            guard let missing = state.run?.missing else { return false }
-            state.run?.missing = missing - 1
-            return missing == 1
+            guard let pendingShardCount = state.run?.pendingShardCount else { return false }
+            state.run?.pendingShardCount = pendingShardCount - 1
+            return pendingShardCount == 1
         }
-        if isLast { WorkerStep.submit(to: worker) { [self] in finish() } }
+        if isLast { WorkerStep.submit(to: worker) { [self] in finishDump() } }
     }
 
     // MARK: The worker's side
 
-    private func open(_ libraries: [[UInt8]]) {
+    private func openFile(libraries: [[UInt8]]) {
         failure = nil
         do throws(SystemError) { file = try DumpExport(path, dialect, libraries: libraries) } catch
         { failure = error }
@@ -136,20 +136,20 @@ public final class Dumper: @unchecked Sendable {
         guard failure == nil, let file else { return }
         if file.database != rows.database {
             let records = state.withLock { $0.run?.counts[rows.database] }
-            file.select(rows.database, records: records ?? 0)
+            file.selectDatabase(rows.database, records: records ?? 0)
         }
         do throws(SystemError) {
-            try rows.each { (row) throws(SystemError) in try file.add(row) }
+            try rows.forEachRow { (row) throws(SystemError) in try file.add(row) }
         } catch {
             failure = error
         }
     }
 
-    private func finish() {
+    private func finishDump() {
         var written = 0
         if failure == nil, let file {
             do throws(SystemError) {
-                try file.end()
+                try file.finish()
                 written = file.written
             } catch {
                 failure = error
@@ -181,6 +181,6 @@ public final class Dumper: @unchecked Sendable {
             state.run = nil
         }
         signals.value.dumpsEnded.add(1, ordering: .releasing)
-        wakeAll()
+        wakeShards()
     }
 }

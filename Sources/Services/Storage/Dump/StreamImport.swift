@@ -8,26 +8,26 @@ extension RDBStream {
     private static var writtenBytesMax: Int { 256 << 10 }
 
     /// Passes each write with its entries to `body`, until that returns false.
-    @unsafe func eachWrite(_ write: LogWrite, _ body: (LogWrite, [NewLogEntry]) -> Bool) {
+    @unsafe func forEachWrite(_ write: LogWrite, _ body: (LogWrite, [UnwrittenLogEntry]) -> Bool) {
         var bytes: [UInt8] = []
-        var places: [(id: LogID, range: Range<Int>)] = []
+        var ranges: [(id: LogID, range: Range<Int>)] = []
         @unsafe func flush(_ write: LogWrite) -> Bool {
             defer {
                 bytes = []
-                places = []
+                ranges = []
             }
             return unsafe bytes.withUnsafeBytes { all in
-                let entries = places.map {
-                    unsafe NewLogEntry(
+                let entries = ranges.map {
+                    unsafe UnwrittenLogEntry(
                         .init(rebasing: all[$0.range]), kind: .fields, id: .exactly($0.id))
                 }
                 return body(write, entries)
             }
         }
-        let isWhole = each { id, parts in
+        let isWhole = forEachEntry { id, parts in
             let start = bytes.count
             bytes += EntryFields.encoded(parts)
-            places.append((id, start..<bytes.count))
+            ranges.append((id, start..<bytes.count))
             return unsafe bytes.count < Self.writtenBytesMax || flush(write)
         }
         var last = write
@@ -44,7 +44,7 @@ extension RDBStream {
         var directory = GroupEdits()
         for group in groups { directory.replace(member: nil, with: group.name) }
         return [(ConsumerGroup.directoryName, directory)]
-            + groups.map { (ConsumerGroup.sideName($0.name), $0.edits) }
+            + groups.map { (ConsumerGroup.sideRecordName(for: $0.name), $0.edits) }
     }
 }
 
@@ -84,84 +84,92 @@ struct StreamImport: ~Copyable {
         self.nowMs = nowMs
     }
 
-    /// Passes the stream's records to `take`, each with the name of its table.
+    /// Passes the stream's records to `body`, each with the name of its table.
     mutating func add(
         _ stream: RDBStream, of entry: RDBEntry, in table: [UInt8],
-        _ take: (Record, _ table: [UInt8]) throws(LoadFailure) -> Void
+        _ body: (Record, _ table: [UInt8]) throws(LoadFailure) -> Void
     ) throws(LoadFailure) {
         let isBuilt = unsafe entry.key.withUnsafeBytes { key in
-            var write = unsafe LogWrite(Key(Self.heads, key, keyspace.hashing), reach: .all)
+            var write = unsafe LogWrite(
+                Key(Self.heads, key, hasher: keyspace.hasher), writableOwners: .all)
             write.expiry = entry.expiresAtMs.map { .at($0) } ?? .never
-            return unsafe build(stream, write, in: table.bytes)
+            return unsafe buildLog(from: stream, write: write, in: table.bytes)
         }
         guard isBuilt else { throw LoadFailure("a stream of the dump does not fit into memory") }
-        let names = [(Self.heads, table), (LogParts.table, ReservedTable.name(LogParts.table))]
+        let names = [(Self.heads, table), (LogParts.table, ReservedTable.name(of: LogParts.table))]
         for (number, name) in names {
-            var page = keyspace.list(number, prefix: RawSpan(), after: RawSpan(), steps: .max)
-            while let record = unsafe keyspace.next(&page, at: nowMs) {
-                try unsafe take(record, name)
+            var page = keyspace.beginListing(
+                number, prefix: RawSpan(), after: RawSpan(), steps: .max)
+            while let record = unsafe keyspace.nextRecord(&page, at: nowMs) {
+                try unsafe body(record, name)
             }
         }
         for (number, _) in names {
-            while keyspace.clear(number, budget: 64, at: nowMs) > 0 {}
+            while keyspace.deleteRecords(in: number, budget: 64, at: nowMs) > 0 {}
         }
     }
 
-    @unsafe private mutating func build(_ stream: RDBStream, _ write: LogWrite, in table: RawSpan)
+    @unsafe private mutating func buildLog(
+        from stream: RDBStream, write: LogWrite, in table: RawSpan
+    )
         -> Bool
     {
         var isWhole = true
-        unsafe stream.eachWrite(write) { write, entries in
-            isWhole = unsafe carryOut(write, entries, in: table)
+        unsafe stream.forEachWrite(write) { write, entries in
+            isWhole = unsafe executeWrite(write, entries: entries, in: table)
             return isWhole
         }
         guard isWhole, let head = unsafe keyspace.get(write.key, at: nowMs) else { return false }
         guard let parts = unsafe Log(head).parts else { return true }
         return stream.sides.allSatisfy { name, edits in
-            unsafe edits.withCommand(write.key) { unsafe put($0, as: .side, name, of: parts) }
+            unsafe edits.withCommand(write.key) {
+                unsafe putPart($0, as: .side, named: name, of: parts)
+            }
         }
     }
 
-    @unsafe private mutating func carryOut(
-        _ write: LogWrite, _ entries: [NewLogEntry], in table: RawSpan
+    @unsafe private mutating func executeWrite(
+        _ write: LogWrite, entries: [UnwrittenLogEntry], in table: RawSpan
     ) -> Bool {
-        let partsTable = ReservedTable.name(LogParts.table)
+        let partsTable = ReservedTable.name(of: LogParts.table)
         let offset =
             Slot.offset(.shared, table: table) &- Slot.offset(.shared, table: partsTable.bytes)
         let reply = unsafe entries.withUnsafeBufferPointer {
-            unsafe keyspace.plan(write, $0, into: &plan, at: nowMs) {
-                unsafe Slot.of(write.key.bytes.bytes, offset: offset)
+            unsafe keyspace.planLogWrite(write, entries: $0, into: &plan, at: nowMs) {
+                unsafe Slot.forKey(write.key.bytes.bytes, offset: offset)
             }
         }
         guard reply.status == .done, let head = plan.head else { return reply.status == .done }
         var isWhole = true
         if let parts = plan.newParts {
-            isWhole = unsafe LogAnchor.value(.shared, table, write.key.bytes.bytes).withUnsafeBytes
-            {
-                unsafe put(
-                    unsafe Command(.put, write.key, value: Value(.bytes, $0)), as: .anchor, [],
+            isWhole = unsafe LogAnchor.encode(
+                space: .shared, table: table, key: write.key.bytes.bytes
+            ).withUnsafeBytes {
+                unsafe putPart(
+                    unsafe Command(.put, write.key, value: Value(.bytes, $0)), as: .anchor,
+                    named: [],
                     of: parts)
             }
         }
-        var place = 0
+        var pageOffset = 0
         for _ in 0..<plan.pageCount where isWhole {
-            isWhole = unsafe run(plan.page(at: &place, keyspace.hashing))
+            isWhole = unsafe run(plan.nextPageCommand(at: &pageOffset, hasher: keyspace.hasher))
         }
         return unsafe isWhole && run(head)
     }
 
-    @unsafe private mutating func put(
-        _ command: Command, as kind: LogParts.Kind, _ name: [UInt8], of parts: LogParts
+    @unsafe private mutating func putPart(
+        _ command: Command, as kind: LogParts.Kind, named name: [UInt8], of parts: LogParts
     ) -> Bool {
-        parts.withKey(kind, name.bytes) { key in
+        parts.withKey(kind, suffix: name.bytes) { key in
             var command = command
-            unsafe command.key = Key(LogParts.table, key.unsafeBuffer, keyspace.hashing)
+            unsafe command.key = Key(LogParts.table, key.unsafeBuffer, hasher: keyspace.hasher)
             return unsafe run(command)
         }
     }
 
     @unsafe private mutating func run(_ command: Command) -> Bool {
-        let status = unsafe keyspace.run(command, at: nowMs).status
+        let status = unsafe keyspace.execute(command, at: nowMs).status
         return status == .created || status == .updated
     }
 }

@@ -11,7 +11,7 @@ import Synchronization
 ///
 /// It is safe because it owns its counters, and masks each index.
 @safe public final class HookFilter: @unchecked Sendable {
-    /// With 100,000 topics, one look in 2,500 is a false alarm. Untouched pages take no memory.
+    /// With 100,000 topics, one lookup in 2,500 is a false alarm. Untouched pages take no memory.
     private static let counterCount = 4 << 20
     private static let lengthBits: UInt64 = 0x7FF
     private static let wholeKey: UInt64 = 0x7FF
@@ -38,21 +38,23 @@ import Synchronization
     }
 
     /// The number of a topic. Its table counts as hooked from now on.
-    public func topic(_ table: RawSpan, _ key: RawSpan, isPrefix: Bool) -> UInt64 {
+    public func registerTopic(table: RawSpan, key: RawSpan, isPrefix: Bool) -> UInt64 {
         let start = Self.mix(seed, table)
-        let marker = Self.number(start, Self.wholeTable)
+        let marker = Self.topicNumber(hash: start, length: Self.wholeTable)
         // Other topics may share these counters, and must not take them back to zero.
         for probe in 0..<3 {
-            unsafe counters[Self.place(marker, probe)].store(.max, ordering: .releasing)
+            unsafe counters[Self.counterIndex(of: marker, probe: probe)].store(
+                .max, ordering: .releasing)
         }
-        return Self.number(Self.mix(start, key), isPrefix ? UInt64(key.count) : Self.wholeKey)
+        return Self.topicNumber(
+            hash: Self.mix(start, key), length: isPrefix ? UInt64(key.count) : Self.wholeKey)
     }
 
     /// Adds a topic (1), or removes it (-1).
-    public func count(_ topic: UInt64, by step: Int) {
+    public func adjustCount(of topic: UInt64, by step: Int) {
         unsafe lengths[Int(topic & Self.lengthBits)].add(step, ordering: .releasing)
         for probe in 0..<3 {
-            let counter = unsafe counters + Self.place(topic, probe)
+            let counter = unsafe counters + Self.counterIndex(of: topic, probe: probe)
             let old = unsafe counter.pointee.load(ordering: .relaxed)
             guard old < .max else { continue }
             unsafe counter.pointee.store(UInt8(clamping: Int(old) + step), ordering: .releasing)
@@ -61,29 +63,34 @@ import Synchronization
 
     /// Calls `visit` with each topic that may name the key, until it returns true.
     @inline(__always)
-    public func hasTopic(_ table: RawSpan, _ key: RawSpan, where visit: (UInt64) -> Bool) -> Bool {
+    public func hasTopic(table: RawSpan, key: RawSpan, where visit: (UInt64) -> Bool) -> Bool {
         var hash = Self.mix(seed, table)
-        guard has(Self.number(hash, Self.wholeTable)) else { return false }
+        guard mayContain(Self.topicNumber(hash: hash, length: Self.wholeTable)) else {
+            return false
+        }
         for length in 0...key.count {
             if unsafe lengths[length & 2047].load(ordering: .acquiring) > 0,
-                case let topic = Self.number(hash, UInt64(length)), has(topic), visit(topic)
+                case let topic = Self.topicNumber(hash: hash, length: UInt64(length)),
+                mayContain(topic), visit(topic)
             {
                 return true
             }
             if length < key.count { hash = Self.mix(hash, key[length]) }
         }
-        // A look at a counter usually misses the cache.
+        // Reading a counter usually misses the cache.
         guard unsafe lengths[Int(Self.wholeKey)].load(ordering: .acquiring) > 0 else {
             return false
         }
-        let topic = Self.number(hash, Self.wholeKey)
-        return has(topic) && visit(topic)
+        let topic = Self.topicNumber(hash: hash, length: Self.wholeKey)
+        return mayContain(topic) && visit(topic)
     }
 
     @inline(__always)
-    private func has(_ topic: UInt64) -> Bool {
+    private func mayContain(_ topic: UInt64) -> Bool {
         for probe in 0..<3
-        where unsafe counters[Self.place(topic, probe)].load(ordering: .acquiring) == 0 {
+        where unsafe counters[Self.counterIndex(of: topic, probe: probe)].load(ordering: .acquiring)
+            == 0
+        {
             return false
         }
         return true
@@ -102,13 +109,13 @@ import Synchronization
     }
 
     @inline(__always)
-    private static func number(_ hash: UInt64, _ length: UInt64) -> UInt64 {
+    private static func topicNumber(hash: UInt64, length: UInt64) -> UInt64 {
         let mixed = (hash ^ hash &>> 31 ^ length) &* 0xD6E8_FEB8_6659_FD93
         return mixed & ~lengthBits | length
     }
 
     @inline(__always)
-    private static func place(_ topic: UInt64, _ probe: Int) -> Int {
+    private static func counterIndex(of topic: UInt64, probe: Int) -> Int {
         Int(truncatingIfNeeded: topic &>> UInt64(42 &- 15 &* probe)) & (counterCount &- 1)
     }
 }

@@ -22,19 +22,19 @@ public enum HookRecord {
     case pushKey
 
     private static let tag: [UInt8] = {
-        let offset = unsafe ReservedTable.name(ReservedTable.hooks).withUnsafeBytes {
+        let offset = unsafe ReservedTable.name(of: ReservedTable.hooks).withUnsafeBytes {
             unsafe Slot.offset(.shared, table: $0.bytes)
         }
         var number = 0
         while true {
             let tag = Array("{\(number)}".utf8)
-            let slot = Slot.of(tag.bytes, offset: offset)
-            if Slot.group(slot) == 0 { return tag }
+            let slot = Slot.forKey(tag.bytes, offset: offset)
+            if Slot.group(of: slot) == 0 { return tag }
             number += 1
         }
     }()
 
-    public static func id(_ user: Identifier, _ name: [UInt8]) -> [UInt8] {
+    public static func id(user: Identifier, name: [UInt8]) -> [UInt8] {
         Array("\(user.text).".utf8) + name
     }
 

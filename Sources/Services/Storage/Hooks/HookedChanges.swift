@@ -42,7 +42,7 @@ public struct HookedChange {
     }
 
     /// A record does not say whether its owner is a backend, so every owner has a user's share.
-    var payer: Tenant { .user(owner.rawValue) }
+    var tenant: Tenant { .user(owner.rawValue) }
 
     /// A scan for the changes since this time finds all of this one.
     public var sinceMs: Int64 { min((expiry ?? stamp).milliseconds, entries?.firstMs ?? .max) }
@@ -58,7 +58,7 @@ public struct HookedChanges {
     /// The memory of the changes. The node counts it as client memory.
     public var bytes: Int { pool.count }
     var pool = Pool(.hookQueue, capacity: 0)
-    /// The owners whose changes had no room, and since when. A scan must find those.
+    /// The owners whose changes did not fit, and since when. A scan must find those.
     public var missed: [RecordOwner: Int64] = [:]
     /// The node has been told that there are changes, and has not taken them all.
     public var isAnnounced = false
@@ -68,8 +68,8 @@ public struct HookedChanges {
         let bytes = Self.changeBytes + change.key.count
         pool.capacity = bytesMax
         if change.isFound || change.table == ReservedTable.hooks {
-            pool.forceAcquire(bytes, for: change.payer)
-        } else if !pool.tryAcquire(bytes, for: change.payer) {
+            pool.forceAcquire(bytes, for: change.tenant)
+        } else if !pool.tryAcquire(bytes, for: change.tenant) {
             missed[change.owner] = min(change.sinceMs, missed[change.owner] ?? .max)
             return
         }
@@ -78,83 +78,84 @@ public struct HookedChanges {
 
     public mutating func removeFirst() {
         let change = changes.removeFirst()
-        pool.release(Self.changeBytes + change.key.count, from: change.payer)
+        pool.release(Self.changeBytes + change.key.count, from: change.tenant)
         if changes.isEmpty { changes = [] }
     }
 }
 
 extension Store {
-    /// Begins to note the changes that pass the filter; nil ends that.
-    public mutating func noteHooked(by filter: HookFilter?) {
+    /// Begins to queue the changes that pass the filter; nil ends that.
+    public mutating func setHookFilter(_ filter: HookFilter?) {
         guard filter !== hooked.filter else { return }
         hooked = HookedChanges(filter: filter, isAnnounced: hooked.isAnnounced)
         watchers = filter == nil ? watchers.subtracting(.hooks) : watchers.union(.hooks)
     }
 
     @unsafe @inline(never)
-    mutating func queueForHooks(_ change: Change) {
+    mutating func enqueueForHooks(_ change: Change) {
         if change.table < ReservedTable.count {
             // The node learns in other ways of all else that happens to a hook.
             guard change.table == ReservedTable.hooks, change.kind == .expired else { return }
-        } else if unsafe change.endsPresence || !mayHaveHook(change.table, change.record.key.bytes)
+        } else if unsafe change.endsPresence
+            || !mayHaveHook(in: change.table, key: change.record.key.bytes)
         {
             return
         }
-        // If a webhook has no room for a deletion, a scan must find it later.
-        if change.kind != .updated { keyspace.keepManyTombstones() }
-        var noted = unsafe HookedChange(change, position: keyspace.position)
+        // If a webhook has no capacity for a deletion, a scan must find it later.
+        if change.kind != .updated { keyspace.raiseTombstoneLimit() }
+        var hookedChange = unsafe HookedChange(change, position: keyspace.position)
         if change.kind == .updated, unsafe change.record.kind == .log {
-            let before = unsafe keyspace.log(before: change)
-            noted.entries = unsafe entries(
+            let before = unsafe keyspace.logState(before: change)
+            hookedChange.entries = unsafe newEntries(
                 of: Log(change.record), after: before.end, wasClosed: before.wasClosed
             ) {
                 $0 > before.end
             }
-            if noted.entries == nil { return }
+            if hookedChange.entries == nil { return }
         }
-        noteHooked(noted)
+        enqueueHookedChange(hookedChange)
     }
 
-    /// Goes on with a scan of this shard's records and tombstones, and collects those that `isOwed`.
-    /// That is asked first without the record's group. False: the scan is at its end.
-    public mutating func findHooked(
+    /// Goes on with a scan of this shard's records and tombstones, and collects those that
+    /// `isPending`. That is asked first without the record's group. False: the scan is at its end.
+    public mutating func scanForHookedChanges(
         _ cursor: inout UInt64, into changes: inout [HookedChange],
-        isOwed: (_ stamp: Stamp, _ expiry: Stamp?, _ group: Int?) -> Bool
+        isPending: (_ stamp: Stamp, _ expiry: Stamp?, _ group: Int?) -> Bool
     ) -> Bool {
         var found: [Record] = unsafe []
-        let isMore = unsafe keyspace.walk(&cursor) { record in
+        let isMore = unsafe keyspace.scanRecords(&cursor) { record in
             if unsafe record.table >= ReservedTable.count,
-                unsafe isOwed(record.stamp, record.expiry, nil)
+                unsafe isPending(record.stamp, record.expiry, nil)
             {
                 unsafe found.append(record)
             }
         }
         // The formatter would join `unsafe` to the pattern.
         // swift-format-ignore
-        for unsafe record in unsafe found where unsafe mayHaveHook(record.table, record.key.bytes) {
+        for unsafe record in unsafe found where unsafe mayHaveHook(in: record.table, key: record.key.bytes) {
             let group = unsafe group(of: record.key.bytes, in: record.table)
-            guard unsafe isOwed(record.stamp, record.expiry, group) else { continue }
+            guard unsafe isPending(record.stamp, record.expiry, group) else { continue }
             let kind: Change.Kind =
                 unsafe record.expiry != nil ? .expired : record.isTombstone ? .deleted : .updated
             let change = unsafe Change(
                 kind: kind, table: record.table, version: record.version, stamp: record.stamp,
                 position: 0, record: record)
-            var noted = unsafe HookedChange(change, position: keyspace.position)
-            noted.isFound = true
+            var hookedChange = unsafe HookedChange(change, position: keyspace.position)
+            hookedChange.isFound = true
             if kind == .updated, unsafe record.kind == .log {
-                noted.entries = unsafe entries(of: Log(record), after: .zero, wasClosed: false) {
-                    isOwed($0.stamp, nil, group)
+                hookedChange.entries = unsafe newEntries(of: Log(record), after: .zero, wasClosed: false) {
+                    isPending($0.stamp, nil, group)
                 }
-                if noted.entries == nil { continue }
+                if hookedChange.entries == nil { continue }
             }
-            changes.append(noted)
+            changes.append(hookedChange)
         }
         return isMore
     }
 
     /// A stamp before every change and every expiry that the node has not taken from this shard.
-    public mutating func hookedFloor() -> Stamp {
-        var floor = keyspace.step(at: wallMs)
+    public mutating func hookLowWatermark() -> Stamp {
+        var floor = keyspace.stampBeforeFutureChanges(at: wallMs)
         if let dueMs = keyspace.nextUpkeepMs {
             floor = min(floor, Stamp(milliseconds: dueMs - 1, counter: 0, origin: 0))
         }
@@ -166,14 +167,14 @@ extension Store {
 
     /// The packed topic lists of a credential; nil if it has none.
     public mutating func topicLists(of caller: Caller) -> [UInt8]? {
-        caller.grants == 0 ? nil : unsafe Array(grants.topics(caller.grants))
+        caller.grants == 0 ? nil : unsafe Array(grants.topics(of: caller.grants))
     }
 
-    private mutating func mayHaveHook(_ table: TableNumber, _ key: RawSpan) -> Bool {
+    private mutating func mayHaveHook(in table: TableNumber, key: RawSpan) -> Bool {
         guard space(of: table) == .shared else { return false }
         let name = unsafe tableName(table)
         guard let filter = hooked.filter,
-            unsafe filter.hasTopic(name.bytes, key, where: { _ in true })
+            unsafe filter.hasTopic(table: name.bytes, key: key, where: { _ in true })
         else { return false }
         guard let groups = filter.groups else { return true }
         return groups.has(group(of: key, in: table))
@@ -181,14 +182,14 @@ extension Store {
 
     /// The entries at the end of a log that `isNew`. nil: a hook has nothing to send. `after` is
     /// used if the entry before them is trimmed, or on a page that has not reached this node.
-    private mutating func entries(
+    private mutating func newEntries(
         of log: Log, after: LogOffset, wasClosed: Bool, isNew: (LogOffset) -> Bool
     ) -> HookedChange.Entries? {
         var found = unsafe HookedChange.Entries(
             after: after, end: log.end, count: 0, closes: log.isClosed && !wasClosed)
-        var cursor = unsafe seek(log, .end)
+        var cursor = unsafe seek(log, to: .end)
         cursor.holesLeft = LogCursor.holesPerStep
-        while let entry = unsafe previous(&cursor) {
+        while let entry = unsafe previousEntry(&cursor) {
             guard isNew(entry.offset) else {
                 found.after = entry.offset
                 break
@@ -204,11 +205,11 @@ extension Store {
         return found.count > 0 || found.closes ? found : nil
     }
 
-    public mutating func noteHooked(_ change: HookedChange) {
+    public mutating func enqueueHookedChange(_ change: HookedChange) {
         let bytesMax = replyMemory.client.bytesMax / 2 / max(2, shardCount)
         hooked.append(change, bytesMax: bytesMax)
         guard !hooked.isAnnounced else { return }
         hooked.isAnnounced = true
-        changedKeys.append(.hooked, RawSpan(), in: change.table, of: change.owner)
+        changedKeys.append(.hooked, for: RawSpan(), in: change.table, of: change.owner)
     }
 }

@@ -35,7 +35,11 @@ public struct DataDirectory: ~Copyable {
         }
         do throws(SystemError) {
             let id: String
-            if let wanted { id = wanted } else { id = try keptID(path + "/" + idName) }
+            if let wanted {
+                id = wanted
+            } else {
+                id = try loadOrCreateNodeID(at: path + "/" + idName)
+            }
             let fd = unsafe Glibc.open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC)
             guard fd >= 0 else { throw SystemError("open \(path)", errno) }
             return DataDirectory(path: path, nodeID: id, fd: fd, lockFD: lockFD)
@@ -86,7 +90,7 @@ public struct DataDirectory: ~Copyable {
     }
 
     /// The id made at the first start. It stays the same after a restart.
-    private static func keptID(_ path: String) throws(SystemError) -> String {
+    private static func loadOrCreateNodeID(at path: String) throws(SystemError) -> String {
         let idDigits = 16
         let fd = unsafe Glibc.open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0o600)
         guard fd >= 0 else {

@@ -64,18 +64,24 @@ public struct Loading: Sendable {
     /// This run's stamps are later than `stampMin`, which an earlier run may have issued.
     public func load(policy: FsyncPolicy, stampMin: Stamp) throws(LoadFailure) -> Loaded {
         let startMs = Clock.monotonicMs()
-        let recovery = try journal { () throws(JournalFailure) in try Recovery.open(disk) }
-        let verdicts = try examine(recovery)
-        if let memberEnds {
-            try journal { () throws(JournalFailure) in try recovery.require(memberEnds, verdicts) }
+        let recovery = try mappingJournalFailure { () throws(JournalFailure) in
+            try Recovery.open(disk)
         }
-        try journal { () throws(JournalFailure) in try recovery.settle(disk, verdicts) }
-        for cut in verdicts.joined().flatMap(\.cuts) {
+        let verdicts = try examineJournals(recovery)
+        if let memberEnds {
+            try mappingJournalFailure { () throws(JournalFailure) in
+                try recovery.verifyJournalsReach(memberEnds, verdicts: verdicts)
+            }
+        }
+        try mappingJournalFailure { () throws(JournalFailure) in
+            try recovery.syncAndRemoveLeftovers(disk, verdicts: verdicts)
+        }
+        for cut in verdicts.joined().flatMap(\.tornTails) {
             log.warn(
                 "torn end cut", ("file", cut.file), ("offset", cut.offset),
                 ("bytes", cut.bytes))
         }
-        var loaders = try read(recovery, verdicts)
+        var loaders = try loadShards(recovery, verdicts: verdicts)
         // Strong tables and the result of `CONFIG SET eviction` are known only after a full pass. A
         // second pass does not evict what they protect.
         var second = self
@@ -88,12 +94,12 @@ public struct Loading: Sendable {
             }
         }
         let evicts = second.keyspace.eviction == .lru
-        if loaders.contains(where: { $0.value.mayHaveLost(ifEvicting: evicts) }) {
+        if loaders.contains(where: { $0.value.mayHaveLostRecords(ifEvicting: evicts) }) {
             while let loader = loaders.popLast() {
-                loader.value.keyspace.releaseQuota()
+                loader.value.keyspace.refundAllQuota()
                 _ = loader.take()
             }
-            loaders = try second.read(recovery, verdicts)
+            loaders = try second.loadShards(recovery, verdicts: verdicts)
         }
         let stamp = max(stampMin, verdicts.joined().map(\.stampMax).max() ?? stampMin)
         var accounts: [Account] = []
@@ -101,11 +107,11 @@ public struct Loading: Sendable {
         var records: UInt64 = 0
         var excess = 0
         for loader in loaders {
-            loader.value.keyspace.restore(stamp)
+            loader.value.keyspace.advanceClock(to: stamp)
             accounts += loader.value.accounts
             records += UInt64(
                 loader.value.keyspace.count
-                    - loader.value.keyspace.count(of: ReservedTable.logs))
+                    - loader.value.keyspace.recordCount(of: ReservedTable.logs))
             excess += loader.value.keyspace.excessBytes
             found.add(loader.value.found)
         }
@@ -122,7 +128,7 @@ public struct Loading: Sendable {
             disk, after: recovery, verdicts, shards: shardCount, zeroed: policy.zeroesSegments)
         var loaded: [MoveBox<LoadedShard>] = []
         for (number, loader) in loaders.enumerated() {
-            let writer = try makeWriter(for: number, files)
+            let writer = try makeWriter(for: number, files: files)
             let parts = loader.take()
             let shard = LoadedShard(
                 keyspace: parts.keyspace, writer: writer, accounts: number == 0 ? accounts : [])
@@ -150,22 +156,24 @@ public struct Loading: Sendable {
     }
 
     /// Reads everything and changes no file: a torn end is skipped, but not cut.
-    public func readOnly() throws(LoadFailure) -> [MoveBox<ShardLoader>] {
-        let recovery = try journal { () throws(JournalFailure) in try Recovery.open(disk) }
-        return try read(recovery, try examine(recovery))
+    public func loadReadOnly() throws(LoadFailure) -> [MoveBox<ShardLoader>] {
+        let recovery = try mappingJournalFailure { () throws(JournalFailure) in
+            try Recovery.open(disk)
+        }
+        return try loadShards(recovery, verdicts: try examineJournals(recovery))
     }
 
-    private func journal<Result>(
+    private func mappingJournalFailure<Result>(
         _ body: () throws(JournalFailure) -> Result
     ) throws(LoadFailure) -> Result {
         do throws(JournalFailure) {
             return try body()
         } catch {
-            throw failure(error)
+            throw loadFailure(for: error)
         }
     }
 
-    private func failure(_ error: JournalFailure) -> LoadFailure {
+    private func loadFailure(for error: JournalFailure) -> LoadFailure {
         guard memberEnds != nil, case .damage(let damage) = error else {
             return LoadFailure(error, in: directory)
         }
@@ -176,14 +184,16 @@ public struct Loading: Sendable {
 
     /// Reads each journal to its end. All are read in parallel, because the latest ones may be
     /// long.
-    private func examine(_ recovery: Recovery) throws(LoadFailure) -> [[JournalSource.Verdict]] {
+    private func examineJournals(_ recovery: Recovery) throws(LoadFailure) -> [[JournalSource
+        .Verdict]]
+    {
         let logs = recovery.epochs.flatMap(\.self)
         let results = Results<JournalSource.Verdict>(count: logs.count)
-        try onThreads(logs.count, "examine") { number in
+        try runOnThreads(count: logs.count, name: "examine") { number in
             do throws(JournalFailure) {
-                results.set(number, try logs[number].examine(disk))
+                results.set(at: number, to: try logs[number].scanAndValidate(disk))
             } catch {
-                results.fail(failure(error))
+                results.fail(loadFailure(for: error))
             }
         }
         var found = try results.all()[...]
@@ -194,8 +204,8 @@ public struct Loading: Sendable {
         }
     }
 
-    private func read(
-        _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
+    private func loadShards(
+        _ recovery: Recovery, verdicts: [[JournalSource.Verdict]]
     ) throws(LoadFailure) -> [MoveBox<ShardLoader>] {
         var loaders: [MoveBox<ShardLoader>] = []
         for number in 0..<shardCount {
@@ -208,22 +218,22 @@ public struct Loading: Sendable {
                 throw LoadFailure("\(error)")
             }
         }
-        let undone = recovery.undone(verdicts)
+        let undone = recovery.incompleteTransactions(verdicts)
         let unfinished = undone.reduce(0) { $0 + $1.count }
         if unfinished > 0 {
             log.info("unfinished transactions ignored", ("count", unfinished))
         }
         let results = Results<Void>(count: shardCount)
         let nowMs = Int64(Clock.wallMs())
-        try onThreads(shardCount, "load") { [loaders] number in
+        try runOnThreads(count: shardCount, name: "load") { [loaders] number in
             let loader = loaders[number]
-            let expected = recovery.recordsExpected(for: number, of: shardCount)
+            let expected = recovery.estimatedRecordCount(for: number, of: shardCount)
             loader.value.keyspace.beginLoading(expecting: expected)
             do throws(JournalFailure) {
-                try recovery.read(
-                    disk, for: number, of: shardCount, verdicts: verdicts, undone: undone,
+                try recovery.readRecords(
+                    disk, for: number, of: shardCount, verdicts: verdicts, incomplete: undone,
                     withSlots: false,
-                    passedOver: { unsafe loader.value.passOver($0, at: nowMs) }
+                    skipped: { unsafe loader.value.skip($0, at: nowMs) }
                 ) { record in
                     let name = unsafe record.table
                     if let onlyTables,
@@ -231,21 +241,21 @@ public struct Loading: Sendable {
                     {
                         return
                     }
-                    unsafe loader.value.take(record, at: nowMs)
+                    unsafe loader.value.apply(record, at: nowMs)
                 }
             } catch {
-                return results.fail(failure(error))
+                return results.fail(loadFailure(for: error))
             }
-            loader.value.finish(at: nowMs)
+            loader.value.applyReservedTables(at: nowMs)
             if let found = loader.value.failure { return results.fail(found) }
-            results.set(number, ())
+            results.set(at: number, to: ())
         }
         _ = try results.all()
         let clearings = loaders.flatMap { $0.value.clearings }
         if !clearings.isEmpty {
-            try onThreads(shardCount, "clear") { [loaders] number in
+            try runOnThreads(count: shardCount, name: "clear") { [loaders] number in
                 let loader = loaders[number]
-                for clearing in clearings { loader.value.resume(clearing) }
+                for clearing in clearings { loader.value.resumeClearing(clearing) }
             }
         }
         return loaders
@@ -253,8 +263,8 @@ public struct Loading: Sendable {
 
     /// Runs one thread for each number and waits for all of them. Logs the progress every second. A
     /// signal ends the process at once: nothing was acknowledged yet, so nothing can be lost.
-    private func onThreads(
-        _ count: Int, _ name: String, _ body: @escaping @Sendable (Int) -> Void
+    private func runOnThreads(
+        count: Int, name: String, _ body: @escaping @Sendable (Int) -> Void
     ) throws(LoadFailure) {
         let left = Countdown(count)
         for number in 0..<count {
@@ -269,7 +279,7 @@ public struct Loading: Sendable {
         }
         let startMs = Clock.monotonicMs()
         var reportedMs = startMs
-        while !left.isOver(within: Self.signalsEveryMs) {
+        while !left.waitForZero(timeoutMs: Self.signalsEveryMs) {
             if signals?.wait(timeoutMs: 0) != nil {
                 log.info("stopped while loading")
                 exit(0)
@@ -281,8 +291,7 @@ public struct Loading: Sendable {
         }
     }
 
-    private func makeWriter(for shard: Int, _ files: RunFiles) throws(LoadFailure) -> JournalWriter
-    {
+    private func makeWriter(for shard: Int, files: RunFiles) throws(LoadFailure) -> JournalWriter {
         do throws(DiskFailure) {
             return try files.makeWriter(for: shard)
         } catch {
@@ -297,7 +306,7 @@ private final class Results<Value: Sendable>: Sendable {
 
     init(count: Int) { state = Guarded((Array(repeating: nil, count: count), nil)) }
 
-    func set(_ number: Int, _ value: Value) { state.withLock { $0.0[number] = value } }
+    func set(at index: Int, to value: Value) { state.withLock { $0.0[index] = value } }
 
     func fail(_ failure: LoadFailure) {
         state.withLock { $0.1 = $0.1 ?? failure }
@@ -346,12 +355,12 @@ private final class Countdown: @unchecked Sendable {
         unsafe pthread_mutex_unlock(lock)
     }
 
-    /// Waits until all threads have ended, but no longer than `waitMs`. Returns whether all have
+    /// Waits until all threads have ended, but no longer than `timeoutMs`. Returns whether all have
     /// ended.
-    func isOver(within waitMs: Int) -> Bool {
+    func waitForZero(timeoutMs: Int) -> Bool {
         var until = timespec()
         unsafe clock_gettime(CLOCK_MONOTONIC, &until)
-        until.tv_nsec += waitMs * 1_000_000
+        until.tv_nsec += timeoutMs * 1_000_000
         until.tv_sec += until.tv_nsec / 1_000_000_000
         until.tv_nsec %= 1_000_000_000
         unsafe pthread_mutex_lock(lock)

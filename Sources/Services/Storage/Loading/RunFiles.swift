@@ -25,7 +25,7 @@ public final class RunFiles: Sendable {
         let node = recovery.node ?? NodeID(high: Randomness.uint64(), low: Randomness.uint64())
         epoch = Epoch(
             node: node, number: recovery.nextEpoch, salt: Randomness.uint64(), shards: shards)
-        manifest = recovery.manifest(verdicts, beginning: epoch)
+        manifest = recovery.makeManifest(verdicts, beginning: epoch)
         self.disk = disk
         earlier = Guarded((recovery, verdicts))
         self.isZeroed = isZeroed
@@ -42,33 +42,36 @@ public final class RunFiles: Sendable {
             return JournalWriter(try firstSegment(of: shard))
         } catch {
             guard error.isOutOfSpace else { throw error }
-            return JournalWriter(awaiting: wish(of: shard), after: error)
+            return JournalWriter(awaiting: firstSegmentRequest(for: shard), after: error)
         }
     }
 
     /// First makes all files that are missing. This call blocks.
     func firstSegment(of shard: Int) throws(DiskFailure) -> JournalWriter.ReadySegment {
         try segments.withLock { segments throws(DiskFailure) in
-            if !exist { try make(&segments) }
+            if !exist { try createMissingFiles(&segments) }
             return segments[shard]
         }
     }
 
-    private func make(_ segments: inout [JournalWriter.ReadySegment]) throws(DiskFailure) {
+    private func createMissingFiles(_ segments: inout [JournalWriter.ReadySegment])
+        throws(DiskFailure)
+    {
         try disk.makeDirectory(FileNames.journals)
         try disk.syncDirectory("")
         for shard in segments.count..<epoch.shards {
-            segments.append(try wish(of: shard).make(disk, zeroed: isZeroed))
+            segments.append(
+                try firstSegmentRequest(for: shard).createSegment(on: disk, zeroed: isZeroed))
         }
-        try manifest.write(disk)
+        try manifest.write(to: disk)
         if let (recovery, verdicts) = earlier.withLock({ $0.take() }) {
-            recovery.trim(disk, verdicts, manifest)
+            recovery.trimJournals(disk, verdicts: verdicts, manifest: manifest)
         }
         isComplete.store(true, ordering: .releasing)
     }
 
     /// A journal that awaits its segment must know the size, which is part of each frame's checksum.
-    private func wish(of shard: Int) -> JournalWriter.SegmentWish {
-        JournalWriter.firstSegment(epoch, shard: shard).atFullSize
+    private func firstSegmentRequest(for shard: Int) -> JournalWriter.SegmentRequest {
+        JournalWriter.firstSegmentRequest(epoch, shard: shard).atFullSize
     }
 }

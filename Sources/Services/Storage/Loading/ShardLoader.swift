@@ -46,7 +46,7 @@ public struct ShardLoader: ~Copyable {
     /// The table and the owner of the previous record. The next record often has the same ones.
     private var lastTable = ReservedTable.accounts
     private var lastOwner = OwnerID.anonymous
-    private var lastNumber = Principal.anonymous.rawValue
+    private var lastOwnerNumber = Principal.anonymous.rawValue
 
     init(
         number: Int, keyspace: consuming Keyspace, registry: TableRegistry, owners: OwnerNumbers,
@@ -59,31 +59,31 @@ public struct ShardLoader: ~Copyable {
         self.owners = owners
         self.contentTypes = contentTypes
         self.parseSettings = parseSettings
-        for table in strongTables() { self.keyspace.keep(table, true) }
+        for table in strongTables() { self.keyspace.setEvictionExempt(table, to: true) }
     }
 
     private mutating func strongTables() -> [TableNumber] {
-        registry.update(&tables)
+        registry.refreshCopy(&tables)
         return (0..<TableNumber(tables.count)).filter { tables[$0].consistency == .strong }
     }
 
     /// Whether loading may have evicted records that must stay.
-    mutating func mayHaveLost(ifEvicting evicts: Bool) -> Bool {
+    mutating func mayHaveLostRecords(ifEvicting evicts: Bool) -> Bool {
         hasEvicted && !(evicts && strongTables().isEmpty)
     }
 
-    @unsafe mutating func take(_ record: borrowing JournalRecord, at nowMs: Int64) {
-        guard failure == nil, let key = unsafe key(of: record) else { return }
-        let applied = unsafe replay.take(
-            record, key, owner: RecordOwner(rawValue: lastNumber),
+    @unsafe mutating func apply(_ record: borrowing JournalRecord, at nowMs: Int64) {
+        guard failure == nil, let key = unsafe resolveKey(of: record) else { return }
+        let applied = unsafe replay.apply(
+            record, key: key, owner: RecordOwner(rawValue: lastOwnerNumber),
             contentType: contentType(of: record), at: nowMs, into: &keyspace)
         switch applied {
-        case .taken, .stale: break
+        case .applied, .stale: break
         case .outOfMemory:
             failure = LoadFailure(
                 "a shard can hold 32 GiB, and the records of one take more: start with more --shards"
             )
-        case .changed:
+        case .baseMismatch:
             let name = unsafe String(decoding: record.key, as: UTF8.self)
             failure = LoadFailure(
                 "the journal has a change of '\(name)' that does not fit its value; run needletail check on "
@@ -91,80 +91,82 @@ public struct ShardLoader: ~Copyable {
         }
     }
 
-    @unsafe mutating func passOver(_ record: borrowing JournalRecord, at nowMs: Int64) {
-        guard failure == nil, let key = unsafe key(of: record) else { return }
-        unsafe replay.passOver(
-            record, key, owner: RecordOwner(rawValue: lastNumber),
+    @unsafe mutating func skip(_ record: borrowing JournalRecord, at nowMs: Int64) {
+        guard failure == nil, let key = unsafe resolveKey(of: record) else { return }
+        unsafe replay.stashUncommitted(
+            record, key: key, owner: RecordOwner(rawValue: lastOwnerNumber),
             contentType: contentType(of: record), at: nowMs)
     }
 
     @unsafe private func contentType(of record: borrowing JournalRecord) -> UInt16 {
         guard unsafe record.contentType.count > 0 else { return ContentTypes.unknown }
-        return unsafe contentTypes.number(of: record.contentType.bytes) ?? ContentTypes.unknown
+        return unsafe contentTypes.findOrAddNumber(of: record.contentType.bytes)
+            ?? ContentTypes.unknown
     }
 
     /// Finds the numbers that this run gives to the record's table and owner. Returns the key with
-    /// its table, and leaves the owner in `lastNumber`.
-    private mutating func key(of record: borrowing JournalRecord) -> Key? {
-        if unsafe !isNamed(lastTable, record.space, record.table.bytes) {
-            guard let table = unsafe table(record.space, record.table.bytes) else {
+    /// its table, and leaves the owner in `lastOwnerNumber`.
+    private mutating func resolveKey(of record: borrowing JournalRecord) -> Key? {
+        if unsafe !isTable(lastTable, in: record.space, named: record.table.bytes) {
+            guard let table = unsafe findOrAddTable(in: record.space, named: record.table.bytes)
+            else {
                 failure = LoadFailure("the data files contain more tables than a node supports")
                 return nil
             }
             lastTable = table
         }
-        if record.owner != lastOwner { findOwner(record.owner) }
-        return unsafe Key(lastTable, record.key, keyspace.hashing)
+        if record.owner != lastOwner { resolveOwner(record.owner) }
+        return unsafe Key(lastTable, record.key, hasher: keyspace.hasher)
     }
 
-    private func isNamed(_ table: TableNumber, _ space: Space, _ name: RawSpan) -> Bool {
-        guard tables[table].space == space, let known = unsafe tables.name(table) else {
+    private func isTable(_ table: TableNumber, in space: Space, named name: RawSpan) -> Bool {
+        guard tables[table].space == space, let known = unsafe tables.name(of: table) else {
             return false
         }
         return unsafe name.equals(known.bytes)
     }
 
-    private mutating func table(_ space: Space, _ name: RawSpan) -> TableNumber? {
+    private mutating func findOrAddTable(in space: Space, named name: RawSpan) -> TableNumber? {
         if let known = tables.number(of: name, in: space) { return known }
         return registry.number(of: name, in: space, adding: true, updating: &tables)
     }
 
-    private mutating func findOwner(_ owner: OwnerID) {
+    private mutating func resolveOwner(_ owner: OwnerID) {
         let id = Identifier(high: owner.high, low: owner.low)
         guard let number = owners.number(adding: id, name: RawSpan()) else {
             failure = LoadFailure("the data files contain more users than a node supports")
             return
         }
         lastOwner = owner
-        lastNumber = number
+        lastOwnerNumber = number
     }
 
     /// All records are loaded: applies the contents of the node's own tables.
-    mutating func finish(at nowMs: Int64) {
+    mutating func applyReservedTables(at nowMs: Int64) {
         hasEvicted = keyspace.evicts && keyspace.isFullFromLoading
         keyspace.finishLoading()
-        forEach(ReservedTable.accounts, at: nowMs) { loader, _, value in
+        forEachRecord(in: ReservedTable.accounts, at: nowMs) { loader, _, value in
             guard let account = Account(encoded: value) else {
                 loader.failure = LoadFailure(
                     "an account was written by a newer version; start with that version")
                 return
             }
             loader.accounts.append(account)
-            loader.owners.name(account)
+            loader.owners.registerName(of: account)
         }
-        forEach(ReservedTable.owners, at: nowMs) { loader, key, value in
-            loader.keyspace.quota?.adoptBackend(recordKey: key, loader.owners)
+        forEachRecord(in: ReservedTable.owners, at: nowMs) { loader, key, value in
+            loader.keyspace.quota?.markBackend(fromRecordKey: key, owners: loader.owners)
             guard let id = Identifier(key), value.count > 2 else { return }
             // The name is a JSON string of plain characters.
             let name = value.extracting(1..<value.count - 1)
             _ = loader.owners.number(adding: id, name: name)
         }
-        forEach(ReservedTable.logins, at: nowMs) { loader, key, value in
+        forEachRecord(in: ReservedTable.logins, at: nowMs) { loader, key, value in
             if let id = Identifier(key), let end = EndedLogins.End(id, encoded: value) {
                 loader.found.endedLogins.append(end)
             }
         }
-        forEach(ReservedTable.apiKeys, at: nowMs) { loader, _, value in
+        forEachRecord(in: ReservedTable.apiKeys, at: nowMs) { loader, _, value in
             guard let key = StoredKey(encoded: Array(value)) else {
                 loader.failure = LoadFailure(
                     "an API key was written by a newer version; start with that version")
@@ -172,50 +174,52 @@ public struct ShardLoader: ~Copyable {
             }
             loader.found.apiKeys.append(key)
         }
-        var cleared = keyspace.list(
+        var cleared = keyspace.beginListing(
             ReservedTable.cleared, prefix: RawSpan(), after: RawSpan(), steps: .max)
-        while let record = unsafe keyspace.next(&cleared, at: nowMs) {
+        while let record = unsafe keyspace.nextRecord(&cleared, at: nowMs) {
             if let mark = unsafe ClearingRecord(record.key.bytes, upTo: record.stamp) {
                 clearings.append(mark)
             }
         }
-        forEach(ReservedTable.settings, at: nowMs) { loader, key, value in
+        forEachRecord(in: ReservedTable.settings, at: nowMs) { loader, key, value in
             if Array(key) == StoredSetting.functionsName {
-                loader.found.libraries = (try? RDBPayload.readLibraries(value)) ?? []
+                loader.found.libraries = (try? RDBPayload.decodeLibraries(value)) ?? []
                 return
             }
             if Array(key) == KeyEventClasses.storedName {
-                loader.found.keyEvents = KeyEventClasses(StoredSetting.text(value))
+                loader.found.keyEvents = KeyEventClasses(StoredSetting.decode(value))
                 return
             }
-            if let (option, value) = SharedOption.stored(key, value) {
+            if let (option, value) = SharedOption.parseStored(key: key, value: value) {
                 return loader.found.rules.append(option.rule(forValue: value))
             }
             guard let settings = loader.parseSettings(Array(value)),
                 let table = loader.registry.number(
                     of: key, in: .shared, adding: true, updating: &loader.tables)
             else { return }
-            loader.registry.change(table, settings)
+            loader.registry.changeSettings(of: table, to: settings)
         }
     }
 
     /// Finishes the clearing of a table that an earlier run had begun.
-    mutating func resume(_ clearing: ClearingRecord) {
+    mutating func resumeClearing(_ clearing: ClearingRecord) {
         let table = registry.number(
             of: clearing.table.bytes, in: .shared, adding: false, updating: &tables)
         guard let table else { return }
         let offset = tables[table].slotOffset
         unsafe keyspace.resumeClearing(table, upTo: clearing.upTo) { record in
-            let slot = unsafe Slot.of(record.key.bytes, offset: offset)
-            return Slot.shard(ofGroup: Slot.group(slot), shards: clearing.shards) == clearing.shard
+            let slot = unsafe Slot.forKey(record.key.bytes, offset: offset)
+            return Slot.shard(ofGroup: Slot.group(of: slot), shards: clearing.shards)
+                == clearing.shard
         }
     }
 
-    private mutating func forEach(
-        _ table: TableNumber, at nowMs: Int64, _ body: (inout ShardLoader, RawSpan, RawSpan) -> Void
+    private mutating func forEachRecord(
+        in table: TableNumber, at nowMs: Int64,
+        _ body: (inout ShardLoader, RawSpan, RawSpan) -> Void
     ) {
-        var page = keyspace.list(table, prefix: RawSpan(), after: RawSpan(), steps: .max)
-        while let record = unsafe keyspace.next(&page, at: nowMs) {
+        var page = keyspace.beginListing(table, prefix: RawSpan(), after: RawSpan(), steps: .max)
+        while let record = unsafe keyspace.nextRecord(&page, at: nowMs) {
             unsafe body(&self, record.key.bytes, record.value.bytes)
         }
     }

@@ -37,7 +37,7 @@ public struct PresenceMarker: Equatable, Sendable {
 }
 
 /// What a node knows of the cluster, as far as presences depend on it.
-public struct PresenceOutlook: Equatable, Sendable {
+public struct PresenceClusterView: Equatable, Sendable {
     public var origin: Origin
     /// With this node.
     public var living: Set<Origin>
@@ -68,7 +68,7 @@ public struct Presence {
     /// Any node may end a presence. Each waits this much longer than the one before it, so that
     /// usually only the first does.
     static let turnMs: Int64 = 2000
-    /// The memory of a presence and of its places in the index, besides the bytes of its key.
+    /// The memory of a presence and of its entries in the index, besides the bytes of its key.
     static let ownBytes = 448
 
     public let name: RecordName
@@ -80,25 +80,25 @@ public struct Presence {
     public var needsRecord = false
     /// When the record last expired or got an expiry. Clients on nodes that lack it can't see that.
     public var riskMs: Int64?
-    /// Writes to the record that wait for the cluster's agreement.
+    /// Writes to the record that wait for consensus.
     public var pendingWrites = 0
-    /// When a marker last arrived. Its node is alive then, although the outlook may not show that
-    /// yet.
-    var heardMs: Int64 = 0
+    /// When a marker last arrived. Its node is alive then, although the cluster view may not show
+    /// that yet.
+    var lastMarkerMs: Int64 = 0
     var dueTick: Int64?
     /// Its client memory, in the share of its first present client.
     var held: HeldBytes?
 
     public init(_ name: RecordName) { self.name = name }
 
-    mutating func join(_ wanted: PresenceMarker.Terms) {
+    mutating func addClient(terms wanted: PresenceMarker.Terms) {
         let longest = max(wanted.lingerMs, terms?.lingerMs ?? 0)
         terms = wanted
         terms?.lingerMs = longest
         clientCount += 1
     }
 
-    mutating func leave() {
+    mutating func removeClient() {
         clientCount -= 1
         if clientCount == 0 {
             terms = nil
@@ -113,27 +113,27 @@ public struct Presence {
         terms.map { PresenceMarker(origin: origin, terms: $0) }.flatMap { has($0) ? nil : $0 }
     }
 
-    func isPresent(_ outlook: PresenceOutlook) -> Bool {
+    func isPresent(in view: PresenceClusterView) -> Bool {
         clientCount > 0
             || markers.contains {
-                $0.leftMs == nil && $0.origin != outlook.origin
-                    && outlook.living.contains($0.origin)
+                $0.leftMs == nil && $0.origin != view.origin
+                    && view.living.contains($0.origin)
             }
     }
 
-    /// `sinceMs` is when the outlook last changed. No linger begins before that, because present
-    /// clients need time to come back after a restart or the death of their node. `replicas` are
-    /// the living nodes that have the record, if not all do.
-    func step(
-        _ outlook: PresenceOutlook, sinceMs: Int64, hasRecord: Bool, replicas: [Origin]? = nil,
+    /// `sinceMs` is when the cluster view last changed. No linger begins before that, because
+    /// present clients need time to come back after a restart or the death of their node.
+    /// `replicas` are the living nodes that have the record, if not all do.
+    func nextStep(
+        in view: PresenceClusterView, sinceMs: Int64, hasRecord: Bool, replicas: [Origin]? = nil,
         at nowMs: Int64
     ) -> Step {
-        let rank = (replicas ?? outlook.living.sorted()).firstIndex(of: outlook.origin)
+        let rank = (replicas ?? view.living.sorted()).firstIndex(of: view.origin)
         if pendingWrites > 0 { return .wait(untilMs: nil) }
-        if let marker = missingMarker(of: outlook.origin) { return .write(marker) }
+        if let marker = missingMarker(of: view.origin) { return .write(marker) }
         if let terms { return needsRecord ? .keep(terms) : .wait(untilMs: nil) }
-        if let own = markers.first(where: { $0.origin == outlook.origin }) {
-            if !hasRecord, rank != nil, outlook.mayEnd { return .deleteMarker }
+        if let own = markers.first(where: { $0.origin == view.origin }) {
+            if !hasRecord, rank != nil, view.mayEnd { return .deleteMarker }
             if own.leftMs == nil {
                 return .write(PresenceMarker(origin: own.origin, terms: own.terms, leftMs: nowMs))
             }
@@ -142,7 +142,7 @@ public struct Presence {
         let delayMs = Self.turnMs * Int64(rank)
         if let riskMs, let replicas,
             let marker = markers.first(where: {
-                $0.leftMs == nil && outlook.living.contains($0.origin)
+                $0.leftMs == nil && view.living.contains($0.origin)
                     && !replicas.contains($0.origin)
             })
         {
@@ -150,9 +150,9 @@ public struct Presence {
                 ? .keep(marker.terms) : .wait(untilMs: riskMs + delayMs)
         }
         let ends = markers.map {
-            max($0.leftMs ?? heardMs + Self.turnMs, sinceMs) + $0.terms.lingerMs
+            max($0.leftMs ?? lastMarkerMs + Self.turnMs, sinceMs) + $0.terms.lingerMs
         }
-        guard outlook.mayEnd, !isPresent(outlook), let endMs = ends.max() else {
+        guard view.mayEnd, !isPresent(in: view), let endMs = ends.max() else {
             return .wait(untilMs: nil)
         }
         let dueMs = endMs + delayMs

@@ -17,7 +17,7 @@ public final class PresentKeys: Sendable {
     }
 }
 
-/// The present keys of one shard, by their hash, and when each must be looked at again. A key whose
+/// The present keys of one shard, by their hash, and when each must be checked again. A key whose
 /// present clients stay costs no time.
 public struct PresenceIndex {
     private static let tickMs: Int64 = 100
@@ -25,14 +25,14 @@ public struct PresenceIndex {
     private var presences = SplitMap<Presence>()
     private var due: [Int64: Set<UInt64>] = [:]
     private var firstTick: Int64?
-    /// After a change of the outlook, all presences are looked at: these, then the parts from
+    /// After a change of the cluster view, all presences are checked: these, then the parts from
     /// `nextPart`.
     private var sweep: [UInt64] = []
     private var nextPart = SplitMap<Presence>.partCount
     private var sinceMs: Int64 = 0
-    private var outlook = PresenceOutlook(origin: 0, living: [], mayEnd: false)
-    /// When the outlook must be renewed; nil on a single node.
-    public var lookDueMs: Int64?
+    private var view = PresenceClusterView(origin: 0, living: [], mayEnd: false)
+    /// When the cluster view must be refreshed; nil on a single node.
+    public var viewDueMs: Int64?
     public private(set) var isEmpty = true
     /// What the presences count in client memory, also while they linger.
     public private(set) var bytes = 0
@@ -44,43 +44,48 @@ public struct PresenceIndex {
     public var dueMs: Int64? {
         if isEmpty { return nil }
         if !sweep.isEmpty || nextPart < SplitMap<Presence>.partCount { return 0 }
-        return [firstTick.map { $0 * Self.tickMs }, lookDueMs].compactMap { $0 }.min()
+        return [firstTick.map { $0 * Self.tickMs }, viewDueMs].compactMap { $0 }.min()
     }
 
-    /// `isAnew`: every linger begins again, even if the outlook is the same.
-    public mutating func look(_ seen: PresenceOutlook, isAnew: Bool = false, at nowMs: Int64) {
-        guard seen != outlook || isAnew else { return }
-        outlook = seen
+    /// `restartsLingers`: every linger begins again, even if the view is the same.
+    public mutating func updateView(
+        _ current: PresenceClusterView, restartingLingers restartsLingers: Bool = false,
+        at nowMs: Int64
+    ) {
+        guard current != view || restartsLingers else { return }
+        view = current
         sinceMs = nowMs
         sweep = []
         nextPart = 0
     }
 
-    public mutating func join(_ name: RecordName, _ hash: UInt64, _ terms: PresenceMarker.Terms) {
-        change(hash, adding: name) { $0.join(terms) }
+    public mutating func addClient(to name: RecordName, hash: UInt64, terms: PresenceMarker.Terms) {
+        updatePresence(hash, adding: name) { $0.addClient(terms: terms) }
     }
 
-    mutating func count(_ held: HeldBytes, for name: RecordName, _ hash: UInt64) {
-        change(hash, adding: name) { $0.held = held }
+    mutating func attachMemory(_ held: HeldBytes, to name: RecordName, hash: UInt64) {
+        updatePresence(hash, adding: name) { $0.held = held }
         bytes += held.count
     }
 
-    public mutating func leave(_ hash: UInt64) { change(hash) { $0.leave() } }
+    public mutating func removeClient(from hash: UInt64) {
+        updatePresence(hash) { $0.removeClient() }
+    }
 
-    /// Notes that a node's marker was stored, or with nil that it was deleted.
-    public mutating func note(
-        _ marker: PresenceMarker?, of origin: Origin, _ name: RecordName, _ hash: UInt64,
+    /// Records that a node's marker was stored, or with nil that it was deleted.
+    public mutating func recordMarker(
+        _ marker: PresenceMarker?, of origin: Origin, for name: RecordName, hash: UInt64,
         at nowMs: Int64
     ) {
-        change(hash, adding: name) { presence in
+        updatePresence(hash, adding: name) { presence in
             presence.markers.removeAll { $0.origin == origin }
             if let marker { presence.markers.append(marker) }
-            presence.heardMs = nowMs
+            presence.lastMarkerMs = nowMs
         }
     }
 
     /// Changes a presence, which is then due at once.
-    public mutating func change(
+    public mutating func updatePresence(
         _ hash: UInt64, adding name: RecordName? = nil, _ body: (inout Presence) -> Void
     ) {
         guard var presence = presences[hash] ?? name.map(Presence.init) else { return }
@@ -90,23 +95,23 @@ public struct PresenceIndex {
         schedule(hash, atMs: 0)
     }
 
-    public func isPresent(_ hash: UInt64) -> Bool { presences[hash]?.isPresent(outlook) ?? false }
+    public func isPresent(_ hash: UInt64) -> Bool { presences[hash]?.isPresent(in: view) ?? false }
 
     public func missingMarker(_ hash: UInt64) -> PresenceMarker? {
-        presences[hash]?.missingMarker(of: outlook.origin)
+        presences[hash]?.missingMarker(of: view.origin)
     }
 
-    public func step(
+    public func nextStep(
         of presence: Presence, hasRecord: Bool, replicas: [Origin]? = nil, at nowMs: Int64
     )
         -> Presence.Step
     {
-        presence.step(
-            outlook, sinceMs: sinceMs, hasRecord: hasRecord, replicas: replicas, at: nowMs)
+        presence.nextStep(
+            in: view, sinceMs: sinceMs, hasRecord: hasRecord, replicas: replicas, at: nowMs)
     }
 
-    /// The next presence to look at. The caller must `schedule` it again.
-    public mutating func nextDue(at nowMs: Int64) -> UInt64? {
+    /// The next presence to check. The caller must `schedule` it again.
+    public mutating func nextDuePresenceHash(at nowMs: Int64) -> UInt64? {
         if let tick = firstTick, tick * Self.tickMs <= nowMs { return due[tick]?.first }
         while sweep.isEmpty, nextPart < SplitMap<Presence>.partCount {
             sweep = presences.keys(ofPart: nextPart)
@@ -137,6 +142,6 @@ public struct PresenceIndex {
         if isOver { bytes -= presence.held?.count ?? 0 }
         presences[hash] = isOver ? nil : presence
         isEmpty = presences.count == 0
-        if isEmpty { lookDueMs = nil }
+        if isEmpty { viewDueMs = nil }
     }
 }

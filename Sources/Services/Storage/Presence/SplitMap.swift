@@ -12,15 +12,15 @@ public struct SplitMap<Value> {
         get { count == 0 ? nil : parts[Int(key & 255)][key] }
         set {
             if parts.isEmpty { parts = Array(repeating: [:], count: Self.partCount) }
-            let place = Int(key & 255)
-            count -= parts[place].count
-            parts[place][key] = newValue
-            count += parts[place].count
-            if parts[place].isEmpty { parts[place] = [:] }
+            let index = Int(key & 255)
+            count -= parts[index].count
+            parts[index][key] = newValue
+            count += parts[index].count
+            if parts[index].isEmpty { parts[index] = [:] }
         }
     }
 
-    func keys(ofPart place: Int) -> [UInt64] { count == 0 ? [] : Array(parts[place].keys) }
+    func keys(ofPart index: Int) -> [UInt64] { count == 0 ? [] : Array(parts[index].keys) }
 }
 
 extension SplitMap: Sendable where Value: Sendable {}

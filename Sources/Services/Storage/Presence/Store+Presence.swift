@@ -28,7 +28,7 @@ extension Store {
     }()
 
     public mutating func hash(of name: RecordName) -> UInt64 {
-        let hashing = keyspace.hashing
+        let hashing = keyspace.hasher
         return hashing.hash(name.table, name.key.bytes)
     }
 
@@ -39,23 +39,23 @@ extension Store {
     /// Counts a key's presence as client memory, unless it is counted. False: client memory, or the
     /// user's share, is used up. `isNeeded`: the presence exists already, so it can't be refused.
     @discardableResult
-    public mutating func reservePresence(
-        _ name: RecordName, _ terms: PresenceMarker.Terms, isTrusted: Bool = false, isNeeded: Bool
+    public mutating func reservePresenceMemory(
+        for name: RecordName, terms: PresenceMarker.Terms, isTrusted: Bool = false, isNeeded: Bool
     ) -> Bool {
         let hash = self.hash(of: name)
         let bytes = Presence.ownBytes + name.key.count + terms.value.count
         guard events.presences[hash]?.held == nil else { return true }
         let user = terms.principal
-        let payer: Tenant =
+        let tenant: Tenant =
             isTrusted || user == .system || user.isPartOfNode ? .backend : .user(user.rawValue)
-        var held = HeldBytes(countedIn: replyMemory.client, keptBy: payer)
-        if !held.grow(by: bytes, isNeeded: isNeeded) {
+        var held = HeldBytes(countedIn: replyMemory.client, keptBy: tenant)
+        if !held.tryGrow(by: bytes, isNeeded: isNeeded) {
             guard isNeeded else { return false }
             // Beyond its share, it would take the shares of all others.
-            held = HeldBytes(countedIn: replyMemory.client, for: payer)
-            _ = held.grow(by: bytes, isNeeded: true)
+            held = HeldBytes(countedIn: replyMemory.client, for: tenant)
+            _ = held.tryGrow(by: bytes, isNeeded: true)
         }
-        events.presences.count(held, for: name, hash)
+        events.presences.attachMemory(held, to: name, hash: hash)
         return true
     }
 
@@ -63,10 +63,10 @@ extension Store {
 
     /// A marker lies in the slot of its record, so one journal has both, in the order of their
     /// writes.
-    private mutating func markerKey(_ name: RecordName, _ origin: Origin) -> [UInt8] {
-        learn(name.table)
+    private mutating func presenceMarkerKey(for name: RecordName, origin: Origin) -> [UInt8] {
+        ensureTableIsKnown(name.table)
         let offset = tables[name.table].slotOffset &- tables[ReservedTable.holds].slotOffset
-        let slot = Slot.of(name.key.bytes, offset: offset)
+        let slot = Slot.forKey(name.key.bytes, offset: offset)
         let tag = Self.tags[Int(slot)]
         var key: [UInt8] = [0x7B, UInt8(tag >> 8), UInt8(tag & 255), 0x7D, origin]
         let path = unsafe Array(tableName(name.table)) + [UInt8(ascii: "/")] + name.key
@@ -75,10 +75,12 @@ extension Store {
     }
 
     /// Stores a node's marker, or with nil deletes it. A marker counts for its client's quota.
-    public mutating func write(_ marker: PresenceMarker?, of origin: Origin, for name: RecordName)
+    public mutating func writePresenceMarker(
+        _ marker: PresenceMarker?, of origin: Origin, for name: RecordName
+    )
         -> Reply.Status
     {
-        let key = markerKey(name, origin)
+        let key = presenceMarkerKey(for: name, origin: origin)
         var packer = Packer()
         if let marker {
             let owner = owners.identifier(of: marker.terms.principal.rawValue)
@@ -96,35 +98,35 @@ extension Store {
         defer { keyspace.sparesReserve = false }
         let status = unsafe key.withUnsafeBytes { key in
             unsafe packer.bytes.withUnsafeBytes { value in
-                unsafe change(
+                unsafe execute(
                     Command(
                         marker == nil ? .delete : .put,
-                        Key(ReservedTable.holds, key, keyspace.hashing),
-                        by: marker?.terms.principal ?? .system, reach: .all,
+                        Key(ReservedTable.holds, key, hasher: keyspace.hasher),
+                        by: marker?.terms.principal ?? .system, writableOwners: .all,
                         value: Value(.bytes, value))
                 ).status
             }
         }
         let hash = hash(of: name)
         guard status.isDone else { return status }
-        if let marker { reservePresence(name, marker.terms, isNeeded: true) }
-        events.presences.note(marker, of: origin, name, hash, at: wallMs)
+        if let marker { reservePresenceMemory(for: name, terms: marker.terms, isNeeded: true) }
+        events.presences.recordMarker(marker, of: origin, for: name, hash: hash, at: wallMs)
         return status
     }
 
     /// Takes a stored marker into the index, or out of it.
-    public mutating func note(marker bytes: [UInt8], isStored: Bool) {
-        var from = Unpacker(bytes)
-        let tableName = from.takeBytes()
-        let key = from.takeBytes()
-        let origin = from.take(Origin.self)
-        let leftMs = from.take(Int64.self)
-        let lingerMs = from.take(Int64.self)
-        let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
-        let reach = OwnerSet(rawValue: from.take(UInt8.self))
-        let value = from.left > 0 ? from.takeBytes() : []
-        guard from.isWhole, let owner = owners.number(adding: id, name: RawSpan()),
-            let table = self.table(.shared, tableName.bytes)
+    public mutating func indexPresenceMarker(_ bytes: [UInt8], isStored: Bool) {
+        var unpacker = Unpacker(bytes)
+        let tableName = unpacker.readBytes()
+        let key = unpacker.readBytes()
+        let origin = unpacker.read(Origin.self)
+        let leftMs = unpacker.read(Int64.self)
+        let lingerMs = unpacker.read(Int64.self)
+        let id = Identifier(high: unpacker.read(UInt64.self), low: unpacker.read(UInt64.self))
+        let reach = OwnerSet(rawValue: unpacker.read(UInt8.self))
+        let value = unpacker.remainingBytes > 0 ? unpacker.readBytes() : []
+        guard unpacker.isValid, let owner = owners.number(adding: id, name: RawSpan()),
+            let table = self.findOrAddTable(in: .shared, named: tableName.bytes)
         else { return }
         let name = RecordName(table: table, key: key)
         let marker = PresenceMarker(
@@ -134,55 +136,62 @@ extension Store {
                 value: value),
             leftMs: leftMs == 0 ? nil : leftMs)
         let hash = hash(of: name)
-        if isStored { reservePresence(name, marker.terms, isNeeded: true) }
-        events.presences.note(isStored ? marker : nil, of: origin, name, hash, at: wallMs)
+        if isStored { reservePresenceMemory(for: name, terms: marker.terms, isNeeded: true) }
+        events.presences.recordMarker(
+            isStored ? marker : nil, of: origin, for: name, hash: hash, at: wallMs)
         events.hasSubscribers = true
     }
 
     /// The value of a marker; nil if there is none.
-    public mutating func storedMarker(_ key: Key) -> [UInt8]? {
+    public mutating func storedPresenceMarker(at key: Key) -> [UInt8]? {
         unsafe keyspace.get(key, at: wallMs).map { unsafe Array($0.value) }
     }
 
     /// Fills the index from the markers that earlier runs have left.
-    public mutating func readMarkers() {
-        var page = keyspace.list(
+    public mutating func loadPresenceMarkers() {
+        var page = keyspace.beginListing(
             ReservedTable.holds, prefix: RawSpan(), after: RawSpan(), steps: .max)
-        while let record = unsafe keyspace.next(&page, at: wallMs) {
-            unsafe note(marker: Array(record.value), isStored: true)
+        while let record = unsafe keyspace.nextRecord(&page, at: wallMs) {
+            unsafe indexPresenceMarker(Array(record.value), isStored: true)
         }
     }
 
     // MARK: Present records
 
     /// Creates a present record, or removes its expiry.
-    public mutating func keep(_ name: RecordName, _ terms: PresenceMarker.Terms) -> Reply.Status {
+    public mutating func createOrPersistPresentRecord(
+        _ name: RecordName, terms: PresenceMarker.Terms
+    ) -> Reply.Status {
         guard let record = unsafe record(named: name) else {
-            return change(.put, name, terms, .never)
+            return changePresentRecord(.put, name: name, terms: terms, expiry: .never)
         }
-        return unsafe record.expiresAt == 0 ? .found : change(.expire, name, terms, .never)
+        return unsafe record.expiresAt == 0
+            ? .found : changePresentRecord(.expire, name: name, terms: terms, expiry: .never)
     }
 
     /// Lets a present record expire, here and on the other nodes.
-    public mutating func end(_ name: RecordName, _ markers: [PresenceMarker]) -> Reply.Status {
+    public mutating func expirePresentRecord(_ name: RecordName, markers: [PresenceMarker])
+        -> Reply.Status
+    {
         for marker in markers {
-            let status = change(.expire, name, marker.terms, .at(Change.endOfPresenceMs))
+            let status = changePresentRecord(
+                .expire, name: name, terms: marker.terms, expiry: .at(Change.endOfPresenceMs))
             if status != .notOwner { return status }
         }
         // Another user has made a new record under the key.
         return .missing
     }
 
-    private mutating func change(
-        _ kind: Command.Kind, _ name: RecordName, _ terms: PresenceMarker.Terms, _ expiry: Expiry
+    private mutating func changePresentRecord(
+        _ kind: Command.Kind, name: RecordName, terms: PresenceMarker.Terms, expiry: Expiry
     ) -> Reply.Status {
         let text = terms.value.isEmpty ? Array("true".utf8) : terms.value
         return unsafe name.key.withUnsafeBytes { key in
             unsafe text.withUnsafeBytes { text in
-                unsafe change(
+                unsafe execute(
                     Command(
-                        kind, Key(name.table, key, keyspace.hashing), by: terms.principal,
-                        reach: terms.reach, value: Value(.json, text), expiry: expiry)
+                        kind, Key(name.table, key, hasher: keyspace.hasher), by: terms.principal,
+                        writableOwners: terms.reach, value: Value(.json, text), expiry: expiry)
                 ).status
             }
         }
@@ -190,13 +199,13 @@ extension Store {
 
     /// Called for each change while the shard has presences. True: the change makes no event.
     @unsafe @inline(never)
-    mutating func notePresence(_ change: Change, _ hash: UInt64) -> Bool {
+    mutating func updatePresence(after change: Change, hash: UInt64) -> Bool {
         guard unsafe change.kind != .updated || change.record.expiresAt != 0,
             events.presences[hash] != nil
         else { return false }
         let isAtRisk = change.kind == .updated || change.kind == .expired
         let nowMs = wallMs
-        events.presences.change(hash) { presence in
+        events.presences.updatePresence(hash) { presence in
             presence.riskMs = isAtRisk ? nowMs : nil
             if isAtRisk, presence.clientCount > 0 { presence.needsRecord = true }
         }

@@ -8,7 +8,7 @@ public import Wire
 /// ```
 public struct EntryFields: ~Escapable {
     private let bytes: RawSpan
-    private var at = 0
+    private var offset = 0
     /// How many names and values there are together.
     public private(set) var count = 0
 
@@ -18,23 +18,23 @@ public struct EntryFields: ~Escapable {
     @_lifetime(copy bytes)
     public init(_ bytes: RawSpan) {
         self.bytes = bytes
-        count = number()
+        count = readVarint()
     }
 
     /// The next name or value. Call it `count` times.
     @_lifetime(copy self)
     public mutating func next() -> RawSpan {
-        let length = min(number(), bytes.count - at)
-        at += length
-        return bytes.extracting((at - length)..<at)
+        let length = min(readVarint(), bytes.count - offset)
+        offset += length
+        return bytes.extracting((offset - length)..<offset)
     }
 
-    private mutating func number() -> Int {
+    private mutating func readVarint() -> Int {
         var value = 0
         var shift = 0
-        while at < bytes.count {
-            let byte = Int(bytes[at])
-            at += 1
+        while offset < bytes.count {
+            let byte = Int(bytes[offset])
+            offset += 1
             value |= (byte & 0x7F) << shift
             if byte < 0x80 { break }
             shift += 7
@@ -44,50 +44,54 @@ public struct EntryFields: ~Escapable {
 
     // MARK: Encoding
 
-    /// The most room that `count` names and values of `bytes` in all can take.
+    /// The most space that `count` names and values of `bytes` in all can take.
     @inlinable
     public static func bytesMax(count: Int, bytes: Int) -> Int { bytes + 5 * (count + 1) }
 
-    /// Encodes `count` names and values, and returns the part of `room` that they fill.
+    /// Encodes `count` names and values, and returns the part of `buffer` that they fill.
     @inlinable @inline(__always)
     public static func write(
-        count: Int, to room: UnsafeMutableRawBufferPointer, _ part: (Int) -> UnsafeRawBufferPointer
+        count: Int, to buffer: UnsafeMutableRawBufferPointer,
+        _ part: (Int) -> UnsafeRawBufferPointer
     ) -> UnsafeRawBufferPointer {
-        var at = unsafe write(count, to: room, at: 0)
-        for place in 0..<count {
-            let bytes = unsafe part(place)
-            at = unsafe write(bytes.count, to: room, at: at)
-            unsafe UnsafeMutableRawBufferPointer(rebasing: room[at...]).copyMemory(from: bytes)
-            at += bytes.count
+        var offset = unsafe writeVarint(count, to: buffer, at: 0)
+        for index in 0..<count {
+            let bytes = unsafe part(index)
+            offset = unsafe writeVarint(bytes.count, to: buffer, at: offset)
+            unsafe UnsafeMutableRawBufferPointer(rebasing: buffer[offset...]).copyMemory(
+                from: bytes)
+            offset += bytes.count
         }
-        return unsafe UnsafeRawBufferPointer(rebasing: room[..<at])
+        return unsafe UnsafeRawBufferPointer(rebasing: buffer[..<offset])
     }
 
     static func encoded(_ parts: [[UInt8]]) -> [UInt8] {
         let joined = Array(parts.joined())
-        let most = bytesMax(count: parts.count, bytes: joined.count)
-        return unsafe [UInt8](unsafeUninitializedCapacity: most) { room, filled in
+        let limit = bytesMax(count: parts.count, bytes: joined.count)
+        return unsafe [UInt8](unsafeUninitializedCapacity: limit) { buffer, filled in
             unsafe joined.withUnsafeBytes { all in
                 var end = 0
-                filled = unsafe write(count: parts.count, to: .init(room)) { place in
-                    end += parts[place].count
-                    return unsafe .init(rebasing: all[(end - parts[place].count)..<end])
+                filled = unsafe write(count: parts.count, to: .init(buffer)) { index in
+                    end += parts[index].count
+                    return unsafe .init(rebasing: all[(end - parts[index].count)..<end])
                 }.count
             }
         }
     }
 
     @inlinable
-    static func write(_ number: Int, to room: UnsafeMutableRawBufferPointer, at start: Int) -> Int {
+    static func writeVarint(_ number: Int, to buffer: UnsafeMutableRawBufferPointer, at start: Int)
+        -> Int
+    {
         var rest = number
-        var at = start
+        var offset = start
         while rest >= 0x80 {
-            unsafe room[at] = UInt8(truncatingIfNeeded: rest) | 0x80
+            unsafe buffer[offset] = UInt8(truncatingIfNeeded: rest) | 0x80
             rest = rest >> 7
-            at = at + 1
+            offset = offset + 1
         }
-        unsafe room[at] = UInt8(rest)
-        return at + 1
+        unsafe buffer[offset] = UInt8(rest)
+        return offset + 1
     }
 
     // MARK: As a JSON object
@@ -104,8 +108,8 @@ public struct EntryFields: ~Escapable {
     public func writeJSON(into writer: inout ByteWriter) {
         var rest = self
         writer.write(byte: UInt8(ascii: "{"))
-        for place in 0..<count {
-            if place > 0 { writer.write(byte: UInt8(ascii: place % 2 == 1 ? ":" : ",")) }
+        for index in 0..<count {
+            if index > 0 { writer.write(byte: UInt8(ascii: index % 2 == 1 ? ":" : ",")) }
             LossyJSONString.write(rest.next(), into: &writer)
         }
         writer.write(byte: UInt8(ascii: "}"))

@@ -37,7 +37,7 @@ public struct EntryPage {
     ) throws(Refusal) {
         entries.removeAll(keepingCapacity: true)
         isJSON = unsafe log.holdsJSON
-        let end = unsafe store.keyspace.readBack(
+        let end = unsafe store.keyspace.readBackward(
             log, before: offset, limit: limit, bytesMax: Self.bytesMax, into: &entries)
         if entries.isEmpty {
             if end == .missingPage { throw .missingPage }
@@ -48,14 +48,14 @@ public struct EntryPage {
         // Measuring reads every byte, so the limits are asked first.
         let storedBytes = entries.reduce(0) { unsafe $0 + $1.bytes.count }
         let textBytesMax = store.textBytesMax(isCopied: false)
-        if storedBytes <= textBytesMax, !store.hasRoom(forText: storedBytes) { throw .later }
+        if storedBytes <= textBytesMax, !store.hasMemory(forText: storedBytes) { throw .later }
         if storedBytes > ReplyMemory.inlineBytesMax {
-            if mayWait, store.replyMemory.hasMadeEnoughText() { throw .later }
-            store.replyMemory.countRendering(storedBytes)
+            if mayWait, store.replyMemory.isRenderBudgetSpent() { throw .later }
+            store.replyMemory.chargeRenderBudget(storedBytes)
         }
         measure()
         if byteCount > textBytesMax, let entry = entries.first { throw .tooLong(entry.offset) }
-        guard store.hasRoom(forText: byteCount) else { throw .later }
+        guard store.hasMemory(forText: byteCount) else { throw .later }
     }
 
     @unsafe public func write(into writer: inout ByteWriter) {
@@ -82,7 +82,7 @@ public struct EntryPage {
         var fitting = 0
         for entry in entries {
             let commaBytes = fitting == 0 ? 0 : 1
-            let entryBytes = unsafe commaBytes + frameBytes + entry.jsonCount(inJSONLog: isJSON)
+            let entryBytes = unsafe commaBytes + frameBytes + entry.jsonByteCount(inJSONLog: isJSON)
             if fitting > 0, bytes + entryBytes > Self.bytesMax { break }
             bytes += entryBytes
             fitting += 1

@@ -58,7 +58,7 @@ public import Wire
         isInitial = false
     }
 
-    private var word: StaticString {
+    private var kindName: StaticString {
         switch kind {
         case .updated: "Updated"
         case .deleted: "Deleted"
@@ -70,20 +70,21 @@ public import Wire
     @unsafe public var detail: RecordText.Detail {
         if isTooLong { return .tooLong }
         guard unsafe !edits.isEmpty, let record = unsafe record else { return .whole }
-        return unsafe record.valueCount >= LateEvents.collectionBytesMin ? .withoutValue : .whole
+        return unsafe record.valueCount >= DeferredEvents.collectionBytesMin
+            ? .withoutValue : .whole
     }
 
     /// Exactly how many bytes `write` writes.
     @unsafe public var byteCount: Int {
         var count =
-            unsafe Self.eventName.utf8CodeUnitCount + word.utf8CodeUnitCount
+            unsafe Self.eventName.utf8CodeUnitCount + kindName.utf8CodeUnitCount
             + Self.tableName.utf8CodeUnitCount + LossyJSONString.encodedCount(table.bytes)
             + Self.keyName.utf8CodeUnitCount + LossyJSONString.encodedCount(key.bytes) + 1
         if isInitial { count += Self.initial.utf8CodeUnitCount }
         if unsafe !edits.isEmpty {
             unsafe count +=
                 Self.changesName.utf8CodeUnitCount
-                + MembersText.changesCount(edits.bytes, editedKind)
+                + MembersText.changesByteCount(edits.bytes, kind: editedKind)
         }
         if let record = unsafe record {
             unsafe count +=
@@ -100,7 +101,7 @@ public import Wire
     @unsafe public func write(into writer: inout ByteWriter) {
         let start = writer.count
         writer.write(Self.eventName)
-        writer.write(word)
+        writer.write(kindName)
         writer.write(Self.tableName)
         unsafe LossyJSONString.write(table.bytes, into: &writer)
         writer.write(Self.keyName)
@@ -108,7 +109,7 @@ public import Wire
         if isInitial { writer.write(Self.initial) }
         if unsafe !edits.isEmpty {
             writer.write(Self.changesName)
-            unsafe MembersText.writeChanges(edits.bytes, editedKind, into: &writer)
+            unsafe MembersText.writeChanges(edits.bytes, kind: editedKind, into: &writer)
         }
         if let record = unsafe record {
             writer.write(Self.valueName)
@@ -127,12 +128,14 @@ public import Wire
 
 /// The data line of a long event. Each stream sends a part of it.
 public enum LongEvent {
-    /// The lengths of `data: ` and of the empty line after the text.
+    /// The lengths of the prefix of an SSE data line, and of the empty line after the text.
     @inlinable public static var dataPrefix: Int { 6 }
     @inlinable public static var dataSuffix: Int { 2 }
     private static let chunkEnd = 2
 
-    public static func count(_ text: Int) -> Int { text + EventStream.dataOverhead + chunkEnd }
+    public static func byteCount(textBytes text: Int) -> Int {
+        text + EventStream.dataOverhead + chunkEnd
+    }
 
     public static func write(into writer: inout ByteWriter, _ text: (inout ByteWriter) -> Void) {
         writer.write("data: ")
@@ -142,12 +145,12 @@ public enum LongEvent {
     }
 
     /// The part that a stream of Server-Sent Events sends.
-    public static func data(_ count: Int, isChunk: Bool) -> Range<Int> {
+    public static func dataRange(count: Int, isChunk: Bool) -> Range<Int> {
         0..<(isChunk ? count : count - chunkEnd)
     }
 
     /// The part that a WebSocket message contains.
-    public static func json(_ count: Int) -> Range<Int> {
+    public static func jsonRange(count: Int) -> Range<Int> {
         dataPrefix..<(count - dataSuffix - chunkEnd)
     }
 }

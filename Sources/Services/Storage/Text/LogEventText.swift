@@ -70,7 +70,7 @@ public struct LogEventHead: BitwiseCopyable {
         self.isJSON = isJSON
     }
 
-    public static func word(_ kind: LogEventHead.Kind) -> StaticString {
+    public static func name(of kind: LogEventHead.Kind) -> StaticString {
         switch kind {
         case .wake: ""
         case .appended: "Appended"
@@ -84,21 +84,22 @@ public struct LogEventHead: BitwiseCopyable {
     @unsafe public var byteCount: Int {
         if logHead.kind == .wake { return 0 }
         let count =
-            unsafe Self.eventName.utf8CodeUnitCount + Self.word(logHead.kind).utf8CodeUnitCount
+            unsafe Self.eventName.utf8CodeUnitCount + Self.name(of: logHead.kind).utf8CodeUnitCount
             + Self.tableName.utf8CodeUnitCount + LossyJSONString.encodedCount(table.bytes)
             + Self.keyName.utf8CodeUnitCount + LossyJSONString.encodedCount(key.bytes)
             + Self.offsetName.utf8CodeUnitCount + LogOffset.quotedBytes + 1
         guard let entry else {
             return logHead.kind == .appended ? count + Self.tooLong.utf8CodeUnitCount : count
         }
-        return unsafe count + Self.valueName.utf8CodeUnitCount + entry.jsonCount(inJSONLog: isJSON)
+        return unsafe count + Self.valueName.utf8CodeUnitCount
+            + entry.jsonByteCount(inJSONLog: isJSON)
     }
 
     /// Writes the event as one line, without its head.
     @unsafe public func write(into writer: inout ByteWriter) {
         if logHead.kind == .wake { return }
         writer.write(Self.eventName)
-        writer.write(Self.word(logHead.kind))
+        writer.write(Self.name(of: logHead.kind))
         writer.write(Self.tableName)
         unsafe LossyJSONString.write(table.bytes, into: &writer)
         writer.write(Self.keyName)
@@ -117,16 +118,16 @@ public struct LogEventHead: BitwiseCopyable {
 
 /// An entry's value, as events and pages show it.
 extension LogEntry {
-    @unsafe func jsonCount(inJSONLog isJSON: Bool) -> Int {
+    @unsafe func jsonByteCount(inJSONLog isJSON: Bool) -> Int {
         if kind == .fields { return unsafe EntryFields(bytes.bytes).jsonCount }
-        return unsafe isJSON ? bytes.count : RecordText.bytesCount(bytes.bytes)
+        return unsafe isJSON ? bytes.count : RecordText.encodedByteCount(bytes.bytes)
     }
 
     /// After a value in base64 it adds the member `encoding`.
     @unsafe func writeJSON(inJSONLog isJSON: Bool, into writer: inout ByteWriter) {
         if kind == .fields { return unsafe EntryFields(bytes.bytes).writeJSON(into: &writer) }
         guard isJSON else {
-            if unsafe RecordText.writeBytes(bytes.bytes, into: &writer) {
+            if unsafe RecordText.writeAsTextOrBase64(bytes.bytes, into: &writer) {
                 writer.write(RecordText.encoding)
             }
             return

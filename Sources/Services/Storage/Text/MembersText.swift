@@ -21,7 +21,7 @@ enum MembersText {
         let isText = unsafe isText(members)
         var count = bracesCount + max(0, members.count - 1)
         var looseBytes = 0
-        unsafe members.each(0..<members.count) { member in
+        unsafe members.forEach(0..<members.count) { member in
             switch members.kind {
             case .hash:
                 if !UTF8Text.isValid(member.name) {
@@ -29,39 +29,39 @@ enum MembersText {
                 }
                 if looseBytes > looseBytesMax { return }
                 count += LossyJSONString.encodedCount(member.name) + 1
-                count += stringCount(member.value, isText)
+                count += stringByteCount(member.value, isText: isText)
             case .sortedSet:
                 count += memberName.utf8CodeUnitCount + scoreName.utf8CodeUnitCount + 1
-                count += stringCount(member.name, isText)
-                withScore(member.score) { count += $0.count }
-            default: count += stringCount(member.name, isText)
+                count += stringByteCount(member.name, isText: isText)
+                withScoreText(member.score) { count += $0.count }
+            default: count += stringByteCount(member.name, isText: isText)
             }
         }
         return (looseBytes > looseBytesMax ? Int.max / 2 : count, !isText)
     }
 
-    /// Answers whether the strings are written in base64.
+    /// Returns whether the strings are written in base64.
     static func write(_ value: RawSpan, into writer: inout ByteWriter) -> Bool {
         let members = unsafe Members(value.unsafeBuffer)
         let isText = unsafe isText(members)
         let isObject = members.kind == .hash
         writer.write(byte: UInt8(ascii: isObject ? "{" : "["))
         var isFirst = true
-        unsafe members.each(0..<members.count) { member in
+        unsafe members.forEach(0..<members.count) { member in
             if !isFirst { writer.write(byte: UInt8(ascii: ",")) }
             isFirst = false
             switch members.kind {
             case .hash:
                 LossyJSONString.write(member.name, into: &writer)
                 writer.write(byte: UInt8(ascii: ":"))
-                writeString(member.value, isText, into: &writer)
+                writeString(member.value, isText: isText, into: &writer)
             case .sortedSet:
                 writer.write(memberName)
-                writeString(member.name, isText, into: &writer)
+                writeString(member.name, isText: isText, into: &writer)
                 writer.write(scoreName)
-                withScore(member.score) { writer.write($0) }
+                withScoreText(member.score) { writer.write($0) }
                 writer.write(byte: UInt8(ascii: "}"))
-            default: writeString(member.name, isText, into: &writer)
+            default: writeString(member.name, isText: isText, into: &writer)
             }
         }
         writer.write(byte: UInt8(ascii: isObject ? "}" : "]"))
@@ -72,10 +72,10 @@ enum MembersText {
 
     /// Writes `{"name":V}` for each added or changed member. V is a field's value, a score, or
     /// `true`. For a removed member it is `null`.
-    static func writeChanges(_ edits: RawSpan, _ kind: ValueKind, into writer: inout ByteWriter) {
+    static func writeChanges(_ edits: RawSpan, kind: ValueKind, into writer: inout ByteWriter) {
         writer.write(byte: UInt8(ascii: "{"))
-        var place = 0
-        while let edit = MemberEdits.edit(edits, kind, at: &place) {
+        var offset = 0
+        while let edit = MemberEdits.decodeEdit(edits, kind: kind, at: &offset) {
             LossyJSONString.write(edit.member.name, into: &writer)
             writer.write(byte: UInt8(ascii: ":"))
             if edit.isRemoval {
@@ -83,30 +83,30 @@ enum MembersText {
             } else if kind == .hash {
                 LossyJSONString.write(edit.member.value, into: &writer)
             } else if kind == .sortedSet {
-                withScore(edit.member.score) { writer.write($0) }
+                withScoreText(edit.member.score) { writer.write($0) }
             } else {
                 writer.write(added)
             }
-            if place < edits.count { writer.write(byte: UInt8(ascii: ",")) }
+            if offset < edits.count { writer.write(byte: UInt8(ascii: ",")) }
         }
         writer.write(byte: UInt8(ascii: "}"))
     }
 
-    static func changesCount(_ edits: RawSpan, _ kind: ValueKind) -> Int {
+    static func changesByteCount(_ edits: RawSpan, kind: ValueKind) -> Int {
         var count = bracesCount
-        var place = 0
-        while let edit = MemberEdits.edit(edits, kind, at: &place) {
+        var offset = 0
+        while let edit = MemberEdits.decodeEdit(edits, kind: kind, at: &offset) {
             count += LossyJSONString.encodedCount(edit.member.name) + 1
             if edit.isRemoval {
                 count += removed.utf8CodeUnitCount
             } else if kind == .hash {
                 count += LossyJSONString.encodedCount(edit.member.value)
             } else if kind == .sortedSet {
-                withScore(edit.member.score) { count += $0.count }
+                withScoreText(edit.member.score) { count += $0.count }
             } else {
                 count += added.utf8CodeUnitCount
             }
-            if place < edits.count { count += 1 }
+            if offset < edits.count { count += 1 }
         }
         return count
     }
@@ -116,7 +116,7 @@ enum MembersText {
 
     @unsafe private static func isText(_ members: Members) -> Bool {
         var isText = true
-        unsafe members.each(0..<members.count) { member in
+        unsafe members.forEach(0..<members.count) { member in
             guard isText else { return }
             let shown = members.kind == .hash ? member.value : member.name
             isText = UTF8Text.isValid(shown)
@@ -124,11 +124,11 @@ enum MembersText {
         return isText
     }
 
-    static func stringCount(_ bytes: RawSpan, _ isText: Bool) -> Int {
+    static func stringByteCount(_ bytes: RawSpan, isText: Bool) -> Int {
         isText ? JSONString.encodedCount(bytes) : Base64.encodedCount(bytes.count, .standard) + 2
     }
 
-    static func writeString(_ bytes: RawSpan, _ isText: Bool, into writer: inout ByteWriter) {
+    static func writeString(_ bytes: RawSpan, isText: Bool, into writer: inout ByteWriter) {
         if isText { return JSONString.write(bytes, into: &writer) }
         writer.write(byte: 0x22)
         Base64.write(bytes, .standard, into: &writer)
@@ -136,7 +136,7 @@ enum MembersText {
     }
 
     /// JSON has no infinite numbers: they are strings.
-    private static func withScore(_ score: Double, _ body: (RawSpan) -> Void) {
+    private static func withScoreText(_ score: Double, _ body: (RawSpan) -> Void) {
         if abs(score) < 0x1p53, score == score.rounded(.towardZero) {
             return RESPNumber.withText(of: score, body)
         }

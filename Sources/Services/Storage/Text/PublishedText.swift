@@ -5,7 +5,7 @@ import Safety
 import Wire
 
 /// What subscribers learn of a `TopicMessage`, lent for one call.
-public struct LentMessage: ~Escapable {
+public struct BorrowedMessage: ~Escapable {
     let table: RawSpan
     let key: RawSpan
     let value: RawSpan
@@ -28,9 +28,9 @@ public struct LentMessage: ~Escapable {
 }
 
 extension TopicMessage {
-    fileprivate func lend<Value>(to use: (LentMessage) -> Value) -> Value {
+    fileprivate func withBorrowedMessage<Value>(_ use: (BorrowedMessage) -> Value) -> Value {
         use(
-            LentMessage(
+            BorrowedMessage(
                 table: table.bytes, key: key.bytes, value: value.bytes, ownerName: ownerName.bytes,
                 isJSON: isJSON, timeMs: timeMs))
     }
@@ -42,9 +42,11 @@ enum PublishedText {
     /// More than the names of the fields, the punctuation and the timestamp take.
     private static let fixedBytesMax = 160
 
-    static func make(_ message: TopicMessage) -> [UInt8] { message.lend { make($0) } }
+    static func make(_ message: TopicMessage) -> [UInt8] {
+        message.withBorrowedMessage { make($0) }
+    }
 
-    static func make(_ message: LentMessage) -> [UInt8] {
+    static func make(_ message: BorrowedMessage) -> [UInt8] {
         let isText = UTF8Text.isValid(message.value)
         let valueCount =
             if message.isJSON {
@@ -90,9 +92,10 @@ enum PublishedText {
 
 extension Store {
     /// Whether one more message may wait for delivery.
-    public var hasRoomForMessage: Bool {
+    public var hasCapacityForMessage: Bool {
         mutating get {
-            events.recent.bytes <= LateEvents.backlogBytesMax && replyMemory.client.hasRoom(0)
+            events.recent.bytes <= DeferredEvents.backlogBytesMax
+                && replyMemory.client.hasCapacity(for: 0)
         }
     }
 
@@ -102,18 +105,21 @@ extension Store {
         _ message: TopicMessage, in table: TableNumber, by owner: Principal, alsoTo shards: ShardSet
     ) {
         if !shards.isEmpty { events.hasSubscribers = true }
-        message.lend { publish($0, in: table, by: owner, isLost: message.isLost, alsoTo: shards) }
+        message.withBorrowedMessage {
+            publish($0, in: table, by: owner, isLost: message.isLost, alsoTo: shards)
+        }
     }
 
     public mutating func publish(
-        _ message: LentMessage, in table: TableNumber, by owner: Principal, isLost: Bool = false,
+        _ message: BorrowedMessage, in table: TableNumber, by owner: Principal,
+        isLost: Bool = false,
         alsoTo shards: ShardSet = ShardSet()
     ) {
         guard events.hasSubscribers else { return }
         let key = message.key
-        let hash = keyspace.hashing.hash(table, key)
-        let interest = events.interest.interest(in: table, hash, key)
-        guard interest.hasListeners || !shards.isEmpty else { return }
+        let hash = keyspace.hasher.hash(table, key)
+        let interest = events.interest.interestedShards(in: table, hash: hash, key: key)
+        guard interest.hasSubscribers || !shards.isEmpty else { return }
         var targets = interest.shards
         targets.formUnion(shards)
         let text = isLost ? [] : PublishedText.make(message)

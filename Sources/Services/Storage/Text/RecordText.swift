@@ -45,7 +45,7 @@ public enum RecordText {
     ) -> Int {
         var count =
             unsafe detail == .whole
-            ? frameCount + valueCount(record) : frameCount - valueName.utf8CodeUnitCount
+            ? frameCount + valueByteCount(record) : frameCount - valueName.utf8CodeUnitCount
         if detail == .tooLong { count += tooLong.utf8CodeUnitCount }
         unsafe count +=
             ByteWriter.decimalDigitCount(of: record.version)
@@ -53,7 +53,7 @@ public enum RecordText {
         count += owner.isEmpty ? null.utf8CodeUnitCount : LossyJSONString.encodedCount(owner)
         let expiresAt = unsafe record.expiresAt
         if expiresAt != 0 {
-            count += expiryName.utf8CodeUnitCount + decimalCount(expiresAt)
+            count += expiryName.utf8CodeUnitCount + decimalByteCount(of: expiresAt)
         }
         return count
     }
@@ -92,14 +92,14 @@ public enum RecordText {
             writer.write(expiryName)
             writer.write(decimal: Int(expiresAt))
         }
-        if hasLabel { unsafe writer.write(label(of: record)) }
+        if hasLabel { unsafe writer.write(encodingField(of: record)) }
         writer.write(byte: 0x7D)
     }
 
     // MARK: The common case
 
     /// The writer's capacity for a version. The text that follows a version is longer, so there is
-    /// always this much room.
+    /// always this much space.
     @inlinable static var versionBytesMax: Int { 24 }
 
     /// The text size of a record whose value is JSON and that does not expire; nil for any other
@@ -113,36 +113,36 @@ public enum RecordText {
         return unsafe frameCount &+ record.valueCount &+ ownerCount &+ versionDigits &+ 15
     }
 
-    /// Writes a plain record as `write` does, but without checking for room at each step. The
+    /// Writes a plain record as `write` does, but without checking the capacity at each step. The
     /// caller provides `plainByteCount` bytes and a few spare ones, which are overwritten.
     @unsafe @inlinable @inline(__always)
     public static func writePlain(
         _ record: Record, owner: UnsafeRawBufferPointer, to start: UnsafeMutableRawPointer
     ) {
-        var place = unsafe start
+        var pointer = unsafe start
         @inline(__always) func put(_ text: StaticString) {
-            unsafe place.copyMemory(from: text.utf8Start, byteCount: text.utf8CodeUnitCount)
-            unsafe place += text.utf8CodeUnitCount
+            unsafe pointer.copyMemory(from: text.utf8Start, byteCount: text.utf8CodeUnitCount)
+            unsafe pointer += text.utf8CodeUnitCount
         }
         put("{\"value\":")
         let value = unsafe record.value
         if let from = value.baseAddress {
-            unsafe place.copyMemory(from: from, byteCount: value.count)
+            unsafe pointer.copyMemory(from: from, byteCount: value.count)
         }
-        unsafe place += value.count
+        unsafe pointer += value.count
         put(",\"version\":")
         var version = unsafe ByteWriter(
-            place.assumingMemoryBound(to: UInt8.self), capacity: versionBytesMax)
+            pointer.assumingMemoryBound(to: UInt8.self), capacity: versionBytesMax)
         unsafe version.write(decimal: record.version)
-        unsafe place += version.count
+        unsafe pointer += version.count
         put(",\"timestamp\":")
-        unsafe DigitText.writeTimestamp(UInt64(bitPattern: record.timestamp), to: place)
-        unsafe place += 13
+        unsafe DigitText.writeTimestamp(UInt64(bitPattern: record.timestamp), to: pointer)
+        unsafe pointer += 13
         put(",\"owner\":\"")
         if let from = owner.baseAddress {
-            unsafe place.copyMemory(from: from, byteCount: owner.count)
+            unsafe pointer.copyMemory(from: from, byteCount: owner.count)
         }
-        unsafe place += owner.count
+        unsafe pointer += owner.count
         put("\"}")
     }
 
@@ -150,7 +150,7 @@ public enum RecordText {
 
     /// The size of the value by itself: bytes and JSON as they were sent, all else as JSON.
     public static func byteCount(valueOf record: Record) -> Int {
-        unsafe record.kind.isString ? record.valueCount : valueCount(record)
+        unsafe record.kind.isString ? record.valueCount : valueByteCount(record)
     }
 
     public static func write(valueOf record: Record, into writer: inout ByteWriter) {
@@ -158,35 +158,35 @@ public enum RecordText {
         // The size of the value includes its label, which is not written here.
         // Spaces fill the gap.
         guard unsafe writeValue(record, into: &writer) else { return }
-        for _ in unsafe 0..<label(of: record).utf8CodeUnitCount { writer.write(byte: 0x20) }
+        for _ in unsafe 0..<encodingField(of: record).utf8CodeUnitCount { writer.write(byte: 0x20) }
     }
 
     /// The member that says how to read a value that is not plain JSON.
-    private static func label(of record: Record) -> StaticString {
+    private static func encodingField(of record: Record) -> StaticString {
         unsafe record.kind == .log ? logType : encoding
     }
 
     /// The size of the value, with its label if it needs one.
     @inline(__always)
-    private static func valueCount(_ record: Record) -> Int {
+    private static func valueByteCount(_ record: Record) -> Int {
         switch unsafe record.kind {
         case .json: unsafe record.valueCount
-        case .bytes: unsafe bytesCount(record.value.bytes)
-        case .list: unsafe listCount(record.value.bytes)
-        case .hash, .set, .sortedSet: unsafe membersCount(record.value.bytes)
-        case .log: unsafe logText(record).utf8.count + logType.utf8CodeUnitCount
+        case .bytes: unsafe encodedByteCount(record.value.bytes)
+        case .list: unsafe listByteCount(record.value.bytes)
+        case .hash, .set, .sortedSet: unsafe membersByteCount(record.value.bytes)
+        case .log: unsafe logSummaryJSON(record).utf8.count + logType.utf8CodeUnitCount
         }
     }
 
     @inline(never)
-    private static func membersCount(_ value: RawSpan) -> Int {
+    private static func membersByteCount(_ value: RawSpan) -> Int {
         collectionBytes.wrappingAdd(value.count, ordering: .relaxed)
         let (count, isEncoded) = MembersText.byteCount(value)
         return isEncoded ? count + encoding.utf8CodeUnitCount : count
     }
 
     @inline(never)
-    static func bytesCount(_ bytes: RawSpan) -> Int {
+    static func encodedByteCount(_ bytes: RawSpan) -> Int {
         if UTF8Text.isValid(bytes) {
             return JSONString.encodedCount(bytes)
         }
@@ -198,28 +198,28 @@ public enum RecordText {
     private static func writeValue(_ record: Record, into writer: inout ByteWriter) -> Bool {
         switch unsafe record.kind {
         case .json: unsafe writer.write(record.value)
-        case .bytes: return unsafe writeBytes(record.value.bytes, into: &writer)
+        case .bytes: return unsafe writeAsTextOrBase64(record.value.bytes, into: &writer)
         case .list: return unsafe writeList(record.value.bytes, into: &writer)
         case .hash, .set, .sortedSet:
             return unsafe MembersText.write(record.value.bytes, into: &writer)
         case .log:
-            unsafe writeLog(record, into: &writer)
+            unsafe writeLogSummary(record, into: &writer)
             return true
         }
         return false
     }
 
     @inline(never)
-    static func writeBytes(_ bytes: RawSpan, into writer: inout ByteWriter) -> Bool {
+    static func writeAsTextOrBase64(_ bytes: RawSpan, into writer: inout ByteWriter) -> Bool {
         let isText = UTF8Text.isValid(bytes)
-        MembersText.writeString(bytes, isText, into: &writer)
+        MembersText.writeString(bytes, isText: isText, into: &writer)
         return !isText
     }
 
     // MARK: Logs
 
     @inline(never)
-    private static func logText(_ record: Record) -> String {
+    private static func logSummaryJSON(_ record: Record) -> String {
         let log = unsafe Log(record)
         let limits = unsafe [
             ("keep", log.retention.count), ("keep_bytes", log.retention.bytes),
@@ -230,55 +230,55 @@ public enum RecordText {
     }
 
     @inline(never)
-    private static func writeLog(_ record: Record, into writer: inout ByteWriter) {
-        for byte in unsafe logText(record).utf8 { writer.write(byte: byte) }
+    private static func writeLogSummary(_ record: Record, into writer: inout ByteWriter) {
+        for byte in unsafe logSummaryJSON(record).utf8 { writer.write(byte: byte) }
     }
 
     // MARK: Lists
 
     /// Whether all elements are text. If not, all are written in base64.
-    @unsafe private static func isText(_ list: ListForm) -> Bool {
-        var place = 0
-        while place < list.used {
-            let (bytes, next) = unsafe list.element(at: place)
+    @unsafe private static func isText(_ list: ListEncoding) -> Bool {
+        var offset = 0
+        while offset < list.used {
+            let (bytes, next) = unsafe list.element(at: offset)
             guard unsafe UTF8Text.isValid(bytes.bytes) else { return false }
-            place = next
+            offset = next
         }
         return true
     }
 
     @inline(never)
-    private static func listCount(_ value: RawSpan) -> Int {
+    private static func listByteCount(_ value: RawSpan) -> Int {
         collectionBytes.wrappingAdd(value.count, ordering: .relaxed)
-        let list = unsafe ListForm(value.unsafeBuffer)
+        let list = unsafe ListEncoding(value.unsafeBuffer)
         let isText = unsafe isText(list)
         var count = 2 + max(0, list.count - 1)
-        var place = 0
-        while place < list.used {
-            let (bytes, next) = unsafe list.element(at: place)
-            unsafe count += MembersText.stringCount(bytes.bytes, isText)
-            place = next
+        var offset = 0
+        while offset < list.used {
+            let (bytes, next) = unsafe list.element(at: offset)
+            unsafe count += MembersText.stringByteCount(bytes.bytes, isText: isText)
+            offset = next
         }
         return isText ? count : count + encoding.utf8CodeUnitCount
     }
 
     @inline(never)
     private static func writeList(_ value: RawSpan, into writer: inout ByteWriter) -> Bool {
-        let list = unsafe ListForm(value.unsafeBuffer)
+        let list = unsafe ListEncoding(value.unsafeBuffer)
         let isText = unsafe isText(list)
         writer.write(byte: UInt8(ascii: "["))
-        var place = 0
-        while place < list.used {
-            if place > 0 { writer.write(byte: UInt8(ascii: ",")) }
-            let (bytes, next) = unsafe list.element(at: place)
-            unsafe MembersText.writeString(bytes.bytes, isText, into: &writer)
-            place = next
+        var offset = 0
+        while offset < list.used {
+            if offset > 0 { writer.write(byte: UInt8(ascii: ",")) }
+            let (bytes, next) = unsafe list.element(at: offset)
+            unsafe MembersText.writeString(bytes.bytes, isText: isText, into: &writer)
+            offset = next
         }
         writer.write(byte: UInt8(ascii: "]"))
         return !isText
     }
 
-    private static func decimalCount(_ number: Int64) -> Int {
+    private static func decimalByteCount(of number: Int64) -> Int {
         (number < 0 ? 1 : 0) + ByteWriter.decimalDigitCount(of: number.magnitude)
     }
 }

@@ -1,7 +1,7 @@
 import Machine
 
 /// Why a node refuses writes.
-public enum DiskTrouble: UInt64 {
+public enum DiskProblem: UInt64 {
     /// The disk is full. The node takes writes again as soon as there is space.
     case full = 1
     /// The journal can't grow, for another reason. The node takes writes again as soon as it can.
@@ -17,10 +17,10 @@ public enum DiskTrouble: UInt64 {
         }
     }
 
-    /// Puts a change of a shard's state on the list of problems. nil: the trouble is over.
-    public static func report(_ trouble: DiskTrouble?, ofShard shard: Int) {
+    /// Puts a change of a shard's state on the list of problems. nil: the problem is over.
+    public static func report(_ problem: DiskProblem?, ofShard shard: Int) {
         let message =
-            switch trouble {
+            switch problem {
             case nil: "The disk refused writes in the last minute."
             case .full: "The disk has no space, so writes are refused. Reads still work."
             case .stuck: "The journal can't grow, so writes are refused. Reads still work."
@@ -28,6 +28,6 @@ public enum DiskTrouble: UInt64 {
             }
         problems.raise(
             .diskRefusesWrites, message, source: shard,
-            forMs: trouble == nil ? Problem.recentMs : nil)
+            forMs: problem == nil ? Problem.recentMs : nil)
     }
 }

@@ -9,14 +9,14 @@ public struct Member: ~Escapable {
     /// The member's score, in a sorted set.
     public let score: Double
     /// When a hash's field expires, in milliseconds since 1970; 0 is never.
-    public let endMs: Int64
+    public let expiresAtMs: Int64
 
     @inline(__always) @_lifetime(copy name, copy value)
-    init(name: RawSpan, value: RawSpan, score: Double, endMs: Int64 = 0) {
+    init(name: RawSpan, value: RawSpan, score: Double, expiresAtMs: Int64 = 0) {
         self.name = name
         self.value = value
         self.score = score
-        self.endMs = endMs
+        self.expiresAtMs = expiresAtMs
     }
 }
 
@@ -33,17 +33,17 @@ public struct Member: ~Escapable {
 /// ```
 ///
 /// A value may begin with 242 and an i64: the time at which its field expires.
-struct MemberForm: ~Escapable {
-    let ground: Ground
+struct MemberEncoding: ~Escapable {
+    let view: ByteView
     let kind: ValueKind
 
     static let farMark = 255
     static let farBytes = 9
-    private static let endMark = 242
+    private static let expiryMark = 242
 
-    @inline(__always) @_lifetime(copy ground)
-    init(ground: Ground, kind: ValueKind) {
-        self.ground = ground
+    @inline(__always) @_lifetime(copy view)
+    init(view: ByteView, kind: ValueKind) {
+        self.view = view
         self.kind = kind
     }
 
@@ -56,35 +56,35 @@ struct MemberForm: ~Escapable {
 
     /// The offset and length of a length-prefixed string.
     @inline(__always)
-    func text(_ at: Int) -> (at: Int, count: Int) {
-        let first = ground.u8(at)
-        return first < 240 ? (at &+ 1, first) : longText(at, first)
+    func stringRange(at: Int) -> (at: Int, count: Int) {
+        let first = view.u8(at)
+        return first < 240 ? (at &+ 1, first) : longStringRange(at: at, firstByte: first)
     }
 
     @inline(never)
-    private func longText(_ at: Int, _ first: Int) -> (at: Int, count: Int) {
-        if first == 240 { return (at + 3, ground.u16(at + 1)) }
-        if first == 241 { return (at + 5, ground.u32(at + 1)) }
-        invariant(first == MemberForm.endMark, "a member has a length of no known form")
-        return text(at + 9)
+    private func longStringRange(at: Int, firstByte first: Int) -> (at: Int, count: Int) {
+        if first == 240 { return (at + 3, view.u16(at + 1)) }
+        if first == 241 { return (at + 5, view.u32(at + 1)) }
+        invariant(first == MemberEncoding.expiryMark, "a member has a length of no known form")
+        return stringRange(at: at + 9)
     }
 
     /// The end offset of the member that starts at `at`.
     @inline(__always)
-    func end(_ at: Int) -> Int {
-        if ground.u8(at) == MemberForm.farMark { return at + MemberForm.farBytes }
-        let name = text(at)
-        return end(behind: name.at + name.count)
+    func memberEnd(at: Int) -> Int {
+        if view.u8(at) == MemberEncoding.farMark { return at + MemberEncoding.farBytes }
+        let name = stringRange(at: at)
+        return memberEnd(afterName: name.at + name.count)
     }
 
     /// Where a member ends, given the end of its name.
     @inline(__always)
-    func end(behind at: Int) -> Int {
+    func memberEnd(afterName at: Int) -> Int {
         switch kind {
         case .hash:
-            let value = text(at)
+            let value = stringRange(at: at)
             return value.at &+ value.count
-        case .sortedSet: return at &+ 1 &+ ground.u8(at)
+        case .sortedSet: return at &+ 1 &+ view.u8(at)
         default: return at
         }
     }
@@ -93,15 +93,16 @@ struct MemberForm: ~Escapable {
     func find(_ name: RawSpan, from start: Int, to end: Int) -> (at: Int, end: Int)? {
         // Most commands spend their time here, so each kind gets a loop of its own.
         switch kind {
-        case .hash: MemberForm(ground: ground, kind: .hash).search(name, start, end)
+        case .hash: MemberEncoding(view: view, kind: .hash).linearSearch(name, from: start, to: end)
         case .sortedSet:
-            MemberForm(ground: ground, kind: .sortedSet).search(name, start, end)
-        default: MemberForm(ground: ground, kind: .set).search(name, start, end)
+            MemberEncoding(view: view, kind: .sortedSet).linearSearch(name, from: start, to: end)
+        default: MemberEncoding(view: view, kind: .set).linearSearch(name, from: start, to: end)
         }
     }
 
     @inline(__always)
-    private func search(_ name: RawSpan, _ start: Int, _ end: Int) -> (at: Int, end: Int)? {
+    private func linearSearch(_ name: RawSpan, from start: Int, to end: Int) -> (at: Int, end: Int)?
+    {
         let count = name.count
         // Names of one length often begin alike, so their ends are compared first.
         // An empty name ends with its length, which is 0.
@@ -109,25 +110,25 @@ struct MemberForm: ~Escapable {
         let tail = count < 8 ? 0 : name.integer(at: count - 8, as: UInt64.self)
         guard start < end else { return nil }
         // This covers each member's first byte, and the check of `behind` covers its name.
-        invariant(start >= 0 && end <= ground.count, "a search outside of its collection")
+        invariant(start >= 0 && end <= view.count, "a search outside of its collection")
         var at = start
         while at < end {
-            let first = unsafe Int(ground.unchecked(at, as: UInt8.self))
+            let first = unsafe Int(view.loadUnchecked(at: at, as: UInt8.self))
             guard _fastPath(first < 240) else {
-                let text = text(near(at))
-                let next = self.end(at)
-                if text.count == count, ground.isEqual(text.at, name) { return (at, next) }
+                let text = stringRange(at: dataOffset(at: at))
+                let next = self.memberEnd(at: at)
+                if text.count == count, view.isEqual(at: text.at, to: name) { return (at, next) }
                 at = next
                 continue
             }
             let behind = at &+ 1 &+ first
-            checkIndex(behind, count: kind == .set ? ground.count &+ 1 : ground.count)
-            let next = self.end(behind: behind)
+            checkIndex(behind, count: kind == .set ? view.count &+ 1 : view.count)
+            let next = self.memberEnd(afterName: behind)
             if first == count,
                 unsafe count < 8
-                    ? ground.unchecked(behind &- 1, as: UInt8.self) == last
-                    : ground.unchecked(behind &- 8, as: UInt64.self) == tail,
-                ground.isEqual(at &+ 1, name)
+                    ? view.loadUnchecked(at: behind &- 1, as: UInt8.self) == last
+                    : view.loadUnchecked(at: behind &- 8, as: UInt64.self) == tail,
+                view.isEqual(at: at &+ 1, to: name)
             {
                 return (at, next)
             }
@@ -138,16 +139,16 @@ struct MemberForm: ~Escapable {
 
     /// Finds a member's position among the sorted set members between two offsets. Returns its
     /// offset and the number of members before it.
-    func place(
-        of probe: MemberTree.Probe, from start: Int, to end: Int
+    func position(
+        of probe: MemberTree.SearchKey, from start: Int, to end: Int
     ) -> (at: Int, index: Int) {
-        let score = MemberForm.score(ofKey: probe.key)
+        let score = MemberEncoding.score(ofKey: probe.key)
         var at = start
         var index = 0
         while at < end {
-            (at, index) = skip(below: score, from: at, index, to: end)
-            guard at < end, comes(at, before: probe) else { break }
-            at = self.end(at)
+            (at, index) = skipMembers(below: score, from: at, index: index, to: end)
+            guard at < end, memberSorts(at: at, before: probe) else { break }
+            at = self.memberEnd(at: at)
             index &+= 1
         }
         return (at, index)
@@ -156,26 +157,26 @@ struct MemberForm: ~Escapable {
     /// Skips the members that have short names and lower scores. ZADD spends its time
     /// here, so the loop calls nothing.
     @inline(__always)
-    private func skip(
-        below score: Double, from start: Int, _ index: Int, to end: Int
+    private func skipMembers(
+        below score: Double, from start: Int, index: Int, to end: Int
     ) -> (at: Int, index: Int) {
         // A short name and its score have less than 256 bytes, so the reads stay within the bytes.
-        let end = min(end, ground.count &- 256)
+        let end = min(end, view.count &- 256)
         invariant(start >= 0, "a search outside of its collection")
         var at = start
         var index = index
         while at < end {
-            let length = unsafe Int(ground.unchecked(at, as: UInt8.self))
+            let length = unsafe Int(view.loadUnchecked(at: at, as: UInt8.self))
             guard length < 240 else { break }
             let scoreAt = at &+ 1 &+ length
-            let bytes = unsafe Int(ground.unchecked(scoreAt, as: UInt8.self))
-            let word = unsafe ground.unchecked(scoreAt &+ 1, as: UInt64.self)
+            let bytes = unsafe Int(view.loadUnchecked(at: scoreAt, as: UInt8.self))
+            let bits = unsafe view.loadUnchecked(at: scoreAt &+ 1, as: UInt64.self)
             if _fastPath(bytes & 7 != 0) {
                 // A whole number of up to seven bytes, with its sign.
                 let unused = Int64(64 &- 8 &* bytes)
-                guard Double((Int64(bitPattern: word) &<< unused) &>> unused) < score else { break }
+                guard Double((Int64(bitPattern: bits) &<< unused) &>> unused) < score else { break }
             } else {
-                guard (bytes == 0 ? 0 : Double(bitPattern: word)) < score else { break }
+                guard (bytes == 0 ? 0 : Double(bitPattern: bits)) < score else { break }
             }
             at = scoreAt &+ 1 &+ bytes
             index &+= 1
@@ -184,43 +185,43 @@ struct MemberForm: ~Escapable {
     }
 
     @inline(__always)
-    func comes(_ at: Int, before probe: MemberTree.Probe) -> Bool {
-        let key = MemberForm.orderKey(score(ofMember: at))
+    func memberSorts(at: Int, before probe: MemberTree.SearchKey) -> Bool {
+        let key = MemberEncoding.orderKey(for: score(ofMember: at))
         if key != probe.key { return key < probe.key }
-        return name(at).compare(probe.name) < 0
+        return name(at: at).compare(probe.name) < 0
     }
 
     /// A member's encoded size, whether it is stored inline or in its own pages.
-    func length(_ at: Int) -> Int {
-        ground.u8(at) == MemberForm.farMark ? ground.u32(at + 5) : end(at) - at
+    func encodedSize(ofMemberAt at: Int) -> Int {
+        view.u8(at) == MemberEncoding.farMark ? view.u32(at + 5) : memberEnd(at: at) - at
     }
 
     /// The offset of a member's bytes, whether they are inline or in its own pages.
     @inline(__always)
-    func near(_ at: Int) -> Int {
-        ground.u8(at) == MemberForm.farMark ? MemberPages.offset(ground.u32(at + 1)) : at
+    func dataOffset(at: Int) -> Int {
+        view.u8(at) == MemberEncoding.farMark ? MemberPages.offset(ofPage: view.u32(at + 1)) : at
     }
 
     @inline(__always)
     @_lifetime(copy self)
-    func name(_ at: Int) -> RawSpan {
-        let text = text(near(at))
-        return ground.bytes(text.at, text.count)
+    func name(at: Int) -> RawSpan {
+        let text = stringRange(at: dataOffset(at: at))
+        return view.bytes(at: text.at, count: text.count)
     }
 
     @_lifetime(copy self)
-    func member(_ at: Int) -> Member {
-        let name = text(near(at))
+    func member(at: Int) -> Member {
+        let name = stringRange(at: dataOffset(at: at))
         let next = name.at + name.count
-        let bytes = ground.bytes(name.at, name.count)
+        let bytes = view.bytes(at: name.at, count: name.count)
         switch kind {
         case .hash:
-            let value = text(next)
+            let value = stringRange(at: next)
             return Member(
-                name: bytes, value: ground.bytes(value.at, value.count), score: 0,
-                endMs: endMs(next))
+                name: bytes, value: view.bytes(at: value.at, count: value.count), score: 0,
+                expiresAtMs: expiry(at: next))
         case .sortedSet:
-            return Member(name: bytes, value: RawSpan(), score: score(next))
+            return Member(name: bytes, value: RawSpan(), score: score(at: next))
         default: return Member(name: bytes, value: RawSpan(), score: 0)
         }
     }
@@ -228,46 +229,46 @@ struct MemberForm: ~Escapable {
     /// The score of the member at an offset.
     @inline(__always)
     func score(ofMember at: Int) -> Double {
-        let name = text(near(at))
-        return score(name.at + name.count)
+        let name = stringRange(at: dataOffset(at: at))
+        return score(at: name.at + name.count)
     }
 
     // MARK: Field expiries
 
     @inline(__always)
-    private func endMs(_ valueAt: Int) -> Int64 {
-        ground.u8(valueAt) == MemberForm.endMark ? Int64(bitPattern: ground.u64(valueAt + 1)) : 0
+    private func expiry(at valueAt: Int) -> Int64 {
+        view.u8(valueAt) == MemberEncoding.expiryMark ? Int64(bitPattern: view.u64(valueAt + 1)) : 0
     }
 
     @inline(__always)
-    func endMs(ofMember at: Int) -> Int64 {
+    func expiry(ofMember at: Int) -> Int64 {
         guard kind == .hash else { return 0 }
-        let name = text(near(at))
-        return endMs(name.at + name.count)
+        let name = stringRange(at: dataOffset(at: at))
+        return expiry(at: name.at + name.count)
     }
 
     /// Writes the expiry that precedes a field's value, and returns the value's offset.
     @inline(__always)
-    static func write(endMs: Int64, _ ground: Ground, at start: Int) -> Int {
-        guard endMs != 0 else { return start }
-        ground.put8(start, endMark)
-        ground.put64(start + 1, UInt64(bitPattern: endMs))
+    static func write(expiresAtMs: Int64, into view: ByteView, at start: Int) -> Int {
+        guard expiresAtMs != 0 else { return start }
+        view.put8(start, expiryMark)
+        view.put64(start + 1, UInt64(bitPattern: expiresAtMs))
         return start + 9
     }
 
     // MARK: Scores
 
     @inline(__always)
-    func score(_ at: Int) -> Double {
-        let count = ground.u8(at)
+    func score(at: Int) -> Double {
+        let count = view.u8(at)
         switch count {
         case 0: return 0
-        case 1: return Double(Int8(truncatingIfNeeded: ground.u8(at + 1)))
-        case 2: return Double(Int16(truncatingIfNeeded: ground.u16(at + 1)))
-        case 8: return Double(bitPattern: ground.u64(at + 1))
+        case 1: return Double(Int8(truncatingIfNeeded: view.u8(at + 1)))
+        case 2: return Double(Int16(truncatingIfNeeded: view.u16(at + 1)))
+        case 8: return Double(bitPattern: view.u64(at + 1))
         default:
-            var number = UInt64(ground.u16(at + 1))
-            for place in 2..<count { number |= UInt64(ground.u8(at + 1 + place)) << (8 * place) }
+            var number = UInt64(view.u16(at + 1))
+            for index in 2..<count { number |= UInt64(view.u8(at + 1 + index)) << (8 * index) }
             let unused = 64 - 8 * count
             return Double(Int64(bitPattern: number << unused) >> unused)
         }
@@ -289,7 +290,7 @@ struct MemberForm: ~Escapable {
 
     /// An integer that sorts in the same order as the score.
     @inline(__always)
-    static func orderKey(_ score: Double) -> UInt64 {
+    static func orderKey(for score: Double) -> UInt64 {
         let bits = (score + 0).bitPattern
         return bits >> 63 == 0 ? bits | 1 << 63 : ~bits
     }
@@ -303,31 +304,31 @@ struct MemberForm: ~Escapable {
     // MARK: Writing
 
     /// Writes a length-prefixed string and returns its end offset.
-    static func write(_ text: RawSpan, _ ground: Ground, at start: Int) -> Int {
+    static func write(_ text: RawSpan, into view: ByteView, at start: Int) -> Int {
         let length = text.count
         let next = start + lengthBytes(length)
         if length < 240 {
-            ground.put8(start, length)
+            view.put8(start, length)
         } else if length <= 0xFFFF {
-            ground.put8(start, 240)
-            ground.put16(start + 1, length)
+            view.put8(start, 240)
+            view.put16(start + 1, length)
         } else {
-            ground.put8(start, 241)
-            ground.put32(start + 1, length)
+            view.put8(start, 241)
+            view.put32(start + 1, length)
         }
-        ground.put(next, text)
+        view.write(at: next, text)
         return next + length
     }
 
-    static func write(_ score: Double, _ ground: Ground, at start: Int) -> Int {
+    static func write(_ score: Double, into view: ByteView, at start: Int) -> Int {
         let count = scoreBytes(score)
-        ground.put8(start, count)
+        view.put8(start, count)
         if count == 8 {
-            ground.put64(start + 1, score.bitPattern)
+            view.put64(start + 1, score.bitPattern)
         } else {
             let number = Int64(score)
-            for place in 0..<count {
-                ground.put8(start + 1 + place, Int(truncatingIfNeeded: number >> (8 * place)))
+            for index in 0..<count {
+                view.put8(start + 1 + index, Int(truncatingIfNeeded: number >> (8 * index)))
             }
         }
         return start + 1 + count

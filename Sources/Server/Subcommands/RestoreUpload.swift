@@ -10,7 +10,7 @@ import Safety
 import Storage
 
 /// Sends the records of a backup to a running node, a batch at a time.
-final class Filling {
+final class RestoreUpload {
     /// A batch of a strong table must fit one proposal, and a turn must copy it.
     private static let batchBytesMax = 256 << 10
     private static let busyTriesMax = 120
@@ -34,23 +34,27 @@ final class Filling {
     }
 
     /// Returns the cluster's options, as JSON.
-    func admit() throws -> String { try post([]) }
+    func fetchClusterOptions() throws -> String { try postBatch([]) }
 
     func send(_ backup: UnpackedBackup) throws {
         var hasBegun = false
         do {
-            try backup.read(forRunningNode: true) {
-                try requireOptions(backup.rules)
+            try backup.readRecords(forRunningNode: true) {
+                try requireMatchingClusterOptions(backup.rules)
                 hasBegun = true
             } _: { space, table, bytes in
-                guard let bytes = try prepared(BackupRecord(bytes), space, table, backup) else {
+                guard
+                    let bytes = try prepareForUpload(
+                        BackupRecord(bytes), space: space, table: table, backup: backup)
+                else {
                     return
                 }
-                try add(bytes, space, table)
+                try addToBatch(bytes, space: space, table: table)
             }
             // A node drops a marker whose record it does not have.
             for bytes in markers {
-                try add(bytes, .shared, ReservedTable.name(ReservedTable.holds))
+                try addToBatch(
+                    bytes, space: .shared, table: ReservedTable.name(of: ReservedTable.holds))
             }
             // Hooks begin after the last record, or they would send all of them.
             try flush()
@@ -58,9 +62,9 @@ final class Filling {
                 let record = BackupRecord(bytes)
                 var hook = record.key == HookRecord.pushKey.key ? nil : Hook(encoded: record.value)
                 hook?.sinceMs = Int64(Clock.wallMs()) + 1
-                try add(
-                    hook.map { record.with(value: $0.encoded) } ?? bytes, .shared,
-                    ReservedTable.name(ReservedTable.hooks))
+                try addToBatch(
+                    hook.map { record.with(value: $0.encoded) } ?? bytes, space: .shared,
+                    table: ReservedTable.name(of: ReservedTable.hooks))
             }
             try flush()
         } catch {
@@ -71,34 +75,34 @@ final class Filling {
         }
     }
 
-    private func requireOptions(_ rules: [String]) throws {
-        let present = try admit().split(separator: "\"").map(String.init)
-        let lacking = RestoredOptions.required.compactMap { option in
+    private func requireMatchingClusterOptions(_ rules: [String]) throws {
+        let present = try fetchClusterOptions().split(separator: "\"").map(String.init)
+        let missing = RestoredOptions.required.compactMap { option in
             rules.last { $0.hasPrefix(option.rule(forValue: "")) }
         }
         .filter { !present.contains($0) }
-        guard lacking.isEmpty else {
+        guard missing.isEmpty else {
             throw LoadFailure(
-                "the backup was made with \(lacking.joined(separator: " ")): start the cluster with the same"
+                "the backup was made with \(missing.joined(separator: " ")): start the cluster with the same"
             )
         }
     }
 
     /// The record as it is sent now; nil: it is left out, or sent later.
-    private func prepared(
-        _ record: BackupRecord, _ space: Space, _ table: [UInt8], _ backup: UnpackedBackup
+    private func prepareForUpload(
+        _ record: BackupRecord, space: Space, table: [UInt8], backup: UnpackedBackup
     ) throws -> [UInt8]? {
-        if var entry = record.file(space, table), entry.id != nil {
+        if var entry = record.fileEntry(space: space, table: table), entry.id != nil {
             guard let path = backup.path(of: entry) else {
                 lostFiles += 1
                 return nil
             }
-            entry.id = try upload(path, entry.size, as: record.key)
+            entry.id = try uploadFile(path, size: entry.size, as: record.key)
             return record.with(value: entry.json)
         }
         guard space == .shared, table.first == UInt8(ascii: "_"),
             let reserved = (0..<ReservedTable.count).first(where: {
-                ReservedTable.name($0) == table
+                ReservedTable.name(of: $0) == table
             })
         else { return record.bytes }
         switch reserved {
@@ -120,7 +124,7 @@ final class Filling {
         return nil
     }
 
-    private func add(_ record: [UInt8], _ space: Space, _ table: [UInt8]) throws {
+    private func addToBatch(_ record: [UInt8], space: Space, table: [UInt8]) throws {
         if space != batch.space || table != batch.table
             || batch.bytes + record.count > Self.batchBytesMax
         {
@@ -142,15 +146,15 @@ final class Filling {
         for record in batch.records { packer.put(record) }
         batch.records = []
         batch.bytes = 0
-        _ = try post(packer.bytes)
+        _ = try postBatch(packer.bytes)
     }
 
-    private func post(_ body: [UInt8]) throws -> String {
-        try ask("POST", "/admin/restore", bytes: body.count) { _ in body }
+    private func postBatch(_ body: [UInt8]) throws -> String {
+        try sendWithRetries("POST", path: "/admin/restore", bytes: body.count) { _ in body }
     }
 
     /// Returns the id that the cluster has given to the bytes.
-    private func upload(_ path: String, _ size: Int, as key: [UInt8]) throws
+    private func uploadFile(_ path: String, size: Int, as key: [UInt8]) throws
         -> VersionID
     {
         let fd = unsafe open(path, O_RDONLY | O_CLOEXEC)
@@ -159,7 +163,8 @@ final class Filling {
         let name = key.map {
             $0 == FilePath.slash ? "/" : "%" + String(256 + Int($0), radix: 16).dropFirst()
         }
-        let reply = try ask("PUT", "/file/" + name.joined(), bytes: size) { offset in
+        let reply = try sendWithRetries("PUT", path: "/file/" + name.joined(), bytes: size) {
+            offset in
             lseek(fd, offset, SEEK_SET)
             return (try? Backups.read(min(size - offset, FileStore.pieceBytes), from: fd, path))
                 ?? []
@@ -172,7 +177,9 @@ final class Filling {
     }
 
     /// Every request of a restore may be repeated. The token may expire during a long one.
-    private func ask(_ method: String, _ path: String, bytes: Int, _ body: (Int) -> [UInt8])
+    private func sendWithRetries(
+        _ method: String, path: String, bytes: Int, _ body: (Int) -> [UInt8]
+    )
         throws -> String
     {
         var tries = 0

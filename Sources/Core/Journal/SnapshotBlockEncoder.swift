@@ -6,16 +6,16 @@ import Keyspace
 ///
 /// It is safe because it owns its zstd context.
 @safe
-struct SnapshotBlockMaker: ~Copyable {
+struct SnapshotBlockEncoder: ~Copyable {
     private let context: OpaquePointer
     private var raw = Scratch(SnapshotRows.bytesTarget * 2)
     private var packed = Scratch(SnapshotRows.bytesTarget * 2)
     /// The numbers of each row's table, type and owner, as u16.
     private var numbers = Scratch(64 << 10)
-    private var tables = Numbered()
-    private var types = Numbered()
-    private var owners = Numbered()
-    private var words = WordCoding()
+    private var tables = InternTable()
+    private var types = InternTable()
+    private var owners = InternTable()
+    private var wordCoding = WordCoding()
     private var coded = Scratch(64 << 10)
 
     init() {
@@ -29,50 +29,50 @@ struct SnapshotBlockMaker: ~Copyable {
 
     /// Distinct texts in order of arrival. Consecutive rows mostly repeat a text, so a lookup
     /// usually costs one comparison.
-    private struct Numbered {
+    private struct InternTable {
         var list: [[UInt8]] = []
-        private var places: [[UInt8]: Int] = [:]
+        private var indices: [[UInt8]: Int] = [:]
         private var last = 0
 
-        mutating func number(_ text: RawSpan, tag: UInt64) -> UInt16 {
-            if last < list.count, isSame(list[last], text, tag) { return UInt16(last) }
-            var spelled: [UInt8] = []
-            spelled.reserveCapacity(8 + text.count)
+        mutating func intern(_ text: RawSpan, tag: UInt64) -> UInt16 {
+            if last < list.count, matches(list[last], text: text, tag: tag) { return UInt16(last) }
+            var tagged: [UInt8] = []
+            tagged.reserveCapacity(8 + text.count)
             for shift in stride(from: 0, to: 64, by: 8) {
-                spelled.append(UInt8(truncatingIfNeeded: tag >> UInt64(shift)))
+                tagged.append(UInt8(truncatingIfNeeded: tag >> UInt64(shift)))
             }
-            spelled.append(bytes: text)
-            if let known = places[spelled] {
+            tagged.append(bytes: text)
+            if let known = indices[tagged] {
                 last = known
             } else {
                 last = list.count
-                places[spelled] = last
-                list.append(spelled)
+                indices[tagged] = last
+                list.append(tagged)
             }
             return UInt16(last)
         }
 
-        private func isSame(_ spelled: [UInt8], _ text: RawSpan, _ tag: UInt64) -> Bool {
-            let bytes = spelled.bytes
+        private func matches(_ tagged: [UInt8], text: RawSpan, tag: UInt64) -> Bool {
+            let bytes = tagged.bytes
             guard bytes.integer(at: 0) == tag else { return false }
             return bytes.extracting(droppingFirst: 8).equals(text)
         }
 
         mutating func clear() {
             list.removeAll(keepingCapacity: true)
-            places.removeAll(keepingCapacity: true)
+            indices.removeAll(keepingCapacity: true)
             last = 0
         }
     }
 
     /// Encodes the rows as a block. Returns its bytes, valid until the next call, and its footer
     /// entry.
-    mutating func make(
+    mutating func encode(
         _ rows: SnapshotRows, key: UInt32, at offset: UInt64
     ) -> (bytes: UnsafeRawBufferPointer, entry: SnapshotFooter.Block) {
-        let rawCount = columns(rows)
+        let rawCount = encodeColumns(rows)
         let bound = ZSTD_compressBound(rawCount)
-        packed.need(SnapshotBlock.headBytes + bound)
+        packed.ensureCapacity(SnapshotBlock.headBytes + bound)
         let base = unsafe packed.base
         let count = unsafe ZSTD_compress2(
             context, base + SnapshotBlock.headBytes, bound, raw.base, rawCount)
@@ -85,7 +85,7 @@ struct SnapshotBlockMaker: ~Copyable {
         packed.put(UInt32(rows.shard), at: 16)
         let sum = checksum(
             checksum(key, packed.bytes(20)),
-            packed.bytes(bytes).part(SnapshotBlock.headBytes, count))
+            packed.bytes(bytes).slice(at: SnapshotBlock.headBytes, count: count))
         packed.put(sum, at: 20)
         let entry = SnapshotFooter.Block(
             offset: offset, bytes: UInt32(bytes), rawBytes: UInt32(rawCount),
@@ -94,9 +94,9 @@ struct SnapshotBlockMaker: ~Copyable {
     }
 
     /// Releases the extra memory that a large value needed.
-    mutating func shrink() {
-        raw.keep(SnapshotRows.bytesTarget * 4)
-        packed.keep(SnapshotRows.bytesTarget * 4)
+    mutating func shrinkBuffers() {
+        raw.shrink(to: SnapshotRows.bytesTarget * 4)
+        packed.shrink(to: SnapshotRows.bytesTarget * 4)
     }
 
     /// How many records have each optional field, and the total length of the keys.
@@ -109,11 +109,11 @@ struct SnapshotBlockMaker: ~Copyable {
         var valueBytes = 0
     }
 
-    private mutating func columns(_ rows: SnapshotRows) -> Int {
+    private mutating func encodeColumns(_ rows: SnapshotRows) -> Int {
         let count = rows.records
         var counts = Counts()
-        numbers.need(count * 6)
-        number(rows, &counts)
+        numbers.ensureCapacity(count * 6)
+        collectNames(of: rows, counts: &counts)
         var bytes = SnapshotBlock.prefixBytes
         bytes +=
             tables.list.reduce(0) { $0 + $1.count + 1 }
@@ -125,12 +125,12 @@ struct SnapshotBlockMaker: ~Copyable {
         bytes += (tables.list.count > 1 ? 2 : 0) * count + (owners.list.count > 1 ? 2 : 0) * count
         bytes += counts.types * 2 + counts.created * 8 + counts.expires * 8
         bytes += counts.replicated * 16 + counts.keyBytes + counts.valueBytes
-        raw.need(bytes)
-        let at = names(counts)
-        fill(rows, from: at, counts, end: bytes)
+        raw.ensureCapacity(bytes)
+        let at = writeNames(counts)
+        writeColumns(rows, from: at, counts: counts, end: bytes)
         let valuesAt = bytes - counts.valueBytes
         guard counts.valueBytes <= WordCoding.bytesMax,
-            let shorter = words.code(raw, valuesAt..<bytes, into: &coded)
+            let shorter = wordCoding.encode(raw, range: valuesAt..<bytes, into: &coded)
         else { return bytes }
         raw.put(SnapshotBlock.Coding.words, at: 6)
         raw.put(coded.bytes(shorter), at: valuesAt)
@@ -138,37 +138,37 @@ struct SnapshotBlockMaker: ~Copyable {
     }
 
     /// First pass: collects the names and the counts.
-    private mutating func number(_ rows: SnapshotRows, _ counts: inout Counts) {
+    private mutating func collectNames(of rows: SnapshotRows, counts: inout Counts) {
         tables.clear()
         types.clear()
         owners.clear()
-        var place = 0
+        var offset = 0
         var seen = counts
-        unsafe rows.each { record in
-            let table = unsafe tables.number(record.table.bytes, tag: record.space.rawValue)
-            numbers.put(table, at: place)
+        unsafe rows.forEach { record in
+            let table = unsafe tables.intern(record.table.bytes, tag: record.space.rawValue)
+            numbers.put(table, at: offset)
             if unsafe record.contentType.count > 0 {
-                let type = unsafe types.number(record.contentType.bytes, tag: 0)
-                numbers.put(type, at: place + 2)
+                let type = unsafe types.intern(record.contentType.bytes, tag: 0)
+                numbers.put(type, at: offset + 2)
                 seen.types += 1
             }
             var low = record.owner.low.littleEndian
             let owner = unsafe withUnsafeBytes(of: &low) {
-                unsafe owners.number($0.bytes, tag: record.owner.high)
+                unsafe owners.intern($0.bytes, tag: record.owner.high)
             }
-            numbers.put(owner, at: place + 4)
+            numbers.put(owner, at: offset + 4)
             seen.created += record.created == record.stamp ? 0 : 1
             seen.expires += record.expiresAt == 0 ? 0 : 1
             seen.replicated += record.term == 0 && record.index == 0 ? 0 : 1
             unsafe seen.keyBytes += record.key.count
             unsafe seen.valueBytes += record.value.count
-            place += 6
+            offset += 6
         }
         counts = seen
     }
 
     /// Writes the counts and the names, and returns the offset of the columns.
-    private func names(_ counts: Counts) -> Int {
+    private func writeNames(_ counts: Counts) -> Int {
         raw.put(UInt16(tables.list.count), at: 0)
         raw.put(UInt16(types.list.count), at: 2)
         raw.put(UInt16(owners.list.count), at: 4)
@@ -199,86 +199,94 @@ struct SnapshotBlockMaker: ~Copyable {
     }
 
     /// Second pass: writes the columns.
-    private func fill(_ rows: SnapshotRows, from start: Int, _ counts: Counts, end: Int) {
+    private func writeColumns(_ rows: SnapshotRows, from start: Int, counts: Counts, end: Int) {
         let numbers = numbers.bytes(rows.records * 6)
         let count = rows.records
-        var columns = Columns(
+        var columns = ColumnLayout(
             start, count, tables: tables.list.count, owners: owners.list.count)
-        var place = 0
+        var row = 0
         var typeAt = 0
         var createdAt = 0
         var expiresAt = 0
         var replicatedAt = 0
-        columns.some(
+        columns.addOptionalColumns(
             types: counts.types, created: counts.created, expires: counts.expires,
             replicated: counts.replicated)
         var keyAt = columns.keys
         var valueAt = columns.keys + counts.keyBytes
         let layout = columns
-        unsafe rows.each { record in
+        unsafe rows.forEach { record in
             var flags = min(record.valueKind.rawValue, SnapshotBlock.Flag.kinds)
             if record.kind != .updated { flags |= SnapshotBlock.Flag.tombstone }
             if layout.table > 0 {
-                raw.putPlanes(
-                    layout.table, count, place,
-                    UInt64(numbers.integer(at: place * 6, as: UInt16.self)), 2)
+                raw.putInBytePlanes(
+                    in: layout.table, count: count, row: row,
+                    UInt64(numbers.integer(at: row * 6, as: UInt16.self)), width: 2)
             }
             if layout.owner > 0 {
-                raw.putPlanes(
-                    layout.owner, count, place,
-                    UInt64(numbers.integer(at: place * 6 + 4, as: UInt16.self)), 2)
+                raw.putInBytePlanes(
+                    in: layout.owner, count: count, row: row,
+                    UInt64(numbers.integer(at: row * 6 + 4, as: UInt16.self)), width: 2)
             }
-            unsafe raw.putPlanes(layout.keyCount, count, place, UInt64(record.key.count), 2)
-            unsafe raw.putPlanes(layout.valueCount, count, place, UInt64(record.value.count), 4)
-            raw.putPlanes(layout.stamp, count, place, record.stamp.rawValue, 8)
-            raw.putPlanes(layout.version, count, place, record.version, 6)
+            unsafe raw.putInBytePlanes(
+                in: layout.keyCount, count: count, row: row, UInt64(record.key.count), width: 2)
+            unsafe raw.putInBytePlanes(
+                in: layout.valueCount, count: count, row: row, UInt64(record.value.count), width: 4)
+            raw.putInBytePlanes(
+                in: layout.stamp, count: count, row: row, record.stamp.rawValue, width: 8)
+            raw.putInBytePlanes(
+                in: layout.version, count: count, row: row, record.version, width: 6)
             if unsafe record.contentType.count > 0 {
                 flags |= SnapshotBlock.Flag.contentType
-                raw.putPlanes(
-                    layout.type, counts.types, typeAt,
-                    UInt64(numbers.integer(at: place * 6 + 2, as: UInt16.self)), 2)
+                raw.putInBytePlanes(
+                    in: layout.type, count: counts.types, row: typeAt,
+                    UInt64(numbers.integer(at: row * 6 + 2, as: UInt16.self)), width: 2)
                 typeAt += 1
             }
             if record.created != record.stamp {
                 flags |= SnapshotBlock.Flag.created
-                raw.putPlanes(
-                    layout.created, counts.created, createdAt,
-                    record.stamp.rawValue &- record.created.rawValue, 8)
+                raw.putInBytePlanes(
+                    in: layout.created, count: counts.created, row: createdAt,
+                    record.stamp.rawValue &- record.created.rawValue, width: 8)
                 createdAt += 1
             }
             if record.expiresAt != 0 {
                 flags |= SnapshotBlock.Flag.expires
-                raw.putPlanes(
-                    layout.expires, counts.expires, expiresAt,
-                    UInt64(bitPattern: record.expiresAt), 8)
+                raw.putInBytePlanes(
+                    in: layout.expires, count: counts.expires, row: expiresAt,
+                    UInt64(bitPattern: record.expiresAt), width: 8)
                 expiresAt += 1
             }
             if record.term != 0 || record.index != 0 {
                 flags |= SnapshotBlock.Flag.replicated
-                raw.putPlanes(layout.term, counts.replicated, replicatedAt, record.term, 8)
-                raw.putPlanes(layout.index, counts.replicated, replicatedAt, record.index, 8)
+                raw.putInBytePlanes(
+                    in: layout.term, count: counts.replicated, row: replicatedAt, record.term,
+                    width: 8)
+                raw.putInBytePlanes(
+                    in: layout.index, count: counts.replicated, row: replicatedAt, record.index,
+                    width: 8)
                 replicatedAt += 1
             }
-            raw.put(flags, at: layout.flags + place)
+            raw.put(flags, at: layout.flags + row)
             unsafe raw.put(record.key.bytes, at: keyAt)
             unsafe keyAt += record.key.count
             unsafe raw.put(record.value.bytes, at: valueAt)
             unsafe valueAt += record.value.count
-            place += 1
+            row += 1
         }
         invariant(
-            place == count && valueAt == end, "a block's columns are not where they should be")
+            row == count && valueAt == end, "a block's columns are not where they should be")
     }
 }
 
 extension Scratch {
     /// Writes a number of `width` bytes, one byte into each of the column's byte planes.
     @inline(__always)
-    fileprivate func putPlanes(
-        _ column: Int, _ count: Int, _ place: Int, _ value: UInt64, _ width: Int
+    fileprivate func putInBytePlanes(
+        in column: Int, count: Int, row: Int, _ value: UInt64, width: Int
     ) {
         var left = value
-        var at = column + place
+        var at = column + row
         for _ in 0..<width {
             put(UInt8(truncatingIfNeeded: left), at: at)
             left >>= 8
@@ -288,7 +296,7 @@ extension Scratch {
 }
 
 /// Where the columns of a block begin. 0 is a column that is left out.
-struct Columns {
+struct ColumnLayout {
     let count: Int
     let flags: Int
     let table: Int
@@ -308,22 +316,22 @@ struct Columns {
     init(_ start: Int, _ count: Int, tables: Int, owners: Int) {
         self.count = count
         var at = start
-        func column(_ width: Int) -> Int {
+        func reserveColumn(width: Int) -> Int {
             defer { at += width * count }
             return at
         }
-        flags = column(1)
-        table = tables > 1 ? column(2) : 0
-        owner = owners > 1 ? column(2) : 0
-        keyCount = column(2)
-        valueCount = column(4)
-        stamp = column(8)
-        version = column(6)
+        flags = reserveColumn(width: 1)
+        table = tables > 1 ? reserveColumn(width: 2) : 0
+        owner = owners > 1 ? reserveColumn(width: 2) : 0
+        keyCount = reserveColumn(width: 2)
+        valueCount = reserveColumn(width: 4)
+        stamp = reserveColumn(width: 8)
+        version = reserveColumn(width: 6)
         end = at
     }
 
     /// Adds the columns that only some records have.
-    mutating func some(types: Int, created: Int, expires: Int, replicated: Int) {
+    mutating func addOptionalColumns(types: Int, created: Int, expires: Int, replicated: Int) {
         type = end
         self.created = type + types * 2
         self.expires = self.created + created * 8

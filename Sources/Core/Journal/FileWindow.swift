@@ -2,20 +2,22 @@
 ///
 /// The buffer grows to the largest single read, which never exceeds the file's size. So a corrupt
 /// length cannot cause an allocation larger than the file.
-struct Window: ~Copyable {
+struct FileWindow: ~Copyable {
     private let disk: any Disk
     private let file: DiskFile
     let size: Int
-    private var buffer: Scratch = Scratch(Window.bytes)
+    private var buffer: Scratch = Scratch(FileWindow.bytes)
     private var start = 0
     private var count = 0
 
     static let bytes = 1 << 20
 
-    static func open(_ disk: any Disk, _ path: String) throws(JournalFailure) -> Window {
+    static func open(_ disk: any Disk, _ path: String) throws(JournalFailure) -> FileWindow {
         do throws(DiskFailure) {
             let file = try disk.open(path, forWriting: false)
-            do throws(DiskFailure) { return Window(disk, file, size: try disk.size(file)) } catch {
+            do throws(DiskFailure) {
+                return FileWindow(disk, file, size: try disk.size(file))
+            } catch {
                 disk.close(file)
                 throw error
             }
@@ -34,28 +36,29 @@ struct Window: ~Copyable {
 
     /// Makes sure that the buffer has these bytes of the file. False: the file is too short.
     @inline(__always)
-    mutating func load(_ offset: Int, _ wanted: Int) throws(JournalFailure) -> Bool {
+    mutating func load(at offset: Int, count wanted: Int) throws(JournalFailure) -> Bool {
         if offset >= start, offset + wanted <= start + count { return true }
         guard wanted <= size - offset else { return false }
-        return try fill(offset, wanted)
+        return try refill(at: offset, count: wanted)
     }
 
     /// Bytes that `load` has just made sure of.
     @inline(__always) @_lifetime(borrow self)
-    borrowing func bytes(_ offset: Int, _ wanted: Int) -> RawSpan {
-        buffer.bytes(count).part(offset - start, wanted)
+    borrowing func bytes(at offset: Int, count wanted: Int) -> RawSpan {
+        buffer.bytes(count).slice(at: offset - start, count: wanted)
     }
 
     @inline(never)
-    private mutating func fill(_ offset: Int, _ wanted: Int) throws(JournalFailure) -> Bool {
+    private mutating func refill(at offset: Int, count wanted: Int) throws(JournalFailure) -> Bool {
         if wanted > buffer.capacity { buffer.resize(to: wanted) }
-        if wanted <= Window.bytes { buffer.keep(Window.bytes) }
+        if wanted <= FileWindow.bytes { buffer.shrink(to: FileWindow.bytes) }
         start = offset
         count = 0
-        let room = unsafe UnsafeMutableRawBufferPointer(
+        let destination = unsafe UnsafeMutableRawBufferPointer(
             start: buffer.base, count: min(buffer.capacity, size - offset))
-        do throws(DiskFailure) { count = unsafe try disk.read(file, at: offset, into: room) } catch
-        {
+        do throws(DiskFailure) {
+            count = unsafe try disk.read(file, at: offset, into: destination)
+        } catch {
             throw .disk(error)
         }
         return count >= wanted

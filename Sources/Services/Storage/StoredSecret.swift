@@ -6,7 +6,7 @@ public import Machine
 ///
 /// The file begins with eight bytes that name its format. It is created by a rename after a sync,
 /// so it is either complete or missing. Anything else is damage.
-public struct KeptSecret: Sendable {
+public struct StoredSecret: Sendable {
     public let name: String
     let signature: [UInt8]
     let bytes: Int
@@ -17,20 +17,20 @@ public struct KeptSecret: Sendable {
         self.bytes = bytes
     }
 
-    public enum Found {
+    public enum LoadResult {
         case secret([UInt8])
         case damaged
     }
 
     /// Reads the file in `directory`, or makes it if there is none.
-    public func open(_ directory: String) throws(SystemError) -> Found {
+    public func loadOrCreate(in directory: String) throws(SystemError) -> LoadResult {
         let content: [UInt8]
         do throws(SystemError) {
             content = try FileBytes.read(
                 directory + "/" + name, bytesMax: signature.count + bytes + 1, followsLink: false)
         } catch {
             guard error.code == ENOENT else { throw error }
-            return .secret(try make(directory))
+            return .secret(try create(in: directory))
         }
         let secret = Array(content.dropFirst(signature.count))
         guard secret.count == bytes, content.starts(with: signature),
@@ -41,7 +41,7 @@ public struct KeptSecret: Sendable {
 
     /// Makes a new secret and replaces the old one, if any. Only the process that holds the
     /// directory's lock gets here, so no other process uses the temporary file.
-    func make(_ directory: String) throws(SystemError) -> [UInt8] {
+    func create(in directory: String) throws(SystemError) -> [UInt8] {
         let secret = Randomness.bytes(bytes)
         try FileBytes.replace(
             directory + "/" + name, with: signature + secret,

@@ -1,28 +1,28 @@
 import Safety
 
-/// The encoding of a list in its record's value: contiguous elements in one block, with spare room
-/// at both ends.
+/// The encoding of a list in its record's value: contiguous elements in one block, with spare
+/// capacity at both ends.
 ///
 /// ```
-/// count u32 · front u32 · used u32 · … room … · elements · … room …
+/// count u32 · front u32 · used u32 · … spare … · elements · … spare …
 /// element:  length (7 bits a byte, lowest first) · bytes · length again, to be read backwards
 /// ```
 ///
-/// While there is room, a push or a pop touches only that end, so its cost does not depend on the
-/// list's length. When one end runs out of room, the elements move to the middle if the other end
-/// has a quarter of their size free. Otherwise the list is rewritten with 50% spare room (100% for
-/// a long list). So a push takes amortized constant time, at both ends and for queues too. An
-/// element in the middle is found by walking from the nearer end, as in Redis. Apart from spare
-/// room, the overhead is two bytes per element and twelve per list.
+/// While an end has spare capacity, a push or a pop touches only that end, so its cost does not
+/// depend on the list's length. When one end is full, the elements move to the middle if the other
+/// end has a quarter of their size free. Otherwise the list is rewritten with 50% spare capacity
+/// (100% for a long list). So a push takes amortized constant time, at both ends and for queues
+/// too. An element in the middle is found by walking from the nearer end, as in Redis. Apart from
+/// spare capacity, the overhead is two bytes per element and twelve per list.
 ///
 /// It is safe because each member that reads the borrowed bytes is marked.
 @safe
-public struct ListForm {
+public struct ListEncoding {
     public static let headBytes = 12
-    /// The spare room of a short list, in bytes.
-    private static let roomMin = 16
+    /// The spare capacity of a short list, in bytes.
+    private static let spareBytesMin = 16
     /// The most bytes that a list takes beyond twice the size of its elements.
-    public static let roomBytesMin = headBytes + roomMin
+    public static let overheadBytesMax = headBytes + spareBytesMin
 
     let value: UnsafeRawBufferPointer
     public let count: Int
@@ -49,26 +49,26 @@ public struct ListForm {
     /// Whether a value that came from outside is a well-formed list.
     public static func isValid(_ value: UnsafeRawBufferPointer) -> Bool {
         guard value.count >= headBytes else { return false }
-        let form = unsafe ListForm(value)
+        let form = unsafe ListEncoding(value)
         guard form.count > 0, form.front >= headBytes, form.front + form.used <= value.count
         else { return false }
-        var place = 0
+        var offset = 0
         var seen = 0
-        while place < form.used {
-            guard let bytes = unsafe form.size(at: place) else { return false }
-            place += bytes
+        while offset < form.used {
+            guard let bytes = unsafe form.elementSize(at: offset) else { return false }
+            offset += bytes
             seen += 1
         }
-        return place == form.used && seen == form.count
+        return offset == form.used && seen == form.count
     }
 
-    // MARK: Reading. Places count bytes from the first element on.
+    // MARK: Reading. Offsets count bytes from the first element on.
 
     /// The element at an offset, and the offset of the next element.
     @inline(__always)
-    public func element(at place: Int) -> (bytes: UnsafeRawBufferPointer, next: Int) {
-        invariant(place >= 0 && place < used, "an element outside of its list")
-        var at = front + place
+    public func element(at offset: Int) -> (bytes: UnsafeRawBufferPointer, next: Int) {
+        invariant(offset >= 0 && offset < used, "an element outside of its list")
+        var at = front + offset
         var length = 0
         var shift = 0
         while true {
@@ -83,21 +83,21 @@ public struct ListForm {
     }
 
     /// Copies the elements between two offsets.
-    public func copy(_ places: Range<Int>, to target: UnsafeMutableRawBufferPointer) {
-        let from = front + places.lowerBound
+    public func copy(_ offsets: Range<Int>, to target: UnsafeMutableRawBufferPointer) {
+        let from = front + offsets.lowerBound
         unsafe target.copyMemory(
-            from: UnsafeRawBufferPointer(rebasing: value[from..<(from + places.count)]))
+            from: UnsafeRawBufferPointer(rebasing: value[from..<(from + offsets.count)]))
     }
 
     /// Appends the elements between two offsets to `elements`.
-    @unsafe public func append(_ places: Range<Int>, to elements: inout [UInt8]) {
-        let from = front + places.lowerBound
-        unsafe elements.append(contentsOf: value[from..<(from + places.count)])
+    @unsafe public func append(_ offsets: Range<Int>, to elements: inout [UInt8]) {
+        let from = front + offsets.lowerBound
+        unsafe elements.append(contentsOf: value[from..<(from + offsets.count)])
     }
 
     /// The start offset of the element that ends at `end`.
     @inline(__always)
-    @unsafe public func place(before end: Int) -> Int {
+    @unsafe public func offset(before end: Int) -> Int {
         invariant(end > 0 && end <= used, "an element outside of its list")
         var at = front + end - 1
         var length = 0
@@ -113,17 +113,17 @@ public struct ListForm {
     }
 
     /// The offset of the element with a zero-based index. For `count`, the end of the list.
-    @unsafe public func place(of index: Int) -> Int {
-        var cursor = nearerEnd(to: index)
-        _ = unsafe move(&cursor, to: index, steps: .max)
-        return cursor.place
+    @unsafe public func offset(ofIndex index: Int) -> Int {
+        var cursor = cursorAtNearerEnd(to: index)
+        _ = unsafe moveCursor(&cursor, to: index, steps: .max)
+        return cursor.offset
     }
 
-    /// The encoded size of the element at `place`, or nil if it overruns the list.
-    @unsafe private func size(at place: Int) -> Int? {
+    /// The encoded size of the element at `offset`, or nil if it overruns the list.
+    @unsafe private func elementSize(at offset: Int) -> Int? {
         var length = 0
         var shift = 0
-        var at = place
+        var at = offset
         while true {
             guard at < used, shift < 32 else { return nil }
             let byte = unsafe Int(value[front + at])
@@ -134,40 +134,42 @@ public struct ListForm {
         }
         let lengthBytes = Self.lengthBytes(length)
         let total = length + 2 * lengthBytes
-        guard at - place == lengthBytes, place + total <= used else { return nil }
+        guard at - offset == lengthBytes, offset + total <= used else { return nil }
         // The length is repeated after the element, in reverse byte order.
         for byte in 0..<lengthBytes {
-            let last = front + place + total - 1
-            guard unsafe value[last - byte] == value[front + place + byte] else { return nil }
+            let last = front + offset + total - 1
+            guard unsafe value[last - byte] == value[front + offset + byte] else { return nil }
         }
         return total
     }
 
     /// The number of elements between two offsets, or nil if the offsets are not element
     /// boundaries.
-    @unsafe func elements(between places: Range<Int>) -> Int? {
-        var place = places.lowerBound
+    @unsafe func elementCount(between offsets: Range<Int>) -> Int? {
+        var offset = offsets.lowerBound
         var seen = 0
-        while place < places.upperBound {
-            guard let bytes = unsafe size(at: place) else { return nil }
-            place += bytes
+        while offset < offsets.upperBound {
+            guard let bytes = unsafe elementSize(at: offset) else { return nil }
+            offset += bytes
             seen += 1
         }
-        return place == places.upperBound ? seen : nil
+        return offset == offsets.upperBound ? seen : nil
     }
 
     /// Whether a splice from outside is valid for this list: it is in range, consists of whole
     /// elements, and does not empty the list.
-    @unsafe func fits(_ splice: ListSplice) -> Bool {
+    @unsafe func canApply(_ splice: ListSplice) -> Bool {
         let inserted = unsafe splice.inserted
         let spare = Keyspace.valueBytesMax / 2 - used
         guard front >= Self.headBytes, unsafe front + used <= value.count else { return false }
-        guard splice.place >= 0, splice.removed >= 0, splice.place <= used,
-            splice.removed <= used - splice.place, inserted.count <= spare,
-            let gone = unsafe elements(between: splice.place..<(splice.place + splice.removed)),
-            let come = unsafe ListForm(elements: inserted).elements(between: 0..<inserted.count)
+        guard splice.offset >= 0, splice.removed >= 0, splice.offset <= used,
+            splice.removed <= used - splice.offset, inserted.count <= spare,
+            let removedCount = unsafe elementCount(
+                between: splice.offset..<(splice.offset + splice.removed)),
+            let insertedCount = unsafe ListEncoding(elements: inserted).elementCount(
+                between: 0..<inserted.count)
         else { return false }
-        return come - gone == splice.countChange && count + splice.countChange > 0
+        return insertedCount - removedCount == splice.countChange && count + splice.countChange > 0
     }
 
     /// A view of bare elements, without a list header.
@@ -201,18 +203,18 @@ public struct ListForm {
         let length = element.count
         let bytes = lengthBytes(length)
         var rest = length
-        for place in 0..<bytes {
-            let more: UInt8 = place + 1 < bytes ? 128 : 0
+        for offset in 0..<bytes {
+            let more: UInt8 = offset + 1 < bytes ? 128 : 0
             let part = UInt8(rest & 127) | more
-            unsafe target[start + place] = part
+            unsafe target[start + offset] = part
             rest >>= 7
         }
         unsafe UnsafeMutableRawBufferPointer(rebasing: target[(start + bytes)...])
             .copyMemory(from: element)
         rest = length
-        for place in 0..<bytes {
-            let more: UInt8 = place + 1 < bytes ? 128 : 0
-            unsafe target[start + 2 * bytes + length - 1 - place] = UInt8(rest & 127) | more
+        for offset in 0..<bytes {
+            let more: UInt8 = offset + 1 < bytes ? 128 : 0
+            unsafe target[start + 2 * bytes + length - 1 - offset] = UInt8(rest & 127) | more
             rest >>= 7
         }
         return length + 2 * bytes
@@ -227,13 +229,13 @@ public struct ListForm {
         unsafe target.storeBytes(of: UInt32(used), toByteOffset: 8, as: UInt32.self)
     }
 
-    /// The spare room that a list of this size gets when it is rewritten.
-    static func spare(_ used: Int) -> Int {
-        if used < 64 { return roomMin }
-        return used < longFrom ? used / 2 : used
+    /// The spare capacity that a list of this size gets when it is rewritten.
+    static func spareBytes(forUsed used: Int) -> Int {
+        if used < 64 { return spareBytesMin }
+        return used < longThreshold ? used / 2 : used
     }
 
-    /// From this size on, a list gets 100% spare room. Untouched room costs only address space, and
-    /// the list is copied half as often.
-    private static let longFrom = 64 << 10
+    /// From this size on, a list gets 100% spare capacity. Untouched memory costs only address
+    /// space, and the list is copied half as often.
+    private static let longThreshold = 64 << 10
 }
