@@ -31,7 +31,7 @@ struct Front: ~Copyable {
 
     mutating func login(
         _ name: String, _ secret: String, from address: IPAddress = home, caller: UInt64 = 1
-    ) -> LoginAnswer? {
+    ) -> LoginResult? {
         let name = Array(name.utf8)
         let secret = Array(secret.utf8)
         return service.login(
@@ -41,10 +41,10 @@ struct Front: ~Copyable {
     }
 
     /// The answers to `count` callers, waited for as a shard does: by its eventfd.
-    mutating func answers(_ count: Int) -> [UInt64: LoginAnswer] {
-        var answers: [UInt64: LoginAnswer] = [:]
+    mutating func answers(_ count: Int) -> [UInt64: LoginResult] {
+        var answers: [UInt64: LoginResult] = [:]
         while true {
-            while let (caller, answer) = service.nextAnswer(
+            while let (caller, answer) = service.nextReply(
                 nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
             {
                 #expect(answers[caller] == nil, "asker \(caller) was answered twice")
@@ -65,8 +65,8 @@ struct Front: ~Copyable {
 
     /// Plays the store, which takes every account.
     private mutating func store() {
-        while let record = service.nextToStore() {
-            service.storeEnded(
+        while let record = service.nextRecordToStore() {
+            service.didFinishStoring(
                 record.serial, isStored: true, nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
         }
     }
@@ -74,7 +74,7 @@ struct Front: ~Copyable {
     /// One login from start to end.
     mutating func ask(
         _ name: String, _ secret: String, from address: IPAddress = home
-    ) -> LoginAnswer? {
+    ) -> LoginResult? {
         login(name, secret, from: address) ?? answers(1)[1]
     }
 }
@@ -89,7 +89,7 @@ extension Trait where Self == ConditionTrait {
     }
 }
 
-extension LoginAnswer {
+extension LoginResult {
     var token: [UInt8]? {
         switch self {
         case .created(let token), .accepted(let token): token
@@ -109,7 +109,7 @@ extension LoginAnswer {
         #expect(front.ask("alice", "Horse") == .wrongSecret)
         #expect(front.ask("alice", "horse")?.isAccepted == true)
         #expect(front.service.accountCount == 1)
-        #expect(front.service.loginsUnderWay == 0)
+        #expect(front.service.loginsInFlight == 0)
     }
 
     @Test func `of eight who ask for a new name at once exactly one makes it`() {
@@ -153,14 +153,14 @@ extension LoginAnswer {
         var front = Front()
         #expect(front.login("alice", "horse") == nil)
         while true {
-            _ = front.service.nextAnswer(nowMs: noonMs, monotonicNs: 1)
-            if let record = front.service.nextToStore() {
+            _ = front.service.nextReply(nowMs: noonMs, monotonicNs: 1)
+            if let record = front.service.nextRecordToStore() {
                 #expect(Account(encoded: record.value.span.bytes)?.name.text == "alice")
                 #expect(record.onlyNew && record.key == Array("alice".utf8))
-                front.service.forget(caller: 1)
-                front.service.storeEnded(
+                front.service.cancelRequest(caller: 1)
+                front.service.didFinishStoring(
                     record.serial, isStored: true, nowMs: noonMs, monotonicNs: 1)
-                #expect(front.service.nextAnswer(nowMs: noonMs, monotonicNs: 1) == nil)
+                #expect(front.service.nextReply(nowMs: noonMs, monotonicNs: 1) == nil)
                 break
             }
             var wait = pollfd(fd: front.waker.descriptor, events: Int16(POLLIN), revents: 0)
@@ -196,8 +196,8 @@ extension LoginAnswer {
     @Test func `a forgotten caller is never answered and its number is free`() {
         var front = Front(cost: .standard)
         #expect(front.login("alice", "horse", caller: 1) == nil)
-        front.service.forget(caller: 1)
-        #expect(front.service.loginsUnderWay == 0)
+        front.service.cancelRequest(caller: 1)
+        #expect(front.service.loginsInFlight == 0)
         #expect(front.login("bob", "battery", caller: 1) == nil)
         let answers = front.answers(1)
         #expect(answers.count == 1)
@@ -249,8 +249,8 @@ extension LoginAnswer {
             #expect(front.login("user\(caller)", "battery", caller: caller) == nil)
             #expect(front.login("user\(caller)", "battery", caller: 100 + caller) == nil)
         }
-        for caller in [UInt64(0), 3, 100, 105] { front.service.forget(caller: caller) }
-        #expect(front.service.loginsUnderWay == 24)
+        for caller in [UInt64(0), 3, 100, 105] { front.service.cancelRequest(caller: caller) }
+        #expect(front.service.loginsInFlight == 24)
     }
 }
 
@@ -262,19 +262,19 @@ extension LoginAnswer {
         // A hundred a second, for an hour.
         for tick in 0..<UInt64(360_000) {
             let nowMs = 5_000_000 + tick * 10
-            if let count = failures.takeRest(nowMs: nowMs) {
+            if let count = failures.takeUnloggedCount(nowMs: nowMs) {
                 lines += 1
                 counted += count
             }
-            if failures.lists(nowMs: nowMs) {
+            if failures.shouldLogFailure(nowMs: nowMs) {
                 lines += 1
                 counted += 1
             }
         }
         #expect(lines <= 60 * 11)
         let due = failures.dueMs!
-        #expect(failures.takeRest(nowMs: due - 1) == nil)
-        #expect(counted + failures.takeRest(nowMs: due)! == 360_000)
+        #expect(failures.takeUnloggedCount(nowMs: due - 1) == nil)
+        #expect(counted + failures.takeUnloggedCount(nowMs: due)! == 360_000)
         #expect(failures.dueMs == nil)
     }
 }

@@ -42,7 +42,7 @@ private struct Folder: ~Copyable {
     }
 
     func key(_ configured: String? = nil) throws(SystemError) -> [UInt8] {
-        try SigningKey.open(
+        try SigningKey.load(
             configured: configured.map { Options.Secret($0) }, directory: path)
     }
 }
@@ -131,7 +131,7 @@ private struct Folder: ~Copyable {
             #expect(connect(client, place, length) == 0)
             let accepted = accept(listener.fd, nil, nil)
             defer { close(accepted) }
-            return PeerAddress.of(accepted)
+            return PeerAddress.read(ofSocket: accepted)
         }
     }
 
@@ -144,11 +144,11 @@ private struct Folder: ~Copyable {
     }
 
     @Test func `a socket without a peer is nowhere`() {
-        #expect(PeerAddress.of(-1) == IPAddress(high: 0, low: 0))
+        #expect(PeerAddress.read(ofSocket: -1) == IPAddress(high: 0, low: 0))
         var pair: [Int32] = [-1, -1]
         #expect(socketpair(AF_UNIX, Int32(SOCK_STREAM.rawValue), 0, &pair) == 0)
         defer { pair.forEach { close($0) } }
-        #expect(PeerAddress.of(pair[0]) == IPAddress(high: 0, low: 0))
+        #expect(PeerAddress.read(ofSocket: pair[0]) == IPAddress(high: 0, low: 0))
     }
 }
 

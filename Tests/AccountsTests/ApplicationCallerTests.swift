@@ -46,7 +46,7 @@ private func signed(
     _ subject: String, read: [String]? = nil, write: [String]? = nil, isAdmin: Bool = false,
     lastsS: UInt64 = 60
 ) -> [UInt8] {
-    let made = ApplicationClaims.Made(
+    let made = ApplicationClaims.Unsigned(
         subject: Array(subject.utf8), expiresAtS: UInt64(noonS) + lastsS,
         read: read.map { $0.map { Array($0.utf8) } },
         write: write.map { $0.map { Array($0.utf8) } },
@@ -132,42 +132,44 @@ private func signed(
         let alice = doors.caller(token)
         #expect(alice.isSignedIn && doors.callerThere(token) == alice)
         let id = doors.owners.identifier(of: alice.principal.rawValue)
-        _ = doors.shared.ends.apply(.all(user: id, issuedUpToS: UInt64(noonS)), nowS: 0)
+        _ = doors.shared.revocations.apply(.all(user: id, issuedUpToS: UInt64(noonS)), nowS: 0)
         #expect(doors.caller(token) == .nobody && doors.callerThere(token) == .nobody)
     }
 
     @Test func `a flood of logouts ends no session of another user, and hides no logout`() {
-        let ends = LoginEnds()
+        let ends = RevocationRegistry()
         let (ada, bob, mallory) = (
             Identifier.admin, Identifier.default, Identifier(high: 8, low: 8)
         )
         func logOut(_ login: UInt64, of user: Identifier) {
             let id = Identifier(high: 9, low: login)
             _ = ends.apply(
-                ends.read { $0.end(login: id, of: user, nowS: 1, lifetimeS: 9) }, nowS: 1)
+                ends.withEndedLogins {
+                    $0.makeRevocation(login: id, of: user, nowS: 1, lifetimeS: 9)
+                }, nowS: 1)
         }
         logOut(1, of: ada)
         var seen = ends.changes
         logOut(2, of: bob)
         for login in 10..<10_000 as Range<UInt64> { logOut(login, of: mallory) }
-        let missed = ends.takeNew(since: &seen)
-        #expect(missed.revoke(login: 2, of: bob, opensTopics: false))
-        #expect(missed.revoke(login: 10, of: mallory, opensTopics: false))
-        #expect(!missed.revoke(login: 3, of: ada, opensTopics: true))
+        let missed = ends.readRevocations(since: &seen)
+        #expect(missed.covers(login: 2, of: bob, opensTopics: false))
+        #expect(missed.covers(login: 10, of: mallory, opensTopics: false))
+        #expect(!missed.covers(login: 3, of: ada, opensTopics: true))
     }
 
     @Test func `revocations of many users are not listed for ever, and none is hidden`() {
-        let ends = LoginEnds()
+        let ends = RevocationRegistry()
         var (far, near) = (0, 0)
-        for number in 1...UInt64(2 * LoginEnds.droppedMax) {
+        for number in 1...UInt64(2 * RevocationRegistry.droppedMax) {
             let user = Identifier(high: 9, low: number)
             let revocation = Revocation(user: user, session: user, issuedUpToS: 1, untilS: 9)
             _ = ends.apply(.application(revocation), nowS: 1)
         }
         near = ends.changes - 10_000
-        let (all, some) = (ends.takeNew(since: &far), ends.takeNew(since: &near))
-        #expect(all.revoke(login: 0, of: Identifier(high: 9, low: 1), opensTopics: true))
-        #expect(all.revoke(login: 0, of: .admin, opensTopics: false))
-        #expect(!some.revoke(login: 0, of: .admin, opensTopics: false))
+        let (all, some) = (ends.readRevocations(since: &far), ends.readRevocations(since: &near))
+        #expect(all.covers(login: 0, of: Identifier(high: 9, low: 1), opensTopics: true))
+        #expect(all.covers(login: 0, of: .admin, opensTopics: false))
+        #expect(!some.covers(login: 0, of: .admin, opensTopics: false))
     }
 }

@@ -7,11 +7,11 @@ import Testing
 
     /// Audits one record, of which each member has a version or none. The horizon is 100.
     private func mends(_ versions: [Version?], map: Placement? = nil) -> [String] {
-        let bucket = Audit.bucket(slot: 0, isSpread: map != nil)
+        let bucket = Audit.bucketIndex(slot: 0, isSpread: map != nil)
         let members = versions.indices.map { Origin($0 + 1) }
         var audit = Audit(members: members, map: map, horizon: Stamp(rawValue: 100))
-        var step = Audit.Step.ask(.sums)
-        while case .ask(let question) = step {
+        var step = Audit.Step.query(.sums)
+        while case .query(let question) = step {
             for (member, version) in zip(members, versions) {
                 var sums = [UInt64](repeating: 0, count: Audit.buckets)
                 var rows: [[UInt8]: Audit.Row] = [:]
@@ -19,15 +19,16 @@ import Testing
                     if stamp <= 100 { sums[Int(bucket)] = sum }
                     rows[[7]] = .init(bucket: bucket, stamp: Stamp(rawValue: stamp), sum: sum)
                 }
-                let answer = question == .sums ? Audit.Response.sums(sums) : .rows(rows)
-                let sent = AuditMessage.answer(id: 1, answer)
+                let answer = question == .sums ? Audit.Reply.sums(sums) : .rows(rows)
+                let sent = AuditMessage.reply(id: 1, answer)
                 #expect(AuditMessage.unpack(sent.packed(from: member))?.message == sent)
-                step = audit.take(answer, from: member) ?? step
+                step = audit.receive(answer, from: member) ?? step
             }
         }
         guard case .done(let mends, _) = step else { return [] }
         return mends.map {
-            $0.source == $0.odd ? "\($0.odd) drops" : "\($0.odd) takes from \($0.source)"
+            $0.source == $0.outlier
+                ? "\($0.outlier) drops" : "\($0.outlier) takes from \($0.source)"
         }
     }
 

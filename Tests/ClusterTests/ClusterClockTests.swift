@@ -9,7 +9,7 @@ import Testing
     private static func clock(hearing aheadMs: [Int64]) -> ClusterClock {
         var clock = ClusterClock(systemMs: dayMs, at: 0)
         for (place, ms) in aheadMs.map({ dayMs + $0 }).enumerated() {
-            clock.note(.init(systemMs: ms, usedMs: ms, stampMs: ms), of: Origin(place + 2), at: 0)
+            clock.record(.init(systemMs: ms, usedMs: ms, stampMs: ms), of: Origin(place + 2), at: 0)
         }
         return clock
     }

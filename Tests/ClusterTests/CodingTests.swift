@@ -31,7 +31,7 @@ import Testing
         var packer = Packer()
         packer.put([splice])
         var (new, raw) = (Unpacker(packer.bytes), Unpacker(packer.bytes))
-        #expect(new.takeEntries() == [splice])
+        #expect(new.readEntries() == [splice])
         _ = (raw.read(UInt32.self), raw.readStamp(), raw.readFlag(), raw.readBytes())
         #expect(raw.readBytes().isEmpty && raw.isValid)
     }
@@ -40,7 +40,7 @@ import Testing
         var packer = Packer()
         packer.put(UInt32.max)
         var from = Unpacker(packer.bytes)
-        #expect(from.takeEntries().isEmpty && !from.isValid)
+        #expect(from.readEntries().isEmpty && !from.isValid)
     }
 
     @Test func `logs stay strong with two members, until force or the last member ends that`() {

@@ -15,7 +15,7 @@ import Testing
     }
 
     @Test func `lets a member go once another one has counted all files`() {
-        let files = FileCounts(heard: [2, 3], whole: .all, old: [:], late: [:])
+        let files = FileCounts(reachable: [2, 3], whole: .all, old: [:], late: [:])
         let loss = cluster(reporting: files).loss(without: [1])
         #expect(loss.isCounted && loss.text == nil)
     }
@@ -25,7 +25,7 @@ import Testing
     }
 
     @Test func `does not trust members that still get the records of files`() {
-        let files = FileCounts(heard: nil, whole: .all, old: [:], late: [:])
+        let files = FileCounts(reachable: nil, whole: .all, old: [:], late: [:])
         #expect(!cluster(reporting: files).loss(without: [1]).isCounted)
     }
 
@@ -38,7 +38,7 @@ import Testing
     }
 
     @Test func `waits for files that are being fetched, but not for lost ones`() {
-        var files = FileCounts(heard: [2, 3], whole: [], old: [0: 1], late: [0: 1])
+        var files = FileCounts(reachable: [2, 3], whole: [], old: [0: 1], late: [0: 1])
         #expect(!cluster(reporting: files).loss(without: [1]).isFinal)
         files.whole = .all
         let loss = cluster(reporting: files).loss(without: [1])

@@ -131,11 +131,11 @@ extension EarlyElection {
 
     @Test func `a large value excuses late heartbeats for a while, and a small one does not`() {
         var delay = QueueDelay()
-        delay.note(bytes: 1000, at: 4000)
-        #expect(delay.ms(at: 4000) == 0)
-        delay.note(bytes: 8_000_000, at: 4900)
-        delay.note(bytes: 1000, at: 5100)
-        #expect([5100, 9999, 10_000, 60_000].map(delay.ms) == [1280, 1280, 0, 0])
+        delay.recordMessage(bytes: 1000, at: 4000)
+        #expect(delay.delayMs(at: 4000) == 0)
+        delay.recordMessage(bytes: 8_000_000, at: 4900)
+        delay.recordMessage(bytes: 1000, at: 5100)
+        #expect([5100, 9999, 10_000, 60_000].map(delay.delayMs) == [1280, 1280, 0, 0])
     }
 
     @Test mutating func `a leader that is only busy gets one repeat`() {

@@ -6,15 +6,15 @@ import Testing
 
 private struct NoRecords: Records {
     func merge(_ entry: Entry) {}
-    func commit(_ entry: Entry) {}
-    func keep(_ cursor: Cluster.Cursor, of origin: Origin) {}
+    func commitOwnChange(_ entry: Entry) {}
+    func persist(_ cursor: Cluster.Cursor, of origin: Origin) {}
     func dropCursor(of origin: Origin) {}
-    func keepRelay(_ isOwed: Bool) {}
-    func keepJoined(complete: Stamp) {}
-    func keepStored(_ mark: Mark, sequence: UInt64) {}
+    func persistRelay(isPending isOwed: Bool) {}
+    func persistFirstCopyComplete(upTo complete: Stamp) {}
+    func persistStoredMark(_ mark: Mark, sequence: UInt64) {}
     func dropTombstones(upTo stamp: Stamp) {}
     func group(of entry: Entry, under map: Placement) -> Int? { nil }
-    func keep(_ inventory: Inventory) {}
+    func persist(_ inventory: Inventory) {}
 }
 
 @Suite("Eventual tables on several nodes") struct EventualTests {
@@ -33,10 +33,10 @@ private struct NoRecords: Records {
         var records = NoRecords()
         var writer = Replica(1, epoch: 1, members: [1, 2], from: .init())
         var late = Replica(2, epoch: 1, members: [1, 2], from: .init())
-        writer.write(Entry(key: [1], value: [1], stamp: Stamp(rawValue: 257)), &records)
+        writer.writeLocalChange(Entry(key: [1], value: [1], stamp: Stamp(rawValue: 257)), &records)
         _ = writer.tick(at: 1000, &records)
         for case .publish(let heartbeat) in writer.tick(at: 2000, &records) {
-            late.receiveLive(heartbeat, &records)
+            late.receiveLiveBatch(heartbeat, &records)
         }
         #expect(!late.isCaughtUp(with: [1]))
         #expect(late.isCaughtUp(with: []))
@@ -47,12 +47,12 @@ private struct NoRecords: Records {
         var writer = Replica(1, epoch: 1, members: [1, 2], from: .init())
         for number in 1...8 as ClosedRange<UInt64> {
             let value = [UInt8](repeating: 1, count: 300_000)
-            writer.write(
+            writer.writeLocalChange(
                 Entry(key: [1], value: value, stamp: Stamp(rawValue: number << 8 | 1)), &records)
         }
         for sequence in 1...9 as ClosedRange<UInt64> {
             _ = writer.tick(at: 1000, &records)
-            _ = writer.appended(.stored(sequence), at: 1000, &records)
+            _ = writer.handleAppendResult(.stored(sequence), at: 1000, &records)
         }
         #expect(writer.unstored.isEmpty)
     }

@@ -3,10 +3,10 @@ import Testing
 
 @Suite struct JoinListTests {
     private let empty = JoinList.Verdict.empty(first: "a")
-    private let silent = JoinList.Verdict.unknown(why: "silent")
+    private let silent = JoinList.Verdict.unknown(reason: "silent")
 
     private func step(_ answers: JoinList.Verdict..., hasData: Bool = false) -> JoinList.Step {
-        JoinList(zip(["a", "b", "c"], answers).map { ($0, $1) }).step(hasData: hasData)
+        JoinList(zip(["a", "b", "c"], answers).map { ($0, $1) }).nextStep(hasData: hasData)
     }
 
     private func awaited(_ step: JoinList.Step) -> [String] {

@@ -10,16 +10,16 @@ import Testing
 
     @Test func `a silent node counts as dead until it is heard again`() {
         var members = Self.members(1, of: 1...4)
-        for origin in [Origin(2), 4] { members.noteAlive(origin, at: 6000) }
+        for origin in [Origin(2), 4] { members.markAlive(origin, at: 6000) }
         #expect(!members.isAlive(3, at: 6000) && members.isAlive(1, at: 6000))
-        members.noteAlive(3, at: 6500)
+        members.markAlive(3, at: 6500)
         #expect(members.isAlive(3, at: 6500))
     }
 
     @Test func `a member that was removed does not return by a late message`() {
         var members = Self.members(1, of: 1...2)
         members.remove(2)
-        members.noteAlive(2, at: 10)
+        members.markAlive(2, at: 10)
         #expect(!members.isAlive(2, at: 10))
     }
 }

@@ -23,10 +23,10 @@ private struct Obedient {
     mutating func settle() {
         copies = 0
         for _ in 0..<200 {
-            guard let next = planner.step(map) else { return }
+            guard let next = planner.nextMap(after: map) else { return }
             for (origin, member) in planner.members where member.state == .living {
-                let kept = next.kept(by: origin)
-                copies += kept.subtracting(map?.kept(by: origin) ?? .all).count
+                let kept = next.groups(keptBy: origin)
+                copies += kept.subtracting(map?.groups(keptBy: origin) ?? .all).count
                 planner.members[origin]?.report = Report(number: next.number, whole: kept)
             }
             map = next
@@ -35,7 +35,7 @@ private struct Obedient {
     }
 
     var living: [Origin] { planner.members.filter { $1.state == .living }.keys.sorted() }
-    var loads: [Int] { living.map { map!.served(by: $0).count } }
+    var loads: [Int] { living.map { map!.groups(servedBy: $0).count } }
     var isEven: Bool { map!.moving == 0 && loads.max()! - loads.min()! <= 1 }
 }
 
@@ -43,7 +43,7 @@ private struct Obedient {
     @Test func `gives an unfit member no primaries, and gives them back later`() {
         var cluster = Obedient(members: 4, replicas: 2)
         for isFit in [false, true] {
-            cluster.planner.members[2]?.isFit = isFit
+            cluster.planner.members[2]?.isReady = isFit
             cluster.settle()
             #expect(cluster.map!.groups.contains { $0.primary == 2 } == isFit)
             #expect(cluster.copies == 0)
@@ -61,17 +61,21 @@ private struct Obedient {
                 }
             }
             for me in all + all + all {
-                ballots[me] = Ballot(of: me, isFit: heard(by: me).count >= 2, heard: heard(by: me))
+                ballots[me] = Ballot(
+                    of: me, isReady: heard(by: me).count >= 2, reachable: heard(by: me))
             }
-            let planners = all.filter { ballots[$0]!.elects($0, heard: heard(by: $0), members: 5) }
-            #expect(planners.count == (ballots.values.contains(where: \.isFit) ? 1 : 0))
+            let planners = all.filter {
+                ballots[$0]!.electsAsPlanner($0, reachable: heard(by: $0), members: 5)
+            }
+            #expect(planners.count == (ballots.values.contains(where: \.isReady) ? 1 : 0))
         }
     }
 
     @Test func `needs the votes of a majority, and a member that has not voted gives none`() {
-        let voter = Ballot(isFit: true, choice: 2, heardCount: 2)
-        #expect(!voter.elects(2, heard: [3: Ballot(isFit: false)], members: 3))
-        #expect(voter.elects(2, heard: [1: Ballot(isFit: false), 3: voter], members: 3))
+        let voter = Ballot(isReady: true, choice: 2, reachableCount: 2)
+        #expect(!voter.electsAsPlanner(2, reachable: [3: Ballot(isReady: false)], members: 3))
+        #expect(
+            voter.electsAsPlanner(2, reachable: [1: Ballot(isReady: false), 3: voter], members: 3))
     }
 
     @Test func `makes no map while every member is to hold everything`() {
@@ -90,7 +94,7 @@ private struct Obedient {
         for origin in cluster.living {
             for shards in [2, 4, 8] {
                 let counts = (0..<shards).map { shard in
-                    map.served(by: origin).count { $0 % shards == shard }
+                    map.groups(servedBy: origin).count { $0 % shards == shard }
                 }
                 #expect(counts.max()! - counts.min()! <= 2)
             }
@@ -102,12 +106,13 @@ private struct Obedient {
         var cluster = Obedient(members: members, replicas: 3)
         cluster.add(100)
         cluster.settle()
-        #expect(cluster.isEven && cluster.copies == cluster.map!.served(by: 100).count)
+        #expect(cluster.isEven && cluster.copies == cluster.map!.groups(servedBy: 100).count)
         for gone in cluster.living {
             var rest = cluster
             rest.planner.members[gone] = nil
             rest.settle()
-            #expect(rest.isEven && rest.copies * 100 <= cluster.map!.served(by: gone).count * 105)
+            #expect(
+                rest.isEven && rest.copies * 100 <= cluster.map!.groups(servedBy: gone).count * 105)
         }
     }
 
@@ -118,7 +123,7 @@ private struct Obedient {
         #expect(cluster.copies == 0 && !cluster.map!.groups.contains { $0.primary == 2 })
         cluster.planner.members[2]?.state = .lost
         cluster.settle()
-        #expect(cluster.isEven && cluster.map!.kept(by: 2).isEmpty)
+        #expect(cluster.isEven && cluster.map!.groups(keptBy: 2).isEmpty)
     }
 
     @Test func `never gives away a group whose replicas are all dead, until they are forgotten`() {
@@ -129,7 +134,7 @@ private struct Obedient {
         #expect(Set(cluster.map!.groups[0].roles.keys) == Set(dead))
         cluster.planner.members[dead[0]] = nil
         cluster.settle()
-        #expect(cluster.map!.orphans(without: dead[1]).has(0))
+        #expect(cluster.map!.groupsLost(without: dead[1]).has(0))
         cluster.planner.members[dead[1]] = nil
         cluster.settle()
         #expect(cluster.isEven && cluster.map!.replicas(of: 0).count == 2)
@@ -138,11 +143,11 @@ private struct Obedient {
     @Test func `keeps a replica until its successor reports the group`() throws {
         var cluster = Obedient(members: 4, replicas: 3)
         cluster.add(5)
-        let map = try #require(cluster.planner.step(cluster.map))
+        let map = try #require(cluster.planner.nextMap(after: cluster.map))
         for origin in cluster.living {
             cluster.planner.members[origin]?.report?.number = map.number
         }
-        #expect(map.moving > 0 && cluster.planner.step(map) == nil)
+        #expect(map.moving > 0 && cluster.planner.nextMap(after: map) == nil)
     }
 
     @Test func `shares by weight, and empties a member of weight 0`() {
@@ -156,7 +161,7 @@ private struct Obedient {
         var cluster = Obedient(members: 4, replicas: 3)
         cluster.add(5)
         cluster.planner.members[5]?.report?.isFull = true
-        #expect(cluster.planner.step(cluster.map) == nil)
+        #expect(cluster.planner.nextMap(after: cluster.map) == nil)
     }
 
     @Test func `puts the copies of a group into different zones`() {
@@ -164,26 +169,26 @@ private struct Obedient {
         cluster.add(7, zone: "1")
         cluster.settle()
         #expect(cluster.map!.groups.allSatisfy { Set($0.roles.keys.map { $0 % 3 }).count == 3 })
-        #expect(cluster.map!.served(by: 7).count >= 42)
+        #expect(cluster.map!.groups(servedBy: 7).count >= 42)
     }
 
     @Test func `stops spreading a table only if it is empty and no member has an old record`() {
         var cluster = Obedient(members: 4, replicas: 2)
         let table = Array("jobs".utf8)
         cluster.planner.exceptions = [table]
-        #expect(cluster.planner.step(cluster.map) == nil)
-        cluster.planner.emptyTables = cluster.planner.tablesToGather(cluster.map)
+        #expect(cluster.planner.nextMap(after: cluster.map) == nil)
+        cluster.planner.emptyTables = cluster.planner.tablesToStopSpreading(cluster.map)
         cluster.planner.members[3]?.report?.isSwept = false
-        #expect(cluster.planner.step(cluster.map) == nil)
+        #expect(cluster.planner.nextMap(after: cluster.map) == nil)
         cluster.planner.members[3]?.report?.isSwept = true
-        #expect(cluster.planner.step(cluster.map)?.exceptions == [table])
+        #expect(cluster.planner.nextMap(after: cluster.map)?.exceptions == [table])
     }
 
     @Test func `a map arrives as it was sent, and one that was cut is none`() throws {
         var cluster = Obedient(members: 4, replicas: 2)
         cluster.planner.weights = [2: 50]
         cluster.planner.exceptions = [Array("default".utf8)]
-        let map = try #require(cluster.planner.step(cluster.map))
+        let map = try #require(cluster.planner.nextMap(after: cluster.map))
         let packed = map.packed
         #expect(Placement(packed: packed) == map)
         for count in stride(from: 0, to: packed.count, by: 97) {

@@ -20,7 +20,8 @@ import Testing
     }
 
     private func verdict(_ answer: RollCall, plansRegrouping: Bool = false) -> RollCall.Verdict {
-        Self.call(from: 1).judge(answer, members: [1, 2, 3], plansRegrouping: plansRegrouping)
+        Self.call(from: 1).verdict(
+            forReply: answer, members: [1, 2, 3], plansRegrouping: plansRegrouping)
     }
 
     @Test func `a member that restarts is confirmed`() {
@@ -43,7 +44,9 @@ import Testing
         let answer = Self.call(id: "abc_4_1", seen: Self.progress(0, 0))
         #expect(verdict(answer, plansRegrouping: true) == .unrelated)
         let survivor = Self.call(from: 1, id: "abc_4_1")
-        #expect(survivor.judge(Self.call(), members: [1, 2], plansRegrouping: false) == .unrelated)
+        #expect(
+            survivor.verdict(forReply: Self.call(), members: [1, 2], plansRegrouping: false)
+                == .unrelated)
     }
 
     @Test func `a member that has missed a regrouping follows it`() {

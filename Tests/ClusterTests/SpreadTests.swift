@@ -12,13 +12,13 @@ private struct MergedKeys: Records {
     func group(of entry: Entry, under map: Placement) -> Int? {
         map.exceptions.isEmpty ? Int(entry.key[0]) : nil
     }
-    func commit(_ entry: Entry) {}
-    func keep(_ cursor: Cluster.Cursor, of origin: Origin) {}
-    func keep(_ inventory: Inventory) {}
+    func commitOwnChange(_ entry: Entry) {}
+    func persist(_ cursor: Cluster.Cursor, of origin: Origin) {}
+    func persist(_ inventory: Inventory) {}
     func dropCursor(of origin: Origin) {}
-    func keepRelay(_ isOwed: Bool) {}
-    func keepJoined(complete: Stamp) {}
-    func keepStored(_ mark: Mark, sequence: UInt64) {}
+    func persistRelay(isPending isOwed: Bool) {}
+    func persistFirstCopyComplete(upTo complete: Stamp) {}
+    func persistStoredMark(_ mark: Mark, sequence: UInt64) {}
     func dropTombstones(upTo stamp: Stamp) {}
 }
 
@@ -38,7 +38,7 @@ private struct MergedKeys: Records {
     private func replica(_ origin: Origin, _ maps: Placement...) -> Replica {
         var records = MergedKeys()
         var replica = Replica(origin, epoch: 1, members: [1, 2], from: .init())
-        for map in maps { replica.adopt(map, &records) }
+        for map in maps { replica.adoptMap(map, &records) }
         return replica
     }
 
@@ -48,7 +48,8 @@ private struct MergedKeys: Records {
     ) {
         var (writer, records) = (replica(1, map), MergedKeys())
         for group in groups {
-            writer.write(Entry(key: [group], value: [], stamp: Stamp(rawValue: 257)), &records)
+            writer.writeLocalChange(
+                Entry(key: [group], value: [], stamp: Stamp(rawValue: 257)), &records)
         }
         var (live, stored): (Batch?, Batch?)
         for output in writer.tick(at: 1000, &records) {
@@ -61,7 +62,7 @@ private struct MergedKeys: Records {
     private func gainRequest(sequence: UInt64) throws -> CopyRequest {
         var (gainer, records) = (replica(2, map(1), map(2, .gains)), MergedKeys())
         let point = gainer.beginSync(at: 0)
-        gainer.synced(point)
+        gainer.didSync(point)
         var request: CopyRequest?
         for now: Int64 in [0, 1000] {
             for case .copy(let asked, from: 1) in gainer.advanceMoves(
@@ -102,7 +103,7 @@ private struct MergedKeys: Records {
             (replica(2, map(2, spreads: false)), true),
         ] {
             var records = MergedKeys()
-            reader.receiveLive(live, &records)
+            reader.receiveLiveBatch(live, &records)
             #expect(reader.gaps.isEmpty != isGap && records.keys == (isGap ? [] : [1]))
         }
     }
@@ -111,7 +112,7 @@ private struct MergedKeys: Records {
         throws
     {
         var (reader, records) = (replica(2, map(1)), MergedKeys())
-        reader.read(
+        reader.receiveStoredBatches(
             [(1, try batches([0], under: map(2, spreads: false)).stored)], of: 1, at: 0, &records)
         #expect(records.keys == [0])
         // A write under the old map is sent again.
@@ -121,35 +122,38 @@ private struct MergedKeys: Records {
 
     @Test func `a replica gives a group only with the gainer's map and strong writes`() throws {
         let request = try gainRequest(sequence: 9)
-        #expect(replica(1, map(1)).copyHead(for: request, sequence: 9) == nil)
-        #expect(replica(1, map(2, .gains)).copyHead(for: request, sequence: 8) == nil)
-        #expect(replica(1, map(2, .gains)).copyHead(for: request, sequence: 9)?.part?.asked == [0])
+        #expect(replica(1, map(1)).makeCopyHead(for: request, sequence: 9) == nil)
+        #expect(replica(1, map(2, .gains)).makeCopyHead(for: request, sequence: 8) == nil)
+        #expect(
+            replica(1, map(2, .gains)).makeCopyHead(for: request, sequence: 9)?.part?.requested == [
+                0
+            ])
     }
 
     @Test func `a replica stops giving a group that it has lost`() throws {
         var (giver, records) = (replica(1, map(2, .gains)), MergedKeys())
-        let head = try #require(giver.copyHead(for: try gainRequest(sequence: 0)))
+        let head = try #require(giver.makeCopyHead(for: try gainRequest(sequence: 0)))
         var next = map(3, .gains)
         next.groups[1].roles[1] = nil
-        giver.adopt(next, &records)
-        #expect(giver.mayGive(head))
+        giver.adoptMap(next, &records)
+        #expect(giver.canContinueSendingCopy(head))
         next.number = 4
         next.groups[0].roles[1] = nil
-        giver.adopt(next, &records)
-        #expect(!giver.mayGive(head))
+        giver.adoptMap(next, &records)
+        #expect(!giver.canContinueSendingCopy(head))
     }
 
     @Test func `long values travel whole while a group is copied or the maps differ`() {
-        #expect(replica(2).confirmsSplices(underMap: 0))
-        #expect(replica(2, map(1)).confirmsSplices(underMap: 1))
-        #expect(!replica(2, map(3)).confirmsSplices(underMap: 1))
-        #expect(!replica(2, map(2, .gains)).confirmsSplices(underMap: 2))
+        #expect(replica(2).mayConfirmSplices(underMap: 0))
+        #expect(replica(2, map(1)).mayConfirmSplices(underMap: 1))
+        #expect(!replica(2, map(3)).mayConfirmSplices(underMap: 1))
+        #expect(!replica(2, map(2, .gains)).mayConfirmSplices(underMap: 2))
     }
 
     @Test func `requests, headers, reports and inventories arrive as sent`() throws {
         let request = try gainRequest(sequence: 9)
         let giver = replica(1, map(2, .gains))
-        let part = try #require(giver.copyHead(for: request, sequence: 9)?.part)
+        let part = try #require(giver.makeCopyHead(for: request, sequence: 9)?.part)
         var report = Report(number: 7, whole: [3, 127])
         (report.isFull, report.marks) = (true, [4: Mark(2, 5)])
         var packer = Packer()

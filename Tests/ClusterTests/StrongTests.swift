@@ -19,18 +19,18 @@ import Testing
     private func groupWithMajority() -> StrongGroup<Int, Int> {
         var group = StrongGroup<Int, Int>(1, epoch: 1)
         var records = NoRecords()
-        _ = group.note(hearsMajority: true, &records)
+        _ = group.update(reachesMajority: true, &records)
         return group
     }
 
     @Test func `a clean stop of a member does not hold up a write for a second`() {
         var group = groupWithMajority()
         func appends(at now: Int64) -> Int {
-            group.tick(at: now, NoRecords()) { .init(entries: [], answers: $0) }.count
+            group.tick(at: now, NoRecords()) { .init(entries: [], replies: $0) }.count
         }
         group.submit(7, ticket: 1)
         #expect([0, 50].map(appends) == [1, 0])
-        group.expectHandover(at: 50)
+        group.expectEngineLeaderChange(at: 50)
         #expect([100, 150, 2000, 2050].map(appends) == [1, 1, 1, 0])
     }
 
@@ -39,14 +39,14 @@ import Testing
         let large = Entry(
             key: [], value: Array(repeating: 0, count: 1 << 20), stamp: Stamp(rawValue: 1))
         func appends(at now: Int64) -> Int {
-            group.expectHandover(at: now)
-            return group.tick(at: now, NoRecords()) { .init(entries: [large], answers: $0) }.count
+            group.expectEngineLeaderChange(at: now)
+            return group.tick(at: now, NoRecords()) { .init(entries: [large], replies: $0) }.count
         }
         group.submit(7, ticket: 1)
         #expect([0, 50, 100].map(appends) == [1, 0, 0])
-        group.repeatAppend(evenIfLarge: false)
+        group.scheduleAppendRetry(evenIfLarge: false)
         #expect(appends(at: 120) == 0)
-        group.repeatAppend(evenIfLarge: true)
+        group.scheduleAppendRetry(evenIfLarge: true)
         #expect([150, 200].map(appends) == [1, 0])
     }
 
@@ -55,14 +55,14 @@ import Testing
         var records = NoRecords()
         let id = Proposal.ID(origin: 1, epoch: 1, number: 1)
         group.submit(7, ticket: 1)
-        #expect(group.unansweredSinceMs == nil)
+        #expect(group.pendingSinceMs == nil)
         for now: Int64 in [10, 300] {
-            _ = group.tick(at: now, records) { .init(entries: [], answers: $0) }
-            _ = group.appended(id, .unknown, &records)
-            #expect(group.unansweredSinceMs == 10)
+            _ = group.tick(at: now, records) { .init(entries: [], replies: $0) }
+            _ = group.handleAppendResult(of: id, .unknown, in: &records)
+            #expect(group.pendingSinceMs == 10)
         }
-        _ = group.appended(id, .refused(last: 3), &records)
-        #expect(group.unansweredSinceMs == nil)
+        _ = group.handleAppendResult(of: id, .refused(last: 3), in: &records)
+        #expect(group.pendingSinceMs == nil)
     }
 
     @Test func `are linearizable in any storm, and lose nothing that was acknowledged`() throws {
@@ -82,32 +82,35 @@ import Testing
 
     @Test func `between distant nodes a turn lasts for an append, but not for an election`() {
         var turns = AppendOrder()
-        for tookMs: Int64 in [90, 80, 4000] { turns.noteOwnAppend(tookMs: tookMs) }
-        turns.waits(2, since: 5, at: 0)
-        #expect([339, 340].map { turns.isTurn(of: 1, since: 6, at: $0) } == [false, true])
+        for tookMs: Int64 in [90, 80, 4000] { turns.recordOwnAppend(tookMs: tookMs) }
+        turns.recordWait(by: 2, since: 5, at: 0)
+        #expect([339, 340].map { turns.isTurnToAppend(of: 1, since: 6, at: $0) } == [false, true])
     }
 
     @Test func `the node that has waited longest appends next, unless it falls silent`() {
         var turns = AppendOrder()
-        turns.waits(2, since: 5, at: 0)
-        #expect(!turns.isTurn(of: 1, since: 6, at: 0) && !turns.isTurn(of: 3, since: 5, at: 0))
-        #expect(turns.isTurn(of: 1, since: 5, at: 0))
-        #expect(turns.isTurn(of: 1, since: 6, at: AppendOrder.baseWaitMs))
-        turns.appended(by: 2, sequence: 7)
-        turns.waits(2, since: 5, at: 0)
-        #expect(turns.isTurn(of: 1, since: 6, at: 0))
+        turns.recordWait(by: 2, since: 5, at: 0)
+        #expect(
+            !turns.isTurnToAppend(of: 1, since: 6, at: 0)
+                && !turns.isTurnToAppend(of: 3, since: 5, at: 0))
+        #expect(turns.isTurnToAppend(of: 1, since: 5, at: 0))
+        #expect(turns.isTurnToAppend(of: 1, since: 6, at: AppendOrder.baseWaitMs))
+        turns.recordAppend(by: 2, sequence: 7)
+        turns.recordWait(by: 2, since: 5, at: 0)
+        #expect(turns.isTurnToAppend(of: 1, since: 6, at: 0))
     }
 
     @Test func `a node keeps its turn for longer while large values delay its append`() {
         var turns = AppendOrder()
-        turns.waits(2, since: 5, at: 0, delayMs: 900)
-        #expect([999, 1000].map { turns.isTurn(of: 1, since: 6, at: $0) } == [false, true])
+        turns.recordWait(by: 2, since: 5, at: 0, delayMs: 900)
+        #expect(
+            [999, 1000].map { turns.isTurnToAppend(of: 1, since: 6, at: $0) } == [false, true])
     }
 
     @Test func `the log keeps every message that a majority has not synced`() {
-        #expect(Trim.before(synced: [9, 9], members: 4, waitsForAll: false) == nil)
-        #expect(Trim.before(synced: [9, 2, 7], members: 3, waitsForAll: true) == 2)
-        #expect(Trim.before(synced: [9, 2, 7], members: 3, waitsForAll: false) == 7)
-        #expect(Trim.before(synced: [9, 2, 7], members: 4, waitsForAll: false) == 2)
+        #expect(Trim.firstToKeep(synced: [9, 9], members: 4, waitsForAll: false) == nil)
+        #expect(Trim.firstToKeep(synced: [9, 2, 7], members: 3, waitsForAll: true) == 2)
+        #expect(Trim.firstToKeep(synced: [9, 2, 7], members: 3, waitsForAll: false) == 7)
+        #expect(Trim.firstToKeep(synced: [9, 2, 7], members: 4, waitsForAll: false) == 2)
     }
 }

@@ -19,7 +19,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
     @Test func `three engines keep streams in order and pass on what is said live`() throws {
         let engines = try Engines(3)
         for index in 0..<3 {
-            #expect(engines.hearConnected(index), "\(engines.links[index].trouble ?? "")")
+            #expect(engines.hearConnected(index), "\(engines.links[index].lastError ?? "")")
         }
         engines.links[1].subscribe("l.*")
         engines.links[2].subscribe("r.*")
@@ -50,7 +50,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         #expect(engines.append(1, "s.5", "late", expecting: 0) == .refused(last: first))
         let second = try #require(engines.appendSurely(2, "s.5", "b", expecting: first))
         #expect(second > first + 1, "sequences are those of the stream")
-        let followed = engines.hear(2) { event -> Stored? in
+        let followed = engines.hear(2) { event -> StoredMessage? in
             if case .followed("s.5", let stored) = event, stored.sequence == second {
                 stored
             } else {
@@ -67,7 +67,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
             last = try #require(engines.appendSurely(0, "e.2", "\(number)", expecting: last))
         }
         // Another server may be a little behind.
-        var all: [Stored] = []
+        var all: [StoredMessage] = []
         repeatWhile(all.count < Self.chainCount) {
             all = engines.read(2, "e.2", after: 0)
         }
@@ -77,7 +77,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         #expect(zip(all, all.dropFirst()).allSatisfy { $0.sequence == $1.previous })
         // Cut off at its front when it is too large; the only message of another chain stays.
         let tidied = engines.newTicket()
-        engines.links[0].tidy(bytesMax: 1000, ticket: tidied)
+        engines.links[0].trimChains(bytesMax: 1000, ticket: tidied)
         #expect(engines.hearDone(0, tidied) == .some(nil))
         repeatWhile(all.count == Self.chainCount) {
             all = engines.read(2, "e.2", after: 0)
@@ -88,7 +88,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         engines.links[0].trim("e.2", before: last, ticket: ticket)
         #expect(engines.hearDone(0, ticket) == .some(nil))
         #expect(engines.appendSurely(0, "e.2", "next", expecting: last) == last + 1)
-        var left: [Stored] = []
+        var left: [StoredMessage] = []
         repeatWhile(left.first?.sequence != last) {
             left = engines.read(1, "e.2", after: 0)
         }
@@ -109,7 +109,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
             }
         }
         try append(20, by: 0)
-        let leader = engines.supervisors[0].health().leader
+        let leader = engines.supervisors[0].queryHealth().leader
         let killed = try #require(Int(leader.dropFirst()))
         let id = try String(
             contentsOfFile: "\(engines.folder)/\(killed)/engine/engine.pid", encoding: .utf8)
@@ -118,13 +118,13 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         // The keeper starts it again, and it has everything.
         let isBack = (0..<600).contains { _ in
             _ = engines.supervise(killed)
-            if engines.supervisors[killed].health().isHealthy { return true }
+            if engines.supervisors[killed].queryHealth().isHealthy { return true }
             usleep(50_000)
             return false
         }
-        #expect(isBack, "\(engines.supervisors[killed].health())")
+        #expect(isBack, "\(engines.supervisors[killed].queryHealth())")
         try append(5, by: killed)
-        var all: [Stored] = []
+        var all: [StoredMessage] = []
         repeatWhile(all.count < 45) { all = engines.read(killed, "s.0", after: 0) }
         #expect(all.map(\.sequence) == sequences)
         #expect(
@@ -142,7 +142,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         func left(since: Date) -> [UInt64] {
             let ticket = engines.newTicket()
             let ageMs = UInt64(max(0, -since.timeIntervalSinceNow * 1000))
-            engines.links[0].tidy(bytesMax: .max, ageMsMax: ageMs, ticket: ticket)
+            engines.links[0].trimChains(bytesMax: .max, ageMsMax: ageMs, ticket: ticket)
             #expect(engines.hearDone(0, ticket) == .some(nil))
             return ["e.1", "e.2"].flatMap { engines.read(0, $0, after: 0).map(\.sequence) }
         }
@@ -168,10 +168,10 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         #expect(engines.hearConnected(0))
         let link = EngineLink([engines.supervisors[0].address], clusterID: Engines.clusterID)
         link.engineUser += 1
-        for _ in 0..<600 where link.trouble?.contains("another user") != true {
-            #expect(link.wait(timeoutMs: 50, alsoReadable: -1).isEmpty)
+        for _ in 0..<600 where link.lastError?.contains("another user") != true {
+            #expect(link.waitForEvents(timeoutMs: 50, alsoReadable: -1).isEmpty)
         }
-        #expect(link.trouble == "another user (uid \(geteuid())) listens on the NATS port")
+        #expect(link.lastError == "another user (uid \(geteuid())) listens on the NATS port")
         #expect(link.greeting.isEmpty && !link.isConnected)
     }
 
@@ -197,7 +197,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         var failure = ""
         for _ in 0..<300 {
             do {
-                try engines.supervisors[0].remove(nodeName: "n2")
+                try engines.supervisors[0].removePeerEngine(named: "n2")
                 failure = ""
                 break
             } catch {
@@ -216,18 +216,18 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         #expect(engines.provide(0, members: 3) == nil)
         let stored = engines.appendSurely(1, "s.1", "a", expecting: 0)
         engines.supervisors[2].stop()
-        engines.supervisors[2].wipe(newName: "n2+1")
+        engines.supervisors[2].wipeData(newName: "n2+1")
         try engines.start(2)
         // Only what `supervise` does makes the others forget the former name, and give their copies to the new one.
         let isWhole = (0..<1200).contains { _ in
             _ = engines.supervise(2)
             usleep(50_000)
-            let health = engines.supervisors[2].health()
+            let health = engines.supervisors[2].queryHealth()
             let hasMessage = health.sequences.values.contains { $0 > 0 }
             return health.isHealthy && hasMessage && engines.supervisors[2].hasOneName
         }
-        #expect(isWhole, "\(engines.supervisors[2].health())")
-        engines.links[2].use([engines.supervisors[2].address])
+        #expect(isWhole, "\(engines.supervisors[2].queryHealth())")
+        engines.links[2].setAddresses([engines.supervisors[2].address])
         #expect(
             engines.append(0, "s.1", "b", expecting: 0) == stored.map { Appended.refused(last: $0) }
         )
@@ -279,7 +279,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         try FileManager.default.createDirectory(atPath: folder, withIntermediateDirectories: true)
         defer { try? FileManager.default.removeItem(atPath: folder) }
         let keys = ClusterKeys(secret: "an authority for some tests")
-        let own = try keys.certify(names: ["127.0.0.1"])
+        let own = try keys.makeCertificate(names: ["127.0.0.1"])
         try Data(own.certificate).write(to: URL(fileURLWithPath: folder + "/cert"))
         try Data(own.key).write(to: URL(fileURLWithPath: folder + "/key"))
         try Data(keys.authorityPEM).write(to: URL(fileURLWithPath: folder + "/ca"))
@@ -310,7 +310,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
     private func hear<Result>(_ link: EngineLink, _ wanted: (EngineEvent) -> Result?) -> Result? {
         let end = Date() + 30
         while Date() < end {
-            for event in link.wait(timeoutMs: 100, alsoReadable: -1) {
+            for event in link.waitForEvents(timeoutMs: 100, alsoReadable: -1) {
                 if let result = wanted(event) { return result }
             }
         }
@@ -325,8 +325,8 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
             let isConnected = hear(link) { event -> Bool? in
                 if case .connected = event { true } else { nil }
             }
-            #expect(isConnected == true, "\(link.trouble ?? "")")
-            link.provide(streamsFor: 3, ticket: 1)
+            #expect(isConnected == true, "\(link.lastError ?? "")")
+            link.provision(streamsFor: 3, ticket: 1)
             let provided = hear(link) { event -> String?? in
                 if case .done(1, let failure) = event { .some(failure) } else { nil }
             }
@@ -337,11 +337,11 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
                 if case .appended(2, let result) = event { result } else { nil }
             }
             #expect(stored == .stored(1))
-            link.read("s.1", after: 0, ticket: 3)
-            let messages = hear(link) { event -> [Stored]? in
+            link.requestMessages("s.1", after: 0, ticket: 3)
+            let messages = hear(link) { event -> [StoredMessage]? in
                 if case .read(3, let messages, true) = event { messages } else { nil }
             }
-            #expect(messages == [Stored(sequence: 1, previous: 0, payload: long)])
+            #expect(messages == [StoredMessage(sequence: 1, previous: 0, payload: long)])
         }
     }
 
@@ -351,10 +351,10 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
     {
         for (user, isSecure, word) in [("ann", true, "secure"), ("eve", false, "Authorization")] {
             try connect("", user: user, isSecure: isSecure) { link in
-                repeatWhile(link.trouble?.contains(word) != true) {
-                    _ = link.wait(timeoutMs: 50, alsoReadable: -1)
+                repeatWhile(link.lastError?.contains(word) != true) {
+                    _ = link.waitForEvents(timeoutMs: 50, alsoReadable: -1)
                 }
-                #expect(link.trouble?.contains(word) == true, "\(link.trouble ?? "")")
+                #expect(link.lastError?.contains(word) == true, "\(link.lastError ?? "")")
                 #expect(!link.isConnected)
             }
         }
@@ -367,8 +367,8 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
     {
         var health = EngineSupervisor.Health()
         health.isHealthy = isHealthy
-        health.hasAnswered = true
-        health.why = why
+        health.hasReplied = true
+        health.reason = why
         health.sequences = ["id_S": 1, "id_E": UInt64(sequence)]
         return health
     }
@@ -381,27 +381,29 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         var repair = EngineRepair()
         var found: [Int: EngineRepair.Verdict] = [:]
         for second in stride(from: 0, to: count, by: 5) {
-            let verdict = repair.judge(
+            let verdict = repair.chooseAction(
                 health(second), areOthersHealthy: others(second),
                 hasDiskSpace: hasDiskSpace(second), at: UInt64(second) * 1000)
-            if verdict != .leave { found[second] = verdict }
+            if verdict != .doNothing { found[second] = verdict }
         }
         return found
     }
 
     @Test func `one that stays sick while all others are well is made anew`() {
         #expect(
-            verdicts(50, { _ in health(false) }, others: { _ in true }) == [30: .stop, 40: .renew])
+            verdicts(50, { _ in health(false) }, others: { _ in true }) == [
+                30: .stop, 40: .recreate,
+            ])
     }
 
     @Test func `one that is as sick with new files is not made anew again`() {
         let found = verdicts(80, { _ in health(false) }, others: { _ in true })
-        #expect(found == [30: .stop, 40: .renew, 75: .incurable])
+        #expect(found == [30: .stop, 40: .recreate, 75: .incurable])
     }
 
     @Test func `one that does not run is made anew once, and troubles no other`() {
         let found = verdicts(600, { _ in EngineSupervisor.Health() }, others: { _ in true })
-        #expect(found == [30: .stop, 40: .renew])
+        #expect(found == [30: .stop, 40: .recreate])
     }
 
     @Test func `one that nobody could help is left as it is`() {

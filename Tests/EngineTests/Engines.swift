@@ -63,7 +63,7 @@ final class Engines: @unchecked Sendable {
     func supervise(_ index: Int) -> String? {
         var line: String?
         host.run { line = self.supervisors[index].supervise() }
-        if line != nil { links[index].use([supervisors[index].address]) }
+        if line != nil { links[index].setAddresses([supervisors[index].address]) }
         return line
     }
 
@@ -110,7 +110,7 @@ final class Engines: @unchecked Sendable {
             guard Date() < end else { return nil }
             for other in links.indices {
                 let waitMs = other == index ? 20 : 0
-                heard[other] += links[other].wait(timeoutMs: waitMs, alsoReadable: -1)
+                heard[other] += links[other].waitForEvents(timeoutMs: waitMs, alsoReadable: -1)
             }
         }
     }
@@ -160,7 +160,7 @@ final class Engines: @unchecked Sendable {
         var failure: String? = "nothing was said"
         for _ in 0..<60 {
             let ticket = newTicket()
-            links[index].provide(streamsFor: members, ticket: ticket)
+            links[index].provision(streamsFor: members, ticket: ticket)
             failure = hearDone(index, ticket) ?? "nothing was said"
             if failure == nil { return nil }
             // A leader that misses an engine refuses at once. Pause, and keep the links served.
@@ -203,11 +203,12 @@ final class Engines: @unchecked Sendable {
     }
 
     /// Everything after a sequence, in as many reads as it takes.
-    func read(_ index: Int, _ subject: String, after: UInt64) -> [Stored] {
-        var all: [Stored] = []
+    func read(_ index: Int, _ subject: String, after: UInt64) -> [StoredMessage] {
+        var all: [StoredMessage] = []
         for _ in 0..<100 {
             let ticket = newTicket()
-            links[index].read(subject, after: all.last?.sequence ?? after, ticket: ticket)
+            links[index].requestMessages(
+                subject, after: all.last?.sequence ?? after, ticket: ticket)
             let isWhole = hear(index) { event -> Bool? in
                 switch event {
                 case .read(ticket, let messages, let isWhole):

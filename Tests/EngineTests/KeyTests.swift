@@ -34,8 +34,8 @@ import Testing
     }
 
     @Test func `a node has a certificate for its names`() throws {
-        let own = try Self.ours.certify(names: ["10.0.0.2", "node.example.test"])
+        let own = try Self.ours.makeCertificate(names: ["10.0.0.2", "node.example.test"])
         #expect(own.certificate.starts(with: "-----BEGIN CERTIFICATE-----".utf8))
-        #expect(throws: EngineFailure.self) { try Self.ours.certify(names: ["a,b:c"]) }
+        #expect(throws: EngineFailure.self) { try Self.ours.makeCertificate(names: ["a,b:c"]) }
     }
 }

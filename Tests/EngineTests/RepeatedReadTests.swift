@@ -45,7 +45,7 @@ private final class Conversation {
     func say(_ text: String) { send(fd, text, text.utf8.count, Int32(MSG_NOSIGNAL)) }
 
     private func turn() {
-        events += link.wait(timeoutMs: 5, alsoReadable: -1)
+        events += link.waitForEvents(timeoutMs: 5, alsoReadable: -1)
         var bytes = [UInt8](repeating: 0, count: 4096)
         let count = recv(fd, &bytes, bytes.count, Int32(MSG_DONTWAIT))
         received += String(decoding: bytes.prefix(max(0, count)), as: UTF8.self)
@@ -56,7 +56,7 @@ private final class Conversation {
     @Test(arguments: [0, 1])
     func `a read is repeated, and the first answer to any attempt counts`(first: Int) throws {
         let conversation = try Conversation()
-        conversation.link.read("s.0", after: 0, ticket: 7)
+        conversation.link.requestMessages("s.0", after: 0, ticket: 7)
         conversation.wait { conversation.reads.count >= 2 }
         try #require(conversation.reads.count >= 2)
         conversation.answerWithNothing(conversation.reads[first])

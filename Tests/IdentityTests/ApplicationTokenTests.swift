@@ -18,7 +18,7 @@ private func verdict(
         .verify(Array(token.utf8).span.bytes, nowS: nowS)
 }
 
-private func signed(_ claims: ApplicationClaims.Made, with key: [UInt8] = key) -> [UInt8] {
+private func signed(_ claims: ApplicationClaims.Unsigned, with key: [UInt8] = key) -> [UInt8] {
     TokenSigner(key: key.span.bytes)!.sign(claims)
 }
 
@@ -74,7 +74,7 @@ private let inForce = #""exp":1800003600"#
     }
 
     @Test func `made by the command line open what they say`() {
-        let made = ApplicationClaims.Made(
+        let made = ApplicationClaims.Unsigned(
             subject: Array("device \"7\"\n".utf8), expiresAtS: noonS + 60,
             read: ["devices/7", "rooms/*"].map { Array($0.utf8) }, write: nil, isAdmin: false)
         let token = signed(made)
@@ -86,7 +86,7 @@ private let inForce = #""exp":1800003600"#
         #expect(claims.read?.topics == made.read)
         #expect(claims.write == TopicList())
         #expect(!claims.isAdmin)
-        let admin = ApplicationClaims.Made(
+        let admin = ApplicationClaims.Unsigned(
             subject: Array("ops".utf8), expiresAtS: noonS + 60, read: nil, write: nil, isAdmin: true
         )
         guard

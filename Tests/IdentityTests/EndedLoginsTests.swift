@@ -17,16 +17,17 @@ import Testing
 
         func logsOut(_ claims: Claims, nowS: UInt64 = noonS) {
             store(
-                ended.end(login: claims.login, of: claims.subject, nowS: nowS, lifetimeS: 100),
+                ended.makeRevocation(
+                    login: claims.login, of: claims.subject, nowS: nowS, lifetimeS: 100),
                 nowS: nowS)
         }
 
         func logsOutEverywhere(_ claims: Claims, nowS: UInt64 = noonS) {
-            store(ended.end(login: nil, of: claims.subject, nowS: nowS, lifetimeS: 100))
+            store(ended.makeRevocation(login: nil, of: claims.subject, nowS: nowS, lifetimeS: 100))
         }
 
         func judges(_ claims: Claims) -> EndedLogins.Renewal {
-            ended.renew(claims, nowS: noonS, lifetimeS: 100)
+            ended.decideRenewal(claims, nowS: noonS, lifetimeS: 100)
         }
 
         /// The next refresh token.
@@ -45,14 +46,14 @@ import Testing
         func learnsPassword(salt: UInt8) -> Bool {
             let random = [UInt8](repeating: salt, count: 32)
             let password = PasswordHash(unmatchable: random.span.bytes, cost: .standard)
-            return ended.adopt(
-                Account(
+            return ended.updatePassword(
+                of: Account(
                     id: claims().subject, name: claims().name, password: password, createdAtMs: 0))
         }
 
         func logsIn(atS: UInt64) -> Claims {
             var new = claims(issuedAtS: atS)
-            new.login = ended.newLogin(of: new.subject, random: identifier(atS))
+            new.login = ended.makeLoginID(of: new.subject, random: identifier(atS))
             return new
         }
 

@@ -28,7 +28,7 @@ private struct Office: ~Copyable {
         _ user: String, _ text: String, from: String = "192.0.2.1", caller: UInt64,
         onlyKnown: Bool = false, isLocal: Bool = false, newSecret: String? = nil
     ) -> Logins.Verdict? {
-        logins.ask(
+        logins.beginLogin(
             name(user), secret(text), from: address(from), caller: caller, onlyKnown: onlyKnown,
             isLocal: isLocal, newSecret: newSecret.map { SharedSecret(secret($0)) },
             nowNs: nowS * second)
@@ -43,35 +43,36 @@ private struct Office: ~Copyable {
 
     /// Makes the next hash; false where there is none to make.
     mutating func hashes(fails: Bool = false) -> Bool {
-        guard let hashing = logins.nextToHash() else { return false }
+        guard let hashing = logins.takeNextHashJob() else { return false }
         hashes += 1
         let text = hashing.text
         switch hashing.work {
         case .compare(let password):
-            logins.compared(
-                hashing.attempt, matches: fails ? nil : secrets[password.encoded] == text,
+            logins.didComparePassword(
+                attempt: hashing.attempt, matches: fails ? nil : secrets[password.encoded] == text,
                 nowNs: nowS * second)
         case .derive:
             let salt = [UInt8](repeating: UInt8(truncatingIfNeeded: hashes), count: 16)
             let random = Array("\(hashes)".utf8) + [UInt8](repeating: 0, count: 32) + salt
             let password = PasswordHash(unmatchable: random.span.bytes, cost: .standard)
             secrets[password.encoded] = text
-            logins.derived(
-                hashing.attempt, fails ? nil : password, id: identifier(UInt64(hashes)),
+            logins.didHashNewPassword(
+                attempt: hashing.attempt, password: fails ? nil : password,
+                id: identifier(UInt64(hashes)),
                 nowMs: nowS * 1000, nowNs: nowS * second)
         }
         return true
     }
 
     mutating func stores() -> Bool {
-        guard let (attempt, account) = logins.nextToStore() else { return false }
+        guard let (attempt, account) = logins.takeNextAccountToStore() else { return false }
         if takes {
             #expect(
                 owners[account.name.text] == nil || logins.account(named: account.name) != nil,
                 "\(account.name.text) was made twice")
             owners[account.name.text] = secrets[account.password.encoded]
         }
-        logins.stored(attempt, isStored: takes, nowNs: nowS * second)
+        logins.didStore(attempt: attempt, isStored: takes, nowNs: nowS * second)
         return true
     }
 
@@ -79,7 +80,7 @@ private struct Office: ~Copyable {
     mutating func answers() -> [UInt64: Logins.Verdict] {
         while hashes() || stores() {}
         var answers: [UInt64: Logins.Verdict] = [:]
-        while let answer = logins.nextAnswer() {
+        while let answer = logins.nextResult() {
             #expect(answers[answer.caller] == nil, "asker \(answer.caller) was answered twice")
             answers[answer.caller] = answer.verdict
         }
@@ -98,7 +99,7 @@ private struct Office: ~Copyable {
 
 private func secret(_ text: String) -> Secret { Secret(Array(text.utf8).span.bytes)! }
 
-extension Logins.Hashing {
+extension Logins.HashJob {
     fileprivate var text: String {
         func read(_ secret: borrowing Secret) -> String {
             secret.bytes.withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
@@ -222,7 +223,7 @@ extension Logins.Verdict {
         #expect(office.asks("alice", "horse", caller: 1)?.isAccepted == true)
         let other = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
-        office.logins.adopt(
+        office.logins.addStoredAccount(
             Account(id: id, name: name("alice"), password: other, createdAtMs: 1))
         #expect(office.logsIn("alice", "horse") == .wrongSecret)
     }
@@ -235,12 +236,13 @@ extension Logins.Verdict {
         }
         office.nowS += 1000
         #expect(office.asks("alice", "horse", caller: 1) == nil)
-        let hashing = office.logins.nextToHash()!
+        let hashing = office.logins.takeNextHashJob()!
         let other = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
-        office.logins.adopt(
+        office.logins.addStoredAccount(
             Account(id: id, name: name("alice"), password: other, createdAtMs: 1))
-        office.logins.compared(hashing.attempt, matches: true, nowNs: office.nowS * second)
+        office.logins.didComparePassword(
+            attempt: hashing.attempt, matches: true, nowNs: office.nowS * second)
         #expect(office.answers() == [1: .wrongSecret])
     }
 
@@ -253,15 +255,16 @@ extension Logins.Verdict {
         }
         office.nowS += 1000
         #expect(office.asks("bob", "horse", caller: 1) == nil)
-        let hashing = office.logins.nextToHash()!
+        let hashing = office.logins.takeNextHashJob()!
         guard case .compare(let password) = hashing.work else {
             Issue.record("nothing to compare")
             return
         }
-        office.logins.adopt(
+        office.logins.addStoredAccount(
             Account(
                 id: id, name: name("bob"), password: password, state: .inactive, createdAtMs: 1))
-        office.logins.compared(hashing.attempt, matches: nil, nowNs: office.nowS * second)
+        office.logins.didComparePassword(
+            attempt: hashing.attempt, matches: nil, nowNs: office.nowS * second)
         #expect(office.logsIn("bob", "horse") == .notAllowed)
         #expect(office.logsIn("bob", "other") == .wrongSecret)
         #expect(office.logsIn("bob", "horse") == .notAllowed)
@@ -294,15 +297,15 @@ extension Logins.Verdict {
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
         #expect(office.asks("alice", "horse", caller: 1, newSecret: "zebra") == nil)
         guard let now = office.logins.account(named: name("alice")),
-            let disabled = office.logins.account(now, becoming: .inactive)
+            let disabled = office.logins.beginChange(of: now, to: .inactive)
         else {
             Issue.record("alice can't be disabled")
             return
         }
         let answers = office.answers()
         #expect(answers[1] == .busy)
-        office.logins.adopt(disabled)
-        office.logins.changeEnded(disabled.name)
+        office.logins.addStoredAccount(disabled)
+        office.logins.endChange(of: disabled.name)
         #expect(office.logsIn("alice", "horse") == .notAllowed)
     }
 
@@ -311,13 +314,13 @@ extension Logins.Verdict {
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
         func becomes(_ state: Account.State) {
             guard let now = office.logins.account(named: name("alice")),
-                let account = office.logins.account(now, becoming: state)
+                let account = office.logins.beginChange(of: now, to: state)
             else {
                 Issue.record("alice can't become \(state)")
                 return
             }
-            office.logins.adopt(account)
-            office.logins.changeEnded(account.name)
+            office.logins.addStoredAccount(account)
+            office.logins.endChange(of: account.name)
         }
         becomes(.inactive)
         #expect(office.logsIn("alice", "horse") == .notAllowed)
@@ -360,7 +363,7 @@ extension Logins.Verdict {
         #expect((office.hashes(), office.hashes(), office.stores()) == (true, true, true))
         while office.stores() {}
         var verdicts: [UInt64: Logins.Verdict] = [:]
-        while let answer = office.logins.nextAnswer() { verdicts[answer.caller] = answer.verdict }
+        while let answer = office.logins.nextResult() { verdicts[answer.caller] = answer.verdict }
         #expect(verdicts[1000]?.isCreated == true, "\(verdicts.keys)")
     }
 
@@ -377,11 +380,11 @@ extension Logins.Verdict {
             }
             #expect(office.asks("new", "s", from: "10.0.1.1", caller: 98) == .busy)
             #expect(office.asks("alice", "horse", from: home, caller: 99) == nil)
-            #expect(office.logins.nextAnswer()?.verdict == .busy, "one stranger gave way")
+            #expect(office.logins.nextResult()?.verdict == .busy, "one stranger gave way")
             // At most the hash that has begun and one more come before hers.
             for _ in 0..<3 { #expect(office.hashes() == true) }
             var verdicts: [UInt64: Logins.Verdict] = [:]
-            while let answer = office.logins.nextAnswer() {
+            while let answer = office.logins.nextResult() {
                 verdicts[answer.caller] = answer.verdict
             }
             #expect(verdicts[99]?.isAccepted == true, "\(verdicts)")
@@ -469,7 +472,7 @@ extension Logins.Verdict {
         #expect(office.hashes() == true)
         let password = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
-        office.logins.adopt(
+        office.logins.addStoredAccount(
             Account(id: identifier(9), name: name("alice"), password: password, createdAtMs: 1))
         office.takes = false
         #expect(office.answers() == [1: .wrongSecret])
@@ -494,7 +497,7 @@ extension Logins.Verdict {
         for caller in 0..<UInt64(40) {
             #expect(office.asks("u\(caller / 2)", "s", caller: caller) == nil)
         }
-        for caller in 0..<UInt64(38) { office.logins.forget(caller: caller) }
+        for caller in 0..<UInt64(38) { office.logins.cancel(caller: caller) }
         #expect(Set(office.answers().keys) == [38, 39])
         // One had begun.
         #expect(office.hashes == 2)
@@ -535,11 +538,11 @@ extension Logins.Verdict {
             if random.next() % 3 == 0 { _ = office.hashes(fails: random.next() % 16 == 0) }
             if random.next() % 3 == 0 { _ = office.stores() }
             if random.next() % 8 == 0, let gone = asked.keys.min() {
-                office.logins.forget(caller: gone)
+                office.logins.cancel(caller: gone)
                 asked[gone] = nil
             }
             if random.next() % 4 == 0 { office.nowS += random.next() % 100 }
-            while let answer = office.logins.nextAnswer() {
+            while let answer = office.logins.nextResult() {
                 check(answer.caller, answer.verdict, office.owners)
             }
         }

@@ -50,7 +50,7 @@ import Testing
             let (key, secret) = Self.key(read: read, write: write)
             #expect(StoredKey(encoded: key.encoded) == key)
             let dates = #""expires_at":null,"created_at":"2026-12-17T11:58:09.136Z""#
-            #expect(String(decoding: key.shown(), as: UTF8.self).contains(dates))
+            #expect(String(decoding: key.publicJSON(), as: UTF8.self).contains(dates))
             let text = String(decoding: key.encoded, as: UTF8.self)
             #expect(!text.contains(String(decoding: secret.dropFirst(13), as: UTF8.self)))
             // A part of it is no key, and neither is one with a member that is not known.
@@ -72,11 +72,11 @@ import Testing
         #expect(read == account)
         #expect(read?.email?.text == Array("Ada@example.org".utf8))
         var users = Users()
-        users.adopt(account)
+        users.addOrUpdate(account)
         #expect(users.account(of: EMailAddress(Array("ADA@example.org".utf8))!) == account)
         var without = account
         without.email = nil
-        users.adopt(without)
+        users.addOrUpdate(without)
         #expect(users.account(of: EMailAddress(Array("ada@example.org".utf8))!) == nil)
         #expect(users.count == 1)
     }
@@ -86,16 +86,18 @@ import Testing
         var refused = 0
         for number in 0..<UInt64(1_000_000) {
             let user = RateSubject.user(Identifier(high: number, low: ~number))
-            if !buckets.take(user, nowNs: 1_000_000_000).allowed { refused += 1 }
+            if !buckets.spend(for: user, nowNs: 1_000_000_000).allowed { refused += 1 }
             let address = RateSubject.address(IPAddress(v4: 0x0A00_0000 + UInt32(number)))
-            if !buckets.take(address, nowNs: 1_000_000_000).allowed { refused += 1 }
+            if !buckets.spend(for: address, nowNs: 1_000_000_000).allowed { refused += 1 }
         }
         // Whoever comes for the first time is never refused because of others.
         #expect(refused == 0)
         // And somebody who asks too much is still held.
         let greedy = RateSubject.user(Identifier(high: 5, low: 5))
         var allowed = 0
-        for _ in 0..<100 where buckets.take(greedy, nowNs: 2_000_000_000).allowed { allowed += 1 }
+        for _ in 0..<100 where buckets.spend(for: greedy, nowNs: 2_000_000_000).allowed {
+            allowed += 1
+        }
         #expect(allowed <= 11)
     }
 }

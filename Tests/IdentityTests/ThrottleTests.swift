@@ -9,18 +9,18 @@ extension LoginThrottle {
     fileprivate mutating func guesses(
         _ user: String, from: String, at nowS: UInt64
     ) -> UInt64? {
-        if let seconds = waitS(name(user), from: address(from), nowNs: nowS * second) {
+        if let seconds = retryAfterS(for: name(user), from: address(from), nowNs: nowS * second) {
             return seconds
         }
-        failed(name(user), from: address(from), nowNs: nowS * second)
+        recordFailure(name(user), from: address(from), nowNs: nowS * second)
         return nil
     }
 
     fileprivate mutating func logsIn(_ user: String, from: String, at nowS: UInt64) -> Bool {
-        guard waitS(name(user), from: address(from), nowNs: nowS * second) == nil else {
+        guard retryAfterS(for: name(user), from: address(from), nowNs: nowS * second) == nil else {
             return false
         }
-        succeeded(name(user), from: address(from), nowNs: nowS * second)
+        recordSuccess(name(user), from: address(from), nowNs: nowS * second)
         return true
     }
 }
@@ -54,7 +54,8 @@ extension LoginThrottle {
         for nowS in stride(from: UInt64(100), to: 7 * 86_400, by: 30) {
             while throttle.guesses("alice", from: "10.0.0.1", at: nowS) == nil {}
             let other = address("10.9.9.9")
-            guard throttle.waitS(name("alice"), from: other, nowNs: nowS * second) == nil else {
+            guard throttle.retryAfterS(for: name("alice"), from: other, nowNs: nowS * second) == nil
+            else {
                 Issue.record("shut out after \(nowS) s")
                 return
             }
@@ -70,7 +71,8 @@ extension LoginThrottle {
                 let from = "10.0.\(Int(nowS) % 100).\(guess)"
                 if throttle.guesses("alice", from: from, at: nowS) == nil { letIn += 1 }
             }
-            if throttle.waitS(name("alice"), from: address("192.0.2.7"), nowNs: nowS * second)
+            if throttle.retryAfterS(
+                for: name("alice"), from: address("192.0.2.7"), nowNs: nowS * second)
                 != nil
             {
                 Issue.record("shut out at home after \(nowS) s")
@@ -164,25 +166,26 @@ extension LoginThrottle {
         var buckets = RateBuckets(.standard, capacity: 64, seed: seed)
         let alice = RateSubject.user(identifier(1))
         for left in (0..<10).reversed() {
-            let verdict = buckets.take(alice, nowNs: 5 * second)
+            let verdict = buckets.spend(for: alice, nowNs: 5 * second)
             #expect(verdict.allowed)
             #expect(verdict.remaining == UInt64(left))
             #expect(verdict.limit == 10)
         }
-        let refused = buckets.take(alice, nowNs: 5 * second)
+        let refused = buckets.spend(for: alice, nowNs: 5 * second)
         #expect(!refused.allowed)
         #expect(refused.retryAfterS == 1)
         #expect(refused.resetS == 6)
-        #expect(buckets.take(.user(identifier(2)), nowNs: 5 * second).allowed == true)
-        #expect(buckets.take(alice, nowNs: 5 * second + 600_000_000).allowed == true)
-        #expect(buckets.take(alice, nowNs: 5 * second + 600_000_000).allowed == false)
+        #expect(buckets.spend(for: .user(identifier(2)), nowNs: 5 * second).allowed == true)
+        #expect(buckets.spend(for: alice, nowNs: 5 * second + 600_000_000).allowed == true)
+        #expect(buckets.spend(for: alice, nowNs: 5 * second + 600_000_000).allowed == false)
     }
 
     @Test func `over an hour exactly the rate is let through`() {
         var buckets = RateBuckets(.standard, capacity: 64, seed: seed)
         var allowed = 0
         for tick in 0..<UInt64(36_000) {
-            if buckets.take(.user(identifier(1)), nowNs: second + tick * second / 10).allowed {
+            if buckets.spend(for: .user(identifier(1)), nowNs: second + tick * second / 10).allowed
+            {
                 allowed += 1
             }
         }
@@ -191,32 +194,36 @@ extension LoginThrottle {
 
     @Test func `refusals cost nothing, so a stubborn client isn't shut out for good`() {
         var buckets = RateBuckets(.standard, capacity: 64, seed: seed)
-        for _ in 0..<1000 { _ = buckets.take(.user(identifier(1)), nowNs: second) }
-        #expect(buckets.take(.user(identifier(1)), nowNs: second + 600_000_000).allowed == true)
+        for _ in 0..<1000 { _ = buckets.spend(for: .user(identifier(1)), nowNs: second) }
+        #expect(
+            buckets.spend(for: .user(identifier(1)), nowNs: second + 600_000_000).allowed == true)
     }
 
     @Test func `a clock that went back locks nobody out for longer than a full bucket`() {
         var buckets = RateBuckets(.standard, capacity: 64, seed: seed)
-        for _ in 0..<10 { _ = buckets.take(.user(identifier(1)), nowNs: 1_000_000 * second) }
-        #expect(buckets.take(.user(identifier(1)), nowNs: second).retryAfterS <= 1)
+        for _ in 0..<10 { _ = buckets.spend(for: .user(identifier(1)), nowNs: 1_000_000 * second) }
+        #expect(buckets.spend(for: .user(identifier(1)), nowNs: second).retryAfterS <= 1)
     }
 
     @Test func `an address and a user of the same bits are two`() {
         var buckets = RateBuckets(
             RateLimit(count: 1, periodS: 60, burst: 1)!, capacity: 64, seed: seed)
         let bits = Identifier(high: 1, low: 0)
-        #expect(buckets.take(.user(bits), nowNs: second).allowed == true)
-        #expect(buckets.take(.address(IPAddress(high: 1, low: 0)), nowNs: second).allowed == true)
-        #expect(buckets.take(.address(IPAddress(high: 1, low: 9)), nowNs: second).allowed == false)
+        #expect(buckets.spend(for: .user(bits), nowNs: second).allowed == true)
+        #expect(
+            buckets.spend(for: .address(IPAddress(high: 1, low: 0)), nowNs: second).allowed == true)
+        #expect(
+            buckets.spend(for: .address(IPAddress(high: 1, low: 9)), nowNs: second).allowed == false
+        )
     }
 
     @Test func `in a crowded table whoever owes most stays`() {
         var buckets = RateBuckets(.standard, capacity: 8, seed: seed)
-        for _ in 0..<20 { _ = buckets.take(.user(identifier(0)), nowNs: second) }
+        for _ in 0..<20 { _ = buckets.spend(for: .user(identifier(0)), nowNs: second) }
         for other in 1..<UInt64(1000) {
-            #expect(buckets.take(.user(identifier(other)), nowNs: second).allowed == true)
+            #expect(buckets.spend(for: .user(identifier(other)), nowNs: second).allowed == true)
         }
-        #expect(buckets.take(.user(identifier(0)), nowNs: second).allowed == false)
+        #expect(buckets.spend(for: .user(identifier(0)), nowNs: second).allowed == false)
     }
 
     /// The reference implementation's vectors, key 00…0f: the empty message and eight bytes.

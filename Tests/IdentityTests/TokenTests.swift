@@ -10,7 +10,7 @@ func forged(header: String, payload: String, with key: [UInt8] = key) -> [UInt8]
     token.append(UInt8(ascii: "."))
     Base64.append(Array(payload.utf8).span.bytes, .urlSafe, to: &token)
     var signature: [UInt8] = []
-    HMACKey(key.span.bytes).code(of: token.span.bytes).append(to: &signature)
+    HMACKey(key.span.bytes).mac(of: token.span.bytes).append(to: &signature)
     token.append(UInt8(ascii: "."))
     Base64.append(signature.span.bytes, .urlSafe, to: &token)
     return token
@@ -201,13 +201,13 @@ private var goodPayload: String {
             + "DQogImh0dHA6Ly9leGFtcGxlLmNvbS9pc19yb290Ijp0cnVlfQ"
         let token = Array((input + ".dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk").utf8)
         let parts = TokenVerifier.Parts(token.span.bytes)!
-        #expect(TokenVerifier.isHS256(token.span.bytes, parts.header) == true)
+        #expect(TokenVerifier.isHS256(token.span.bytes, header: parts.header) == true)
         let verifier = TokenVerifier(key: key.span.bytes)!
-        var holds = verifier.signatureHolds(token.span.bytes, parts)
+        var holds = verifier.hasValidSignature(token.span.bytes, parts: parts)
         #expect(holds)
         var changed = token
         changed[50] ^= 1
-        holds = verifier.signatureHolds(changed.span.bytes, parts)
+        holds = verifier.hasValidSignature(changed.span.bytes, parts: parts)
         #expect(!holds)
         #expect(verify(token, with: key) == .refused(.wrongClaims))
     }
@@ -232,7 +232,7 @@ private var goodPayload: String {
         let key = HMACKey(example.0.span.bytes)
         for _ in 0..<2 {
             var code: [UInt8] = []
-            key.code(of: Array(example.1.utf8).span.bytes).append(to: &code)
+            key.mac(of: Array(example.1.utf8).span.bytes).append(to: &code)
             #expect(code == hex(example.2))
         }
     }

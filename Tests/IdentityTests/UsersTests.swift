@@ -15,9 +15,9 @@ private func account(_ text: String, id: UInt64, state: Account.State = .active)
 @Suite("Users") struct UsersTests {
     @Test func `an account is found by its name, and as it was last`() {
         var users = Users()
-        users.adopt(account("bob", id: 5))
-        users.adopt(account("bobby", id: 7))
-        users.adopt(account("bob", id: 5, state: .inactive))
+        users.addOrUpdate(account("bob", id: 5))
+        users.addOrUpdate(account("bobby", id: 7))
+        users.addOrUpdate(account("bob", id: 5, state: .inactive))
         #expect(users.account(named: name("bob")) == account("bob", id: 5, state: .inactive))
         #expect(users.account(named: name("Bob")) == nil)
         #expect(users.count == 2)

@@ -11,8 +11,8 @@ import Testing
     ) {
         let ms: UInt64 = 1_000_000
         var check = TurnCheck(turnNsMax: 100 * ms)
-        check.begin(atNs: 9000 * ms, processorNs: 500 * ms)
-        let slowMs = check.slowMs(
+        check.beginTurn(atNs: 9000 * ms, processorNs: 500 * ms)
+        let slowMs = check.durationMsIfSlow(
             atNs: UInt64(9000 + tookMs) * ms, processorNs: UInt64(500 + computedMs) * ms)
         #expect(slowMs == (isSlow ? UInt64(tookMs) : nil))
     }
@@ -22,7 +22,7 @@ import Testing
         let writer = ClusterFileWriter()
         var file = ClusterFile()
         file.origin = 1
-        writer.write(file, in: folder) {}
+        writer.beginWriting(file, in: folder) {}
         writer.waitUntilIdle()
         #expect(writer.takeOutcomes().map { $0.failure != nil } == [true])
 
@@ -30,24 +30,26 @@ import Testing
         defer { try? FileManager.default.removeItem(atPath: folder) }
         for epoch: UInt32 in 2...200 {
             file.epoch = epoch
-            writer.write(file, in: folder) {}
+            writer.beginWriting(file, in: folder) {}
         }
         writer.waitUntilIdle()
         let outcomes = writer.takeOutcomes()
         #expect(outcomes.allSatisfy { $0.failure == nil && $0.number == $0.file.epoch })
-        #expect(outcomes.last?.number == 200 && writer.hasEnded(200) && writer.writingNumber == 0)
-        #expect(try ClusterFile.read(folder) == file)
+        #expect(
+            outcomes.last?.number == 200 && writer.hasFinishedWriting(version: 200)
+                && writer.writingNumber == 0)
+        #expect(try ClusterFile.read(in: folder) == file)
     }
 
     @Test func `a sync that began before a member's new epoch does not forget that epoch`() {
         var journal = ReplicaJournal(ClusterFile(), shards: 1)
         var cursor = Cursor()
         cursor.mark = Mark(1, 7)
-        journal.keep(cursor, of: 2)
+        journal.persist(cursor, of: 2)
         let syncing = journal.next
         cursor.mark = Mark(2, 3)
-        journal.keep(cursor, of: 2)
-        let saved = journal.withEpochs(syncing).cursors[2]
+        journal.persist(cursor, of: 2)
+        let saved = journal.addingNewEpochs(to: syncing).cursors[2]
         #expect(saved?.mark == Mark(1, 7) && saved?.begun == Mark(2, .max))
     }
 }

@@ -48,17 +48,17 @@ extension Packer {
 }
 
 extension Unpacker {
-    mutating func takeAdminQuestion() -> AdminQuestion? {
+    mutating func readAdminQuestion() -> AdminQuestion? {
         switch read(UInt8.self) {
         case 0: .connections(ClientSearch())
         case 1: .close(readText())
-        case 2: .connections(takeSearch())
-        case 3: .activity(takeSearch(), limit: Int(read(UInt32.self)))
+        case 2: .connections(readSearch())
+        case 3: .activity(readSearch(), limit: Int(read(UInt32.self)))
         default: nil
         }
     }
 
-    private mutating func takeSearch() -> ClientSearch {
+    private mutating func readSearch() -> ClientSearch {
         var search = ClientSearch(topic: readText())
         for _ in 0..<read(UInt8.self) { search.names.append(readText()) }
         return search

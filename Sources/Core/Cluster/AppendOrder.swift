@@ -21,25 +21,27 @@ public struct AppendOrder: Sendable {
     /// The fastest recent append shows the distance. The others may have waited for an election.
     private var waitMs: Int64 { Self.baseWaitMs + Self.appendsPerWait * (appendsMs.min() ?? 0) }
 
-    /// Takes the time from sending one of this node's appends to its reply.
-    public mutating func noteOwnAppend(tookMs: Int64) {
+    /// Records the time from sending one of this node's appends to its reply.
+    public mutating func recordOwnAppend(tookMs: Int64) {
         appendsMs = appendsMs.suffix(Self.samplesMax - 1) + [tookMs]
     }
 
     /// `delayMs`: how much longer its append may take, because it queues behind large messages.
-    public mutating func waits(_ origin: Origin, since: UInt64, at now: Int64, delayMs: Int64 = 0) {
+    public mutating func recordWait(
+        by origin: Origin, since: UInt64, at now: Int64, delayMs: Int64 = 0
+    ) {
         // Ignore a late announcement: the node may already have made the append that it waited for.
         if since >= lastAppended[origin] ?? 0 {
             waiting[origin] = (since, now + waitMs + delayMs)
         }
     }
 
-    public mutating func appended(by origin: Origin, sequence: UInt64) {
+    public mutating func recordAppend(by origin: Origin, sequence: UInt64) {
         lastAppended[origin] = max(sequence, lastAppended[origin] ?? 0)
         if let wait = waiting[origin], wait.since < sequence { waiting[origin] = nil }
     }
 
-    public func isTurn(of origin: Origin, since: UInt64, at now: Int64) -> Bool {
+    public func isTurnToAppend(of origin: Origin, since: UInt64, at now: Int64) -> Bool {
         !waiting.contains { now < $1.endMs && ($1.since, $0) < (since, origin) }
     }
 }

@@ -22,40 +22,40 @@ public struct Audit: Sendable {
     }
 
     /// A record that a member must replace or drop.
-    public struct Mend: Equatable, Sendable {
+    public struct Repair: Equatable, Sendable {
         public var name: [UInt8]
-        public var odd: Origin
-        /// The stamp that the odd member showed; 0: it lacks the record.
-        public var seen: Stamp
-        /// The member that sends the right record. It is the odd one if the record must go.
+        public var outlier: Origin
+        /// The stamp that the outlier showed; 0: it lacks the record.
+        public var seenStamp: Stamp
+        /// The member that sends the right record. It is the outlier if the record must go.
         public var source: Origin
     }
 
-    public enum Question: Equatable, Sendable {
+    public enum Query: Equatable, Sendable {
         case sums
         case rows(buckets: [UInt16])
-        case mend([Mend])
+        case repair([Repair])
     }
 
-    public enum Response: Equatable, Sendable {
+    public enum Reply: Equatable, Sendable {
         case sums([UInt64])
         case rows([[UInt8]: Row])
         case tooManyRows
     }
 
     public enum Step: Equatable, Sendable {
-        case ask(Question)
+        case query(Query)
         /// `left`: how many buckets differ and were not examined.
-        case done([Mend], left: Int)
+        case done([Repair], left: Int)
     }
 
     /// The first half is for tables that every node has, the second for spread ones.
     public static let buckets = 2 * Slot.count / slotsPerBucket
     private static let slotsPerBucket = 8
     private static let examinedMax = 256
-    public static let mendsMax = 1000
+    public static let repairsMax = 1000
 
-    public static func bucket(slot: UInt16, isSpread: Bool) -> UInt16 {
+    public static func bucketIndex(slot: UInt16, isSpread: Bool) -> UInt16 {
         UInt16(Int(slot) / slotsPerBucket + (isSpread ? buckets / 2 : 0))
     }
 
@@ -63,7 +63,7 @@ public struct Audit: Sendable {
     public let map: Placement?
     /// Newer records may still be on their way, so they are not compared.
     public let horizon: Stamp
-    private var answers: [Origin: Response] = [:]
+    private var replies: [Origin: Reply] = [:]
     private var suspects: [UInt16]?
     private var examined: [UInt16] = []
 
@@ -79,26 +79,26 @@ public struct Audit: Sendable {
         return members.filter { map.groups[Slot.group(of: UInt16(slot))].roles[$0] == .serves }
     }
 
-    /// Takes a member's answer to the last question, which at first is `sums`. nil: other answers
-    /// are missing.
-    public mutating func take(_ answer: Response, from member: Origin) -> Step? {
+    /// Handles a member's reply to the last query, which at first is `sums`. nil: other replies are
+    /// missing.
+    public mutating func receive(_ reply: Reply, from member: Origin) -> Step? {
         guard members.contains(member) else { return nil }
-        answers[member] = answer
-        guard answers.count == members.count else { return nil }
-        defer { answers = [:] }
+        replies[member] = reply
+        guard replies.count == members.count else { return nil }
+        defer { replies = [:] }
         guard examined.isEmpty else { return compareRows() }
         let isFirst = suspects == nil
         let differing = (suspects ?? Array(0..<UInt16(Self.buckets))).filter(hasUnequalSums)
         suspects = differing
         if differing.isEmpty { return .done([], left: 0) }
-        if isFirst { return .ask(.sums) }
+        if isFirst { return .query(.sums) }
         examined = Array(differing.prefix(Self.examinedMax))
-        return .ask(.rows(buckets: examined))
+        return .query(.rows(buckets: examined))
     }
 
     private func hasUnequalSums(_ bucket: UInt16) -> Bool {
         let sums = replicas(of: bucket).map { member -> UInt64? in
-            guard case .sums(let sums) = answers[member], sums.count == Self.buckets else {
+            guard case .sums(let sums) = replies[member], sums.count == Self.buckets else {
                 return nil
             }
             return sums[Int(bucket)]
@@ -109,41 +109,44 @@ public struct Audit: Sendable {
     private mutating func compareRows() -> Step {
         let left = suspects?.count ?? 0
         var rows: [Origin: [[UInt8]: Row]] = [:]
-        for case (let member, .rows(let some)) in answers { rows[member] = some }
+        for case (let member, .rows(let some)) in replies { rows[member] = some }
         guard rows.count == members.count else {
             examined.removeLast((examined.count + 1) / 2)
-            return examined.isEmpty ? .done([], left: left) : .ask(.rows(buckets: examined))
+            return examined.isEmpty ? .done([], left: left) : .query(.rows(buckets: examined))
         }
         var names: [[UInt8]: UInt16] = [:]
         for some in rows.values { for (name, row) in some { names[name] = row.bucket } }
-        var mends: [Mend] = []
-        for (name, bucket) in names where mends.count < Self.mendsMax {
+        var repairs: [Repair] = []
+        for (name, bucket) in names where repairs.count < Self.repairsMax {
             guard examined.contains(bucket) else { continue }
-            mends += judge(name, replicas(of: bucket).map { ($0, rows[$0]?[name]) })
+            repairs += findRepairs(
+                for: name, in: replicas(of: bucket).map { ($0, rows[$0]?[name]) })
         }
-        return .done(mends, left: left - examined.count + (mends.count < Self.mendsMax ? 0 : 1))
+        return .done(
+            repairs, left: left - examined.count + (repairs.count < Self.repairsMax ? 0 : 1))
     }
 
     /// The version that most replicas have is right. Among equals the newest is, so a record is
     /// dropped only if more replicas lack it than have it.
-    private func judge(_ name: [UInt8], _ rows: [(member: Origin, row: Row?)]) -> [Mend] {
+    private func findRepairs(for name: [UInt8], in rows: [(member: Origin, row: Row?)]) -> [Repair]
+    {
         guard rows.allSatisfy({ $0.row.map { $0.stamp <= horizon } ?? true }) else { return [] }
         let sums = rows.map { $0.row?.sum ?? 0 }
-        func rank(_ place: Int) -> (Int, Stamp, Int) {
-            let stamp = rows[place].row?.stamp ?? Stamp(rawValue: 0)
-            return (sums.count { $0 == sums[place] }, stamp, -place)
+        func rank(_ index: Int) -> (Int, Stamp, Int) {
+            let stamp = rows[index].row?.stamp ?? Stamp(rawValue: 0)
+            return (sums.count { $0 == sums[index] }, stamp, -index)
         }
         guard let right = rows.indices.max(by: { rank($0) < rank($1) }) else { return [] }
-        return rows.indices.filter { sums[$0] != sums[right] }.map { place in
-            Mend(
-                name: name, odd: rows[place].member,
-                seen: rows[place].row?.stamp ?? Stamp(rawValue: 0),
-                source: rows[sums[right] == 0 ? place : right].member)
+        return rows.indices.filter { sums[$0] != sums[right] }.map { index in
+            Repair(
+                name: name, outlier: rows[index].member,
+                seenStamp: rows[index].row?.stamp ?? Stamp(rawValue: 0),
+                source: rows[sums[right] == 0 ? index : right].member)
         }
     }
 }
 
-/// What the members say to each other in an audit. A lost message lets the audit time out.
+/// A message between the members during an audit. A lost message lets the audit time out.
 public enum AuditMessage: Equatable, Sendable {
     /// All members compare the same records: those up to `horizon` that outlive `expiryMs`.
     public struct Scope: Equatable, Sendable {
@@ -158,8 +161,8 @@ public enum AuditMessage: Equatable, Sendable {
         }
     }
 
-    case ask(id: UInt64, Scope, Audit.Question)
-    case answer(id: UInt64, Audit.Response)
+    case query(id: UInt64, Scope, Audit.Query)
+    case reply(id: UInt64, Audit.Reply)
     /// The right record. Its sender had every write up to `complete` before it read the record.
     case record(Entry, seen: Stamp, complete: Stamp, map: UInt64)
 
@@ -168,17 +171,17 @@ public enum AuditMessage: Equatable, Sendable {
         packer.put(Batch.format)
         packer.put(sender)
         switch self {
-        case .ask(let id, let scope, let question):
+        case .query(let id, let scope, let query):
             packer.put(UInt8(1))
             packer.put(id)
             packer.put(scope.map)
             packer.put(scope.horizon)
             packer.put(scope.expiryMs)
-            packer.put(question)
-        case .answer(let id, let answer):
+            packer.put(query)
+        case .reply(let id, let reply):
             packer.put(UInt8(2))
             packer.put(id)
-            packer.put(answer)
+            packer.put(reply)
         case .record(let entry, let seen, let complete, let map):
             packer.put(UInt8(3))
             packer.put([entry])
@@ -200,12 +203,12 @@ public enum AuditMessage: Equatable, Sendable {
             let scope = Scope(
                 map: from.read(UInt64.self), horizon: from.readStamp(),
                 expiryMs: from.read(Int64.self))
-            message = from.takeQuestion().map { .ask(id: id, scope, $0) }
+            message = from.readAuditQuery().map { .query(id: id, scope, $0) }
         case 2:
             let id = from.read(UInt64.self)
-            message = from.takeAnswer().map { .answer(id: id, $0) }
+            message = from.readAuditReply().map { .reply(id: id, $0) }
         case 3:
-            guard let entry = from.takeEntries().first else { return nil }
+            guard let entry = from.readEntries().first else { return nil }
             message = .record(
                 entry, seen: from.readStamp(), complete: from.readStamp(),
                 map: from.read(UInt64.self))
@@ -216,27 +219,27 @@ public enum AuditMessage: Equatable, Sendable {
 }
 
 extension Packer {
-    fileprivate mutating func put(_ question: Audit.Question) {
-        switch question {
+    fileprivate mutating func put(_ query: Audit.Query) {
+        switch query {
         case .sums: put(UInt8(1))
         case .rows(let buckets):
             put(UInt8(2))
             put(UInt32(buckets.count))
             for bucket in buckets { put(bucket) }
-        case .mend(let mends):
+        case .repair(let repairs):
             put(UInt8(3))
-            put(UInt32(mends.count))
-            for mend in mends {
-                put(mend.name)
-                put(mend.odd)
-                put(mend.seen)
-                put(mend.source)
+            put(UInt32(repairs.count))
+            for repair in repairs {
+                put(repair.name)
+                put(repair.outlier)
+                put(repair.seenStamp)
+                put(repair.source)
             }
         }
     }
 
-    fileprivate mutating func put(_ answer: Audit.Response) {
-        switch answer {
+    fileprivate mutating func put(_ reply: Audit.Reply) {
+        switch reply {
         case .sums(let sums):
             put(UInt8(1))
             put(UInt32(sums.count))
@@ -256,22 +259,22 @@ extension Packer {
 }
 
 extension Unpacker {
-    fileprivate mutating func takeQuestion() -> Audit.Question? {
+    fileprivate mutating func readAuditQuery() -> Audit.Query? {
         switch read(UInt8.self) {
         case 1: .sums
         case 2: .rows(buckets: (0..<readCount(bytesMin: 2)).map { _ in read(UInt16.self) })
         case 3:
-            .mend(
+            .repair(
                 (0..<readCount(bytesMin: 14)).map { _ in
-                    Audit.Mend(
-                        name: readBytes(), odd: read(Origin.self), seen: readStamp(),
+                    Audit.Repair(
+                        name: readBytes(), outlier: read(Origin.self), seenStamp: readStamp(),
                         source: read(Origin.self))
                 })
         default: nil
         }
     }
 
-    fileprivate mutating func takeAnswer() -> Audit.Response? {
+    fileprivate mutating func readAuditReply() -> Audit.Reply? {
         switch read(UInt8.self) {
         case 1: return .sums((0..<readCount(bytesMin: 8)).map { _ in read(UInt64.self) })
         case 2:

@@ -17,8 +17,8 @@ public struct BackupCut: Sendable {
         public var isEmpty: Bool { !hasCommon && groups.isEmpty }
     }
 
-    /// Long enough for a lease to pass over a member that does not answer.
-    public static let patienceMs = WriteLease.patienceMs + 10_000
+    /// Long enough for a lease to skip a member that does not answer.
+    public static let timeoutMs = WriteLease.timeoutMs + 10_000
 
     public let snapshot: UInt64
     public let endMs: Int64
@@ -35,12 +35,12 @@ public struct BackupCut: Sendable {
     public init(snapshot: UInt64, groups: GroupSet, at now: Int64) {
         self.snapshot = snapshot
         self.groups = groups
-        endMs = now + Self.patienceMs
+        endMs = now + Self.timeoutMs
         attemptEndMs = now + attemptMs
     }
 
     /// Returns the leases that are still missing. `writable`: the groups whose lease can come here.
-    public mutating func collect(_ here: Leases, writable: GroupSet) -> Leases {
+    public mutating func findMissingLeases(held here: Leases, writable: GroupSet) -> Leases {
         let needsCommon = groups == .all
         collected.hasCommon = needsCommon && (here.hasCommon || kept.hasCommon)
         collected.groups = here.groups.intersection(groups).union(kept.groups)
@@ -50,13 +50,13 @@ public struct BackupCut: Sendable {
     }
 
     /// The common lease wants to leave. True: it has to wait.
-    public mutating func keepCommonLease() -> Bool {
+    public mutating func deferCommonLeaseRelease() -> Bool {
         kept.hasCommon = collected.hasCommon
         return kept.hasCommon
     }
 
     /// These leases want to leave. Returns those that have to wait.
-    public mutating func keepLeases(of leaving: GroupSet) -> GroupSet {
+    public mutating func deferLeaseRelease(of leaving: GroupSet) -> GroupSet {
         let waiting = leaving.intersection(collected.groups)
         kept.groups.formUnion(waiting)
         return waiting

@@ -23,18 +23,18 @@ public struct ClusterClock: Sendable {
 
     /// The time in use, less the monotonic time.
     public private(set) var offsetMs: Int64
-    /// Most members that this node hears have another time, by more than a minute.
+    /// Most members that this node can reach have another time, by more than a minute.
     public private(set) var isFar = false
     private var readings: [Origin: (reading: Reading, atMs: Int64)] = [:]
 
     public init(systemMs: Int64, at now: Int64) { offsetMs = systemMs - now }
 
     /// The time to use: the system's, unless it has stepped away from the expected time.
-    @inlinable public static func time(systemMs: Int64, expectedMs: Int64) -> Int64 {
+    @inlinable public static func trustedTimeMs(systemMs: Int64, expectedMs: Int64) -> Int64 {
         abs(systemMs - expectedMs) <= stepMsMin ? systemMs : expectedMs
     }
 
-    public mutating func note(_ reading: Reading, of origin: Origin, at now: Int64) {
+    public mutating func record(_ reading: Reading, of origin: Origin, at now: Int64) {
         readings[origin] = (reading, now)
     }
 
@@ -43,16 +43,18 @@ public struct ClusterClock: Sendable {
         systemMs: Int64, stampMs: Int64, at now: Int64, silenceMs: Int64
     ) -> Int64 {
         let fresh = readings.values.filter { now - $0.atMs <= silenceMs }
-        func most(_ holds: (Reading, _ ageMs: Int64) -> Bool) -> Bool {
-            2 * fresh.count { holds($0.reading, now - $0.atMs) } > fresh.count
+        func isMajority(_ predicate: (Reading, _ ageMs: Int64) -> Bool) -> Bool {
+            2 * fresh.count { predicate($0.reading, now - $0.atMs) } > fresh.count
         }
-        var usedMs = Self.time(systemMs: systemMs, expectedMs: now + offsetMs)
-        if most({ abs($0.systemMs + $1 - systemMs) < abs($0.systemMs + $1 - usedMs) }) {
+        var usedMs = Self.trustedTimeMs(systemMs: systemMs, expectedMs: now + offsetMs)
+        if isMajority({ abs($0.systemMs + $1 - systemMs) < abs($0.systemMs + $1 - usedMs) }) {
             usedMs = systemMs
         }
         offsetMs = usedMs - now
         let farMs = HybridClock.driftMaxMs
-        isFar = most { abs($0.usedMs + $1 - systemMs) > farMs || stampMs - $0.stampMs - $1 > farMs }
+        isFar = isMajority {
+            abs($0.usedMs + $1 - systemMs) > farMs || stampMs - $0.stampMs - $1 > farMs
+        }
         return usedMs
     }
 }

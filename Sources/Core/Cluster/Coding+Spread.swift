@@ -65,9 +65,9 @@ extension Inventory {
     public init?(from: inout Unpacker) {
         guard let map = Placement(packed: from.readBytes()) else { return nil }
         self.init(
-            map: map, whole: from.takeGroupSet(), kept: from.takeGroupSet(),
+            map: map, whole: from.readGroupSet(), kept: from.readGroupSet(),
             floor: from.readStamp(),
-            firm: from.takeMarkList())
+            firm: from.readMarkList())
     }
 }
 
@@ -82,17 +82,17 @@ extension Report {
     }
 
     public init(from: inout Unpacker) {
-        self.init(number: from.read(UInt64.self), whole: from.takeGroupSet())
+        self.init(number: from.read(UInt64.self), whole: from.readGroupSet())
         (isNew, isSwept, isFull) = (from.readFlag(), from.readFlag(), from.readFlag())
-        marks = from.takeMarkList()
+        marks = from.readMarkList()
         if from.readFlag() { files = FileCounts(from: &from) }
     }
 }
 
 extension FileCounts {
     fileprivate func pack(into packer: inout Packer) {
-        packer.put(heard != nil)
-        if let heard { packer.put(heard.sorted()) }
+        packer.put(reachable != nil)
+        if let reachable { packer.put(reachable.sorted()) }
         packer.put(whole.rawValue)
         for counts in [old, late] {
             packer.put(UInt32(counts.count))
@@ -105,8 +105,8 @@ extension FileCounts {
 
     fileprivate init(from: inout Unpacker) {
         self.init(
-            heard: from.readFlag() ? Set(from.readBytes()) : nil, whole: from.takeGroupSet(),
-            old: from.takeCountsByGroup(), late: from.takeCountsByGroup())
+            reachable: from.readFlag() ? Set(from.readBytes()) : nil, whole: from.readGroupSet(),
+            old: from.readCountsByGroup(), late: from.readCountsByGroup())
     }
 }
 
@@ -121,9 +121,9 @@ extension CopyRequest {
 
     public init(from: inout Unpacker) {
         self.init(
-            groups: from.takeGroupSet(), isGain: from.readFlag(), after: from.readStamp(),
+            groups: from.readGroupSet(), isGain: from.readFlag(), after: from.readStamp(),
             ticket: from.read(UInt64.self), map: from.read(UInt64.self),
-            sequence: from.read(UInt64.self), marks: from.takeMarkList())
+            sequence: from.read(UInt64.self), marks: from.readMarkList())
     }
 }
 
@@ -131,7 +131,7 @@ extension CopyHead.Part {
     public func pack(into packer: inout Packer) {
         packer.put(map.packed)
         packer.put(source)
-        packer.put(asked.rawValue)
+        packer.put(requested.rawValue)
         packer.put(isGain)
         packer.put(after)
         packer.put(ticket)
@@ -146,9 +146,9 @@ extension CopyHead.Part {
             return nil
         }
         self.init(
-            source: from.read(Origin.self), map: map, asked: from.takeGroupSet(),
+            source: from.read(Origin.self), map: map, requested: from.readGroupSet(),
             isGain: from.readFlag(), after: from.readStamp(), ticket: from.read(UInt64.self),
-            whole: from.takeGroupSet(), firm: from.takeMarkList())
+            whole: from.readGroupSet(), firm: from.readMarkList())
     }
 }
 
@@ -163,9 +163,9 @@ extension Packer {
 }
 
 extension Unpacker {
-    fileprivate mutating func takeGroupSet() -> GroupSet { GroupSet(rawValue: read(UInt128.self)) }
+    fileprivate mutating func readGroupSet() -> GroupSet { GroupSet(rawValue: read(UInt128.self)) }
 
-    fileprivate mutating func takeCountsByGroup() -> [Int: Int] {
+    fileprivate mutating func readCountsByGroup() -> [Int: Int] {
         var counts: [Int: Int] = [:]
         for _ in 0..<readCount(bytesMin: 5) {
             let group = Int(read(UInt8.self))
@@ -174,11 +174,11 @@ extension Unpacker {
         return counts
     }
 
-    fileprivate mutating func takeMarkList() -> [Origin: Mark] {
+    fileprivate mutating func readMarkList() -> [Origin: Mark] {
         var marks: [Origin: Mark] = [:]
         for _ in 0..<readCount(bytesMin: 13) {
             let origin = read(Origin.self)
-            marks[origin] = takeMark()
+            marks[origin] = readMark()
         }
         return marks
     }

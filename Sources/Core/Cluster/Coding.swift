@@ -15,12 +15,12 @@ extension Packer {
 }
 
 extension Unpacker {
-    public mutating func takeMark() -> Mark { Mark(read(UInt32.self), read(UInt64.self)) }
+    public mutating func readMark() -> Mark { Mark(read(UInt32.self), read(UInt64.self)) }
 
-    public mutating func takeCursor() -> Cursor {
+    public mutating func readCursor() -> Cursor {
         var cursor = Cursor()
-        cursor.mark = takeMark()
-        cursor.begun = takeMark()
+        cursor.mark = readMark()
+        cursor.begun = readMark()
         cursor.sequence = read(UInt64.self)
         cursor.claim = readStamp()
         return cursor
@@ -65,18 +65,18 @@ extension Batch {
         origin = from.read(Origin.self)
         isEnd = from.readFlag()
         epoch = from.read(UInt32.self)
-        start = Start(after: from.takeMark(), recovered: from.takeMark())
+        start = Start(after: from.readMark(), recovered: from.readMark())
         previous = from.read(UInt64.self)
         claim = from.readStamp()
         complete = from.readStamp()
-        stored = from.takeMark()
+        stored = from.readMark()
         storedSequence = from.read(UInt64.self)
         following = [:]
         for _ in 0..<from.readCount(bytesMin: 5) {
             let origin = from.read(Origin.self)
             following[origin] = from.read(UInt32.self)
         }
-        entries = from.takeEntries()
+        entries = from.readEntries()
         if from.remainingBytes > 0 {
             var filter = Filter(tables: from.read(UInt64.self))
             filter.omittedCount = from.read(UInt32.self)
@@ -109,7 +109,7 @@ extension Packer {
 }
 
 extension Unpacker {
-    public mutating func takeEntries() -> [Entry] {
+    public mutating func readEntries() -> [Entry] {
         let count = readCount(bytesMin: 17)
         var entries: [Entry] = []
         entries.reserveCapacity(count)
@@ -145,7 +145,7 @@ extension CopyHead {
         cursors = [:]
         for _ in 0..<from.readCount(bytesMin: 41) {
             let origin = from.read(Origin.self)
-            cursors[origin] = from.takeCursor()
+            cursors[origin] = from.readCursor()
         }
     }
 }
@@ -169,7 +169,7 @@ extension Proposal {
         id = ID(
             origin: from.read(Origin.self), epoch: from.read(UInt32.self),
             number: from.read(UInt64.self))
-        entries = from.takeEntries()
+        entries = from.readEntries()
         // A proposal of version 1.2.0 ends here.
         predecessorHash = from.remainingBytes > 0 ? from.read(UInt64.self) : LogPosition.unknownHash
         guard from.isValid, from.remainingBytes == 0 else { return nil }

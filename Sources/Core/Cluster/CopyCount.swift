@@ -1,14 +1,14 @@
 import Keyspace
 
-/// What a member lacks of the bytes of files. The fields are those of `Shortfall` in `Files`.
+/// What a member lacks of the bytes of files. The fields are those of `MissingFiles`.
 public struct FileCounts: Equatable, Sendable {
-    public var heard: Set<Origin>?
+    public var reachable: Set<Origin>?
     public var whole: GroupSet
     public var old: [Int: Int]
     public var late: [Int: Int]
 
-    public init(heard: Set<Origin>?, whole: GroupSet, old: [Int: Int], late: [Int: Int]) {
-        self.heard = heard
+    public init(reachable: Set<Origin>?, whole: GroupSet, old: [Int: Int], late: [Int: Int]) {
+        self.reachable = reachable
         self.whole = whole
         self.old = old
         self.late = late
@@ -30,14 +30,14 @@ public struct CopyCount: Equatable, Sendable {
         /// Such as "2 groups of records and 1 file"; nil: nothing is known to be lost.
         public var text: String? {
             let parts = [
-                groups > 0 ? "\(Self.counted(groups, "group")) of records" : nil,
-                files > 0 ? Self.counted(files, "file") : nil,
+                groups > 0 ? "\(Self.pluralized(groups, noun: "group")) of records" : nil,
+                files > 0 ? Self.pluralized(files, noun: "file") : nil,
             ].compactMap { $0 }
             return parts.isEmpty ? nil : parts.joined(separator: " and ")
         }
 
-        private static func counted(_ number: Int, _ noun: String) -> String {
-            "\(number) \(noun)\(number == 1 ? "" : "s")"
+        private static func pluralized(_ count: Int, noun: String) -> String {
+            "\(count) \(noun)\(count == 1 ? "" : "s")"
         }
     }
 
@@ -55,7 +55,7 @@ public struct CopyCount: Equatable, Sendable {
     public init() {}
 
     /// The members that have all of a group's records.
-    private func sources(of group: Int) -> Set<Origin> {
+    private func membersWithAllRecords(of group: Int) -> Set<Origin> {
         guard let map else { return members.filter { reports[$0]?.isNew != true } }
         return members.intersection(map.groups[group].sources)
     }
@@ -66,7 +66,10 @@ public struct CopyCount: Equatable, Sendable {
 
     /// The groups with fewer living copies than were asked for.
     public var shortGroups: GroupSet {
-        GroupSet { sources(of: $0).intersection(living).count < map?.replicas ?? members.count }
+        GroupSet {
+            membersWithAllRecords(of: $0).intersection(living).count < map?.replicas
+                ?? members.count
+        }
     }
 
     /// Without a map: all members live, and one of them does not have the records yet.
@@ -81,27 +84,27 @@ public struct CopyCount: Equatable, Sendable {
     }
 
     /// False: a member is still reading the records of files.
-    public var isCounted: Bool { fileCounts(of: members).allSatisfy { $0.heard != nil } }
+    public var isCounted: Bool { fileCounts(of: members).allSatisfy { $0.reachable != nil } }
 
     /// At least this many files have fewer living copies than were asked for.
     public var shortFiles: Int {
         let short = shortGroups
         return totals.enumerated().reduce(0) { sum, each in
             let (group, total) = each
-            let late = fileCounts(of: sources(of: group)).map { $0.late[group] ?? 0 }
+            let late = fileCounts(of: membersWithAllRecords(of: group)).map { $0.late[group] ?? 0 }
             return sum + (short.has(group) ? total : late.max() ?? 0)
         }
     }
 
     /// Whether a move is unfinished, and it is for this member to notice if it stalls: only a member
     /// that copies sees its own progress.
-    public func isMoveWatched(by me: Origin) -> Bool {
+    public func mustWatchForStalledMove(as me: Origin) -> Bool {
         guard let map else { return false }
-        let isEmptying = map.weights.contains { $1 == 0 && !map.kept(by: $0).isEmpty }
+        let isEmptying = map.weights.contains { $1 == 0 && !map.groups(keptBy: $0).isEmpty }
         guard map.unsettled > 0 || isEmptying else { return false }
         let copying = living.filter { origin in
             map.groups.contains { $0.roles[origin] == .gains }
-                || !map.kept(by: origin).isSubset(of: reports[origin]?.withFiles ?? .all)
+                || !map.groups(keptBy: origin).isSubset(of: reports[origin]?.withFiles ?? .all)
         }
         return copying.isEmpty || copying.contains(me)
     }
@@ -110,7 +113,7 @@ public struct CopyCount: Equatable, Sendable {
     public func loss(without gone: Set<Origin>) -> Loss {
         var loss = Loss()
         for group in 0..<Slot.groups {
-            let sources = sources(of: group)
+            let sources = membersWithAllRecords(of: group)
             let total = totals.isEmpty ? 0 : totals[group]
             let isAffected = !sources.isDisjoint(with: gone)
             if isAffected, sources.isSubset(of: gone) { loss.groups += 1 }
@@ -121,7 +124,7 @@ public struct CopyCount: Equatable, Sendable {
                 continue
             }
             let counts = fileCounts(of: sources)
-            let fresh = counts.filter { $0.heard?.isDisjoint(with: gone) == true }
+            let fresh = counts.filter { $0.reachable?.isDisjoint(with: gone) == true }
             let missing = fresh.map { $0.old[group] ?? 0 }.min() ?? 0
             loss.files += missing
             if missing > 0, fresh.allSatisfy({ $0.whole.has(group) }) { loss.isFinal = true }

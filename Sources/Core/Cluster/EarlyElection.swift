@@ -56,7 +56,7 @@ public struct EarlyElection: Sendable {
     static let campaignTicks = 18
     static let requestsMax = 4
     /// An append is not repeated in its first 200 ms, in which it is usually only slow.
-    static let patientTicks = 3
+    static let graceTicks = 3
 
     private var last: [String: Report] = [:]
     private var ticks = 0
@@ -69,11 +69,11 @@ public struct EarlyElection: Sendable {
     public init() {}
 
     /// - Parameters:
-    ///   - answers: those since the last tick, oldest first.
-    ///   - running: this node's engine, and those of the nodes that it has just heard.
-    public mutating func tick(_ answers: [Report], running: Set<String>) -> [Output] {
+    ///   - replies: those since the last tick, oldest first.
+    ///   - running: this node's engine, and those of the nodes that it has just seen.
+    public mutating func tick(_ replies: [Report], running: Set<String>) -> [Output] {
         ticks += 1
-        let reports = Dictionary(answers.map { ($0.engine, $0) }) { _, newer in newer }
+        let reports = Dictionary(replies.map { ($0.engine, $0) }) { _, newer in newer }
         let hasChanged = reports.contains { last[$0].map($1.hasChanged) == true }
         last.merge(reports) { _, newer in newer }
         if let version = untestedVersion { return [.untested(version: version)] }
@@ -86,10 +86,10 @@ public struct EarlyElection: Sendable {
         var outputs: [Output] = []
         if hasLeader, term > appendedTerm ?? term {
             outputs = [.expectLeader, .repeatAppend(isLeaderNew: true)]
-        } else if hasLeader, ticks == Self.patientTicks + 1 {
+        } else if hasLeader, ticks == Self.graceTicks + 1 {
             // It may have taken over before the first tick. More repeats would slow a busy one.
             outputs = [.repeatAppend(isLeaderNew: false)]
-        } else if !hasLeader, hasMajority, ticks > Self.patientTicks {
+        } else if !hasLeader, hasMajority, ticks > Self.graceTicks {
             outputs = [.expectLeader]
         }
         if hasLeader || appendedTerm == nil { appendedTerm = term }
@@ -99,7 +99,9 @@ public struct EarlyElection: Sendable {
             quietTicks += 1
             let ticksMin =
                 current.contains(where: \.mayCampaign) ? Self.campaignTicks : Self.quietTicksMin
-            if quietTicks >= ticksMin { outputs += requestVotes(after: term, reports, running) }
+            if quietTicks >= ticksMin {
+                outputs += requestVotes(after: term, reports: reports, running: running)
+            }
         }
         return outputs
     }
@@ -109,11 +111,12 @@ public struct EarlyElection: Sendable {
     }
 
     private mutating func requestVotes(
-        after term: UInt64, _ reports: [String: Report], _ running: Set<String>
+        after term: UInt64, reports: [String: Report], running: Set<String>
     ) -> [Output] {
         let peers = Set(reports.values.flatMap(\.peers))
         let silent = peers.subtracting(reports.keys)
-        // An engine does not answer while it syncs its disk. It is only slow if its node is heard.
+        // An engine does not answer while it syncs its disk. It is only slow if its node is
+        // reachable.
         guard silent.isDisjoint(with: running), requests < Self.requestsMax, term < .max,
             let candidate = silent.min() ?? peers.min()
         else { return [] }

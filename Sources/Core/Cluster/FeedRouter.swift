@@ -2,7 +2,7 @@ public import Keyspace
 
 /// A key or a prefix whose changes a node gets from another.
 public struct FeedTopic: Equatable, Sendable {
-    /// The topic's hash and its table's number on the listening node.
+    /// The topic's hash and its table's number on the subscribing node.
     public var id: UInt64
     public var table: TableNumber
     public var space: Space
@@ -39,15 +39,15 @@ public struct FeedSource: Hashable, Sendable {
 public final class FeedRouter<Request> {
     public enum Output {
         /// From now on the feed shall carry these groups. Opens the feed if there is none.
-        case want(GroupSet, FeedSource)
-        case listen(FeedTopic, FeedSource)
-        case forget(id: UInt64, FeedSource)
-        case ask(Request, ticket: UInt32, GroupSet, FeedSource)
+        case setGroups(GroupSet, FeedSource)
+        case subscribe(FeedTopic, FeedSource)
+        case unsubscribe(id: UInt64, FeedSource)
+        case request(Request, ticket: UInt32, GroupSet, FeedSource)
         case close(FeedSource)
         /// Subscribers of these groups must begin again, before any later event reaches them.
         case reset(GroupSet)
         /// Route the request again.
-        case again(Request)
+        case retry(Request)
     }
 
     private struct Pending {
@@ -62,12 +62,12 @@ public final class FeedRouter<Request> {
         var topics: [UInt64: (topic: FeedTopic, since: UInt64)] = [:]
         /// The topics, in the order in which they are checked for subscribers.
         var round: ArraySlice<UInt64> = []
-        var asked: [UInt32: Pending] = [:]
+        var inFlight: [UInt32: Pending] = [:]
         var queued: ArraySlice<Pending> = []
     }
 
     /// The most requests in flight on a feed. The replica buffers a page for each.
-    static var askedMax: Int { 32 }
+    static var inFlightMax: Int { 32 }
     /// The most requests that wait, as many as a shard has subscriptions.
     static var waitingMax: Int { 262_144 }
     /// How long a node gets no new groups after it has failed or refused some.
@@ -117,43 +117,44 @@ public final class FeedRouter<Request> {
 
     // MARK: Sources
 
-    /// Takes a new map. `seq` is a change number that no subscriber has seen yet.
-    public func adopt(_ mapView: MapView?, seq: UInt64) {
+    /// Adopts a new map. `seq` is a change number that no subscriber has seen yet.
+    public func adoptMap(_ mapView: MapView?, seq: UInt64) {
         self.mapView = mapView
         let served = groups.intersection(mapView?.served ?? .all)
         for (source, feed) in sortedFeeds {
-            let kept = mapView?.offered(by: source.node) ?? []
-            take(feed.groups.subtracting(kept.subtracting(served)), from: source)
+            let kept = mapView?.groups(offeredBy: source.node) ?? []
+            removeGroups(feed.groups.subtracting(kept.subtracting(served)), from: source)
         }
-        reset(local.subtracting(served))
+        resetSubscriptions(in: local.subtracting(served))
         for group in served.subtracting(local) { since[group] = seq }
         local = served
     }
 
     /// A feed has ended.
-    public func lose(_ source: FeedSource, at nowMs: UInt64) {
+    public func feedDidEnd(_ source: FeedSource, at nowMs: UInt64) {
         avoidedUntilMs[source.node] = nowMs + Self.avoidMs
-        take(.all, from: source)
+        removeGroups(.all, from: source)
     }
 
     /// A source does not serve these groups, or has them on another of its shards.
-    public func drop(_ groups: GroupSet, of source: FeedSource, shards: Int, at nowMs: UInt64) {
+    public func dropGroups(_ groups: GroupSet, of source: FeedSource, shards: Int, at nowMs: UInt64)
+    {
         let wasKnown = shardCounts[source.node] ?? self.shards == shards
         shardCounts[source.node] = shards
         if wasKnown { avoidedUntilMs[source.node] = nowMs + Self.avoidMs }
-        take(groups, from: source)
+        removeGroups(groups, from: source)
     }
 
-    private func take(_ groups: GroupSet, from source: FeedSource) {
+    private func removeGroups(_ groups: GroupSet, from source: FeedSource) {
         guard let feed = feeds[source], case let lost = groups.intersection(feed.groups),
             !lost.isEmpty
         else { return }
         feed.groups.subtract(lost)
         for group in lost { sources[group] = nil }
-        reset(lost)
-        for (ticket, pending) in feed.asked.sorted(by: { $0.key < $1.key })
+        resetSubscriptions(in: lost)
+        for (ticket, pending) in feed.inFlight.sorted(by: { $0.key < $1.key })
         where !pending.groups.isSubset(of: feed.groups) {
-            feed.asked[ticket] = nil
+            feed.inFlight[ticket] = nil
             parked.append((pending.request, 0))
         }
         for pending in feed.queued where !pending.groups.isSubset(of: feed.groups) {
@@ -162,14 +163,14 @@ public final class FeedRouter<Request> {
         let kept = feed.groups
         feed.queued.removeAll { !$0.groups.isSubset(of: kept) }
         if kept.isEmpty { feeds[source] = nil }
-        outputs.append(kept.isEmpty ? .close(source) : .want(kept, source))
-        sendQueued(feed, source)
+        outputs.append(kept.isEmpty ? .close(source) : .setGroups(kept, source))
+        sendQueued(on: feed, to: source)
     }
 
-    private func reset(_ groups: GroupSet) {
-        let heard = GroupSet { groups.has($0) && since[$0] != .max }
+    private func resetSubscriptions(in groups: GroupSet) {
+        let active = GroupSet { groups.has($0) && since[$0] != .max }
         for group in groups { since[group] = .max }
-        if !heard.isEmpty, flaw != .feedGapSilent { outputs.append(.reset(heard)) }
+        if !active.isEmpty, flaw != .feedGapSilent { outputs.append(.reset(active)) }
     }
 
     private var sortedFeeds: [(key: FeedSource, value: Feed)] {
@@ -177,7 +178,7 @@ public final class FeedRouter<Request> {
     }
 
     /// The sources of foreign groups. A group that has none gets its first living replica.
-    private func findSources(of groups: GroupSet, at nowMs: UInt64) -> [FeedSource] {
+    private func assignSources(of groups: GroupSet, at nowMs: UInt64) -> [FeedSource] {
         var found: [FeedSource] = []
         var grown: Set<FeedSource> = []
         for group in groups {
@@ -190,7 +191,7 @@ public final class FeedRouter<Request> {
             if let source = sources[group], !found.contains(source) { found.append(source) }
         }
         for source in found where grown.contains(source) {
-            outputs.append(.want(feeds[source]?.groups ?? [], source))
+            outputs.append(.setGroups(feeds[source]?.groups ?? [], source))
         }
         return found
     }
@@ -212,11 +213,11 @@ public final class FeedRouter<Request> {
     /// Routes the request for a subscription's next page, and registers its topic at all sources.
     /// Returns the groups of that page if this node has to make it.
     public func route(
-        _ request: Request, _ topic: FeedTopic?, _ place: ListPlace, at nowMs: UInt64
+        _ request: Request, topic: FeedTopic?, position: ListPosition, at nowMs: UInt64
     ) -> GroupSet? {
-        let found = findSources(of: place.left.subtracting(local), at: nowMs)
+        let found = assignSources(of: position.left.subtracting(local), at: nowMs)
         if let topic { for source in found { register(topic, at: source) } }
-        let next = place.current.isEmpty ? place.left : place.current
+        let next = position.current.isEmpty ? position.left : position.current
         let here = next.intersection(local)
         guard here.isEmpty, !next.isEmpty else { return here }
         for source in found {
@@ -224,7 +225,7 @@ public final class FeedRouter<Request> {
                 !groups.isEmpty
             else { continue }
             feed.queued.append(Pending(request: request, topic: topic?.id, groups: groups))
-            sendQueued(feed, source)
+            sendQueued(on: feed, to: source)
             return nil
         }
         park(request, at: nowMs)
@@ -244,14 +245,14 @@ public final class FeedRouter<Request> {
         }
         // Topics must be forgotten faster than they come.
         if 2 * newTopics >= Self.stepsPerTick { sweepDueMs = 0 }
-        outputs.append(.listen(topic, source))
+        outputs.append(.subscribe(topic, source))
     }
 
-    private func sendQueued(_ feed: Feed, _ source: FeedSource) {
-        while feed.asked.count < Self.askedMax, let pending = feed.queued.popFirst() {
+    private func sendQueued(on feed: Feed, to source: FeedSource) {
+        while feed.inFlight.count < Self.inFlightMax, let pending = feed.queued.popFirst() {
             lastTicket &+= 1
-            feed.asked[lastTicket] = pending
-            outputs.append(.ask(pending.request, ticket: lastTicket, pending.groups, source))
+            feed.inFlight[lastTicket] = pending
+            outputs.append(.request(pending.request, ticket: lastTicket, pending.groups, source))
         }
     }
 
@@ -267,7 +268,7 @@ public final class FeedRouter<Request> {
     // MARK: What a feed brings
 
     /// Whether an event counts. It would become the shard's change `seq`.
-    public func takeEvent(in group: Int, from source: FeedSource, seq: UInt64) -> Bool {
+    public func acceptEvent(in group: Int, from source: FeedSource, seq: UInt64) -> Bool {
         guard sources[group] == source else { return false }
         since[group] = min(since[group], seq)
         return true
@@ -275,26 +276,28 @@ public final class FeedRouter<Request> {
 
     /// The request that a page answers; nil if it was routed again meanwhile. `seq` is a change
     /// number that no subscriber has seen yet.
-    public func takePage(_ ticket: UInt32, from source: FeedSource, seq: UInt64) -> Request? {
-        guard let feed = feeds[source], let pending = feed.asked.removeValue(forKey: ticket) else {
+    public func acceptPage(ticket: UInt32, from source: FeedSource, seq: UInt64) -> Request? {
+        guard let feed = feeds[source], let pending = feed.inFlight.removeValue(forKey: ticket)
+        else {
             return nil
         }
         for group in pending.groups { since[group] = min(since[group], seq) }
         if let id = pending.topic, feed.topics[id]?.since == .max { feed.topics[id]?.since = seq }
-        sendQueued(feed, source)
+        sendQueued(on: feed, to: source)
         return pending.request
     }
 
-    /// The source can't answer a request now. It may not have taken its topic either.
-    public func postpone(_ ticket: UInt32, from source: FeedSource, at nowMs: UInt64) {
-        guard let feed = feeds[source], let pending = feed.asked.removeValue(forKey: ticket) else {
+    /// The source can't answer a request now. It may not have registered its topic either.
+    public func postponeRequest(ticket: UInt32, from source: FeedSource, at nowMs: UInt64) {
+        guard let feed = feeds[source], let pending = feed.inFlight.removeValue(forKey: ticket)
+        else {
             return
         }
         if let known = pending.topic.flatMap({ feed.topics[$0] }), known.since == .max {
-            outputs.append(.listen(known.topic, source))
+            outputs.append(.subscribe(known.topic, source))
         }
         park(pending.request, at: nowMs)
-        sendQueued(feed, source)
+        sendQueued(on: feed, to: source)
     }
 
     // MARK: Time
@@ -304,7 +307,7 @@ public final class FeedRouter<Request> {
         for _ in 0..<Self.stepsPerTick {
             guard let first = parked.first, first.dueMs <= nowMs else { break }
             parked.removeFirst()
-            outputs.append(.again(first.request))
+            outputs.append(.retry(first.request))
         }
         guard sweepDueMs <= nowMs else { return }
         sweepDueMs = nowMs + Self.sweepMs
@@ -316,10 +319,10 @@ public final class FeedRouter<Request> {
                     feed.round.append(id)
                 } else {
                     feed.topics[id] = nil
-                    outputs.append(.forget(id: id, source))
+                    outputs.append(.unsubscribe(id: id, source))
                 }
             }
-            if feed.topics.isEmpty, feed.asked.isEmpty { take(.all, from: source) }
+            if feed.topics.isEmpty, feed.inFlight.isEmpty { removeGroups(.all, from: source) }
         }
     }
 }

@@ -1,7 +1,7 @@
 /// Deliberate bugs that the simulator enables one at a time, to prove that it detects them. A real
 /// node never sets one.
 public enum Flaw: String, CaseIterable, Sendable {
-    /// The queue of unstored changes pointer moves when a batch is sent, not when it is stored.
+    /// A batch leaves the queue of unstored changes when it is sent, not when it is stored.
     case pointerMovesEarly = "pointer-moves-early"
     /// A live message is applied although an earlier one is missing.
     case gapIgnored = "gap-ignored"
@@ -30,7 +30,7 @@ public enum Flaw: String, CaseIterable, Sendable {
     /// A node sweeps records that it may be the only one to have.
     case sweptAboveHorizon = "swept-above-horizon"
     /// A strong write is acknowledged when it is proposed, not when a majority has it.
-    case answeredEarly = "answered-early"
+    case repliedEarly = "answered-early"
     /// A strong read is answered from this node's own state.
     case readsOwnState = "reads-own-state"
     /// A missing reply from the engine is treated as a refusal.
@@ -44,8 +44,8 @@ public enum Flaw: String, CaseIterable, Sendable {
     case sequenceTrusted = "sequence-trusted"
     /// A node applies the last message of the log although a member is further.
     case appliedUnconfirmed = "applied-unconfirmed"
-    /// A passed write that got no answer goes to the next replica.
-    case writePassedTwice = "write-passed-twice"
+    /// A forwarded write that got no reply goes to the next replica.
+    case writeForwardedTwice = "write-passed-twice"
     /// A node becomes the write leader without a majority.
     case minorityDecides = "minority-decides"
     /// A node becomes the write leader while the lease of a silent one still lasts.
@@ -62,6 +62,6 @@ public enum Flaw: String, CaseIterable, Sendable {
     case leaseByOldMap = "home-by-old-map"
     /// A node drafts a strong request of a group that it held under an earlier map.
     case draftsByOldMap = "drafts-by-old-map"
-    /// A member plans if it hears none with a lower origin, however the others vote.
+    /// A member plans if it can reach none with a lower origin, however the others vote.
     case twoPlanners = "two-planners"
 }

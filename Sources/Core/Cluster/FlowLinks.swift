@@ -33,10 +33,10 @@ public struct FlowLinks: Sendable {
         var inFlightBytes = 0
         /// Bytes received since the last batch was sent.
         var unconfirmedBytes = 0
-        var heardMs: Int64
-        var beatDueMs: Int64
+        var lastSeenMs: Int64
+        var heartbeatDueMs: Int64
 
-        mutating func batch(from origin: Origin) -> FlowBatch {
+        mutating func nextBatch(from origin: Origin) -> FlowBatch {
             var packets = [FlowPacket]()
             var bytes = 0
             while bytes < batchBytesMax, inFlightBytes < windowBytes, let packet = queue.popFirst()
@@ -59,7 +59,7 @@ public struct FlowLinks: Sendable {
         }
 
         func hasBatch(at nowMs: Int64) -> Bool {
-            (!queue.isEmpty && inFlightBytes < windowBytes) || nowMs >= beatDueMs
+            (!queue.isEmpty && inFlightBytes < windowBytes) || nowMs >= heartbeatDueMs
                 || unconfirmedBytes >= windowBytes / 4
         }
     }
@@ -78,7 +78,8 @@ public struct FlowLinks: Sendable {
         lastNumber = firstNumber
     }
 
-    /// Queues packets for `tick`. It drops those of a shard that has not heard of the last break yet.
+    /// Queues packets for `tick`. It drops those of a shard that has not learned of the last break
+    /// yet.
     public mutating func send(
         _ packets: [FlowPacket], to peer: Origin, generation: UInt64, at nowMs: Int64
     ) {
@@ -97,17 +98,17 @@ public struct FlowLinks: Sendable {
         guard batch.receiverEnd == 0 || batch.receiverEnd == link.end else { return [] }
         var outputs: [Output] = []
         if link.otherEnd != 0, link.otherEnd != batch.senderEnd {
-            outputs.append(noteBreak(peer))
+            outputs.append(recordBreak(with: peer))
             // The end stays, or the two nodes would break each other's links for ever.
-            link = Link(end: link.end, sent: link.sent, heardMs: nowMs, beatDueMs: nowMs)
+            link = Link(end: link.end, sent: link.sent, lastSeenMs: nowMs, heartbeatDueMs: nowMs)
         }
         guard link.otherEnd == 0 ? batch.isFirst : batch.number == link.received &+ 1 else {
             link = takeLink(to: peer, at: nowMs)
-            return [noteBreak(peer)]
+            return [recordBreak(with: peer)]
         }
         link.otherEnd = batch.senderEnd
         link.received = batch.number
-        link.heardMs = nowMs
+        link.lastSeenMs = nowMs
         while let first = link.inFlight.first, first.number <= batch.received {
             link.inFlightBytes -= link.inFlight.removeFirst().bytes
         }
@@ -121,15 +122,15 @@ public struct FlowLinks: Sendable {
         var outputs: [Output] = []
         for peer in links.keys.sorted() {
             var link = takeLink(to: peer, at: nowMs)
-            guard isAlive(peer), nowMs - link.heardMs < silenceMs,
+            guard isAlive(peer), nowMs - link.lastSeenMs < silenceMs,
                 link.queuedBytes < Self.queuedBytesMax
             else {
-                outputs.append(noteBreak(peer))
+                outputs.append(recordBreak(with: peer))
                 continue
             }
             while link.hasBatch(at: nowMs) {
-                outputs.append(.send(link.batch(from: me), to: peer))
-                link.beatDueMs = nowMs + max(1, silenceMs / 6)
+                outputs.append(.send(link.nextBatch(from: me), to: peer))
+                link.heartbeatDueMs = nowMs + max(1, silenceMs / 6)
             }
             links[peer] = link
         }
@@ -140,10 +141,10 @@ public struct FlowLinks: Sendable {
     private mutating func takeLink(to peer: Origin, at nowMs: Int64) -> Link {
         if let link = links.removeValue(forKey: peer) { return link }
         lastNumber += 1
-        return Link(end: lastNumber, heardMs: nowMs, beatDueMs: nowMs)
+        return Link(end: lastNumber, lastSeenMs: nowMs, heartbeatDueMs: nowMs)
     }
 
-    private mutating func noteBreak(_ peer: Origin) -> Output {
+    private mutating func recordBreak(with peer: Origin) -> Output {
         lastNumber += 1
         generations[peer] = lastNumber
         return .broke(peer, generation: lastNumber)

@@ -1,39 +1,40 @@
 public import Keyspace
 
-/// A note about the lease of one group.
-public struct GroupNote: Equatable, Sendable {
+/// A message about the lease of one group.
+public struct GroupMessage: Equatable, Sendable {
     public var group: UInt8
-    public var note: PeerMessage
+    public var message: PeerMessage
 
-    public init(_ group: Int, _ note: PeerMessage) {
+    public init(_ group: Int, _ message: PeerMessage) {
         self.group = UInt8(group)
-        self.note = note
+        self.message = message
     }
 }
 
 /// The leases of the spread tables: a `WriteLease` for each group, among the group's members.
 ///
-/// A note counts only under the map that it names, and a new map ends every lease. A node's first
-/// request under a map goes to all members of the cluster, because any of them may have been the
-/// write leader under an earlier map, or have granted a lease there. Only the group's members vote,
-/// and later requests go to them alone.
+/// A message counts only under the map that it names, and a new map ends every lease. A node's
+/// first request under a map goes to all members of the cluster, because any of them may have been
+/// the write leader under an earlier map, or have granted a lease there. Only the group's members
+/// vote, and later requests go to them alone.
 public struct GroupLeases: Sendable {
     /// As in `WriteLease`, for many groups at once, so that they share one barrier.
     public struct Outputs: Sendable {
-        public var notes: [Origin: [GroupNote]] = [:]
-        public var arrive: GroupSet = []
+        public var messages: [Origin: [GroupMessage]] = [:]
+        public var acquire: GroupSet = []
         public var afterMs: Int64 = 0
-        public var leave: GroupSet = []
+        public var release: GroupSet = []
         public var overtaken: GroupSet = []
-        public var passedOver: Set<Origin> = []
+        public var skipped: Set<Origin> = []
         /// Only these members have some changes of a silent one. The host asks them for a relay.
         public var fetch: Set<Origin> = []
         /// The groups whose `leaseEndMs` may have changed.
         public var ticked: GroupSet = []
     }
 
-    /// Leases that only have to be renewed are looked at this often, so their notes travel together.
-    private static let restMs: Int64 = 100
+    /// Leases that only have to be renewed are checked this often, so their messages travel
+    /// together.
+    private static let idleCheckMs: Int64 = 100
     /// The others do not wait longer than this for a member that lacks their map.
     private static let behindMs: Int64 = 1000
 
@@ -49,13 +50,13 @@ public struct GroupLeases: Sendable {
     /// The groups that have had their lease here under this map.
     private var visited: GroupSet = []
     private var busy: GroupSet = []
-    private var restUntilMs: Int64 = 0
+    private var idleUntilMs: Int64 = 0
     private var stampOffsetMs: Int64 = 0
     private var behind: (number: UInt64, sinceMs: Int64)?
     private var next = Outputs()
 
     public private(set) var map: Placement?
-    public var taken = TakenMarks()
+    public var received = ReceivedMarks()
     /// See `WriteLease.block`.
     public private(set) var slow: GroupSet = []
     public private(set) var refused: GroupSet = []
@@ -67,31 +68,32 @@ public struct GroupLeases: Sendable {
         self.flaw = flaw
     }
 
-    /// The number of the map that this node's notes name; 0: it has none.
-    public var number: UInt64 { map?.number ?? 0 }
+    /// The number of the map that this node's messages name; 0: it has none.
+    public var mapNumber: UInt64 { map?.number ?? 0 }
 
-    /// `stamp` is the present time, and `marks` this node's place in each chain.
-    public mutating func adopt(_ new: Placement, marks: [Origin: Mark], stamp: Stamp, at now: Int64)
-    {
+    /// `stamp` is the present time, and `marks` this node's position in each chain.
+    public mutating func adoptMap(
+        _ new: Placement, marks: [Origin: Mark], stamp: Stamp, at now: Int64
+    ) {
         if leases.isEmpty {
             let lease = WriteLease(
                 me, silenceMs: silenceMs, firstTicket: firstTicket, at: now, flaw: flaw)
             leases = Array(repeating: lease, count: new.groups.count)
         }
-        if map?.exceptions != new.exceptions { taken.assume(marks, at: stamp) }
+        if map?.exceptions != new.exceptions { received.recordForAllLeases(marks, at: stamp) }
         let before = whole
         whole = []
-        for group in new.groups.indices where new.hasAll(of: group, me) {
+        for group in new.groups.indices where new.hasAllRecords(of: group, on: me) {
             whole.insert(group: group)
         }
         map = new
         receipts = Array(repeating: [:], count: leases.count)
         if behind?.number ?? 0 <= new.number { behind = nil }
-        next.notes = [:]
+        next.messages = [:]
         visited = []
-        restUntilMs = now
-        for group in leases.indices { leases[group].startAnew(at: now) }
-        for group in whole.subtracting(before) { leases[group].recover() }
+        idleUntilMs = now
+        for group in leases.indices { leases[group].resetForNewMembers(at: now) }
+        for group in whole.subtracting(before) { leases[group].clearWriteBlock() }
     }
 
     /// The time until which the shards may act as a group's write leader; nil: they may not.
@@ -99,56 +101,57 @@ public struct GroupLeases: Sendable {
         leases[group].isHere ? leases[group].leaseEndMs : nil
     }
 
-    /// See `WriteLease.isOverdue`. A node that cannot get the others' map is overdue too.
-    public func isOverdue(at now: Int64) -> Bool {
+    /// See `WriteLease.isGrantOverdue`. A node that cannot get the others' map is overdue too.
+    public func isGrantOverdue(at now: Int64) -> Bool {
         behind.map { now - $0.sinceMs >= Self.behindMs } == true
-            || busy.contains { leases[$0].isOverdue(at: now) }
+            || busy.contains { leases[$0].isGrantOverdue(at: now) }
     }
 
-    public mutating func want(_ group: Int, anew: Bool, at now: Int64) {
+    public mutating func requestLease(ofGroup group: Int, anew: Bool, at now: Int64) {
         guard whole.has(group) else { return }
-        leases[group].want(anew: anew, at: now)
+        leases[group].request(anew: anew, at: now)
         busy.insert(group: group)
     }
 
-    public mutating func doubt(at now: Int64) {
-        for group in leases.indices { leases[group].doubt(at: now) }
-        restUntilMs = now
+    public mutating func markInDoubt(at now: Int64) {
+        for group in leases.indices { leases[group].markInDoubt(at: now) }
+        idleUntilMs = now
     }
 
     /// Returns the groups whose lease is here now.
-    public mutating func arrived(_ groups: GroupSet) -> GroupSet {
+    public mutating func didAcquire(_ groups: GroupSet) -> GroupSet {
         var here: GroupSet = []
-        for group in groups where leases[group].arrived() { here.insert(group: group) }
+        for group in groups where leases[group].didAcquire() { here.insert(group: group) }
         visited.formUnion(here)
         busy.formUnion(groups)
         return here
     }
 
-    public mutating func left(_ groups: GroupSet) {
-        for group in groups { leases[group].left() }
+    public mutating func didRelease(_ groups: GroupSet) {
+        for group in groups { leases[group].didRelease() }
         busy.formUnion(groups)
     }
 
-    // MARK: Notes
+    // MARK: Messages
 
-    /// `mark` gives this node's place in the sender's chain, for a group. Returns the marks with
-    /// which the host calls `confirm`, once it has applied the changes that it has received.
+    /// `mark` gives this node's position in the sender's chain, for a group. Returns the marks with
+    /// which the host calls `sendReceipts`, once it has applied the changes that it has received.
     public mutating func receive(
-        _ notes: [GroupNote], under number: UInt64, from origin: Origin, at now: Int64,
+        _ messages: [GroupMessage], under mapNumber: UInt64, from origin: Origin, at now: Int64,
         mark: (Int) -> Mark?
     ) -> [Int: Mark] {
-        if number > self.number { behind = (number, behind?.sinceMs ?? now) }
-        guard let map, number == map.number || flaw == .leaseByOldMap else { return [:] }
+        if mapNumber > self.mapNumber { behind = (mapNumber, behind?.sinceMs ?? now) }
+        guard let map, mapNumber == map.number || flaw == .leaseByOldMap else { return [:] }
         var checked: [Int: Mark] = [:]
-        for one in notes where Int(one.group) < leases.count {
+        for one in messages where Int(one.group) < leases.count {
             let group = Int(one.group)
-            if let answer = leases[group].receive(one.note, from: origin, at: now) {
-                send(answer, about: group, to: origin)
+            if let reply = leases[group].receive(one.message, from: origin, at: now) {
+                send(reply, about: group, to: origin)
             }
-            switch one.note {
+            switch one.message {
             case .check(let wanted):
-                guard map.hasAll(of: group, me), let mark = mark(group), mark >= wanted else {
+                guard map.hasAllRecords(of: group, on: me), let mark = mark(group), mark >= wanted
+                else {
                     continue
                 }
                 checked[group] = mark
@@ -162,50 +165,55 @@ public struct GroupLeases: Sendable {
         return checked
     }
 
-    /// The answers of a node that is still taking its first copy. It has never been a write leader,
+    /// The replies of a node that is still taking its first copy. It has never been a write leader,
     /// so it grants under any map.
-    public static func answersOfNewNode(to notes: [GroupNote]) -> [GroupNote] {
-        notes.compactMap {
-            guard case .ask(let ask) = $0.note else { return nil }
-            let grant = Grant(ticket: ask.ticket, marks: [:], askedMs: ask.sentMs)
-            return GroupNote(Int($0.group), .grant(grant))
+    public static func repliesOfNewNode(to messages: [GroupMessage]) -> [GroupMessage] {
+        messages.compactMap {
+            guard case .requestLease(let request) = $0.message else { return nil }
+            let grant = LeaseGrant(ticket: request.ticket, marks: [:], requestedMs: request.sentMs)
+            return GroupMessage(Int($0.group), .grant(grant))
         }
     }
 
-    public mutating func farewell(of origin: Origin, at now: Int64) {
+    public mutating func receiveFarewell(from origin: Origin, at now: Int64) {
         for group in leases.indices { _ = leases[group].receive(.farewell, from: origin, at: now) }
     }
 
-    private mutating func send(_ note: PeerMessage, about group: Int, to origin: Origin) {
-        next.notes[origin, default: []].append(GroupNote(group, note))
+    private mutating func send(_ message: PeerMessage, about group: Int, to origin: Origin) {
+        next.messages[origin, default: []].append(GroupMessage(group, message))
     }
 
     // MARK: Receipts
 
-    public mutating func confirm(_ marks: [Int: Mark], for origin: Origin, at now: Int64) {
+    public mutating func sendReceipts(upTo marks: [Int: Mark], to origin: Origin, at now: Int64) {
         for (group, mark) in marks.sorted(by: { $0.key < $1.key }) {
-            send(leases[group].receipt(mark, for: origin, at: now), about: group, to: origin)
+            send(
+                leases[group].makeReceipt(upTo: mark, for: origin, at: now), about: group,
+                to: origin)
         }
     }
 
     /// The other replicas of a group, and those of them that have not confirmed this node's chain
     /// up to the mark.
-    public func replicas(of group: Int, upTo mark: Mark) -> (all: [Origin], missing: [Origin]) {
+    public func replicaConfirmations(of group: Int, upTo mark: Mark) -> (
+        all: [Origin], missing: [Origin]
+    ) {
         let all = map?.replicas(of: group).filter { $0 != me } ?? []
         return (all, all.filter { receipts[group][$0] ?? Mark(0, 0) < mark })
     }
 
     // MARK: A turn
 
-    /// Call as `WriteLease.tick`, with the outlook of the whole cluster. `marks` gives this node's
-    /// places in the chains, for one group.
+    /// Call as `WriteLease.tick`, with the conditions of the whole cluster. `marks` gives this
+    /// node's positions in the chains, for one group.
     public mutating func tick(
-        at now: Int64, _ cluster: WriteLease.Outlook, horizon: Stamp, marks: (Int) -> [Origin: Mark]
+        at now: Int64, cluster: WriteLease.Conditions, horizon: Stamp,
+        marks: (Int) -> [Origin: Mark]
     ) -> Outputs {
         guard let map else { return Outputs() }
         // A stamp from a faster clock can end every lease.
-        if now >= restUntilMs || cluster.stampMs - now > stampOffsetMs + Self.restMs {
-            restUntilMs = now + Self.restMs
+        if now >= idleUntilMs || cluster.stampMs - now > stampOffsetMs + Self.idleCheckMs {
+            idleUntilMs = now + Self.idleCheckMs
             stampOffsetMs = cluster.stampMs - now
             for group in leases.indices where !leases[group].isIdle || refused.has(group) {
                 busy.insert(group: group)
@@ -213,8 +221,11 @@ public struct GroupLeases: Sendable {
         }
         next.ticked = busy
         for group in busy {
-            let outlook = outlook(of: group, in: map, cluster, marks(group), horizon: horizon)
-            for output in leases[group].tick(at: now, outlook) { collect(output, of: group) }
+            let conditions = conditions(
+                of: group, in: map, cluster: cluster, marks: marks(group), horizon: horizon)
+            for output in leases[group].tick(at: now, conditions: conditions) {
+                queueOutput(output, of: group)
+            }
             let block = whole.has(group) ? leases[group].block : nil
             if block == .slow { slow.insert(group: group) } else { slow.remove(group: group) }
             if block == .noMajority {
@@ -228,36 +239,37 @@ public struct GroupLeases: Sendable {
         return next
     }
 
-    private func outlook(
-        of group: Int, in map: Placement, _ cluster: WriteLease.Outlook, _ marks: [Origin: Mark],
+    private func conditions(
+        of group: Int, in map: Placement, cluster: WriteLease.Conditions, marks: [Origin: Mark],
         horizon: Stamp
-    ) -> WriteLease.Outlook {
-        var outlook = cluster
-        outlook.marks = marks
+    ) -> WriteLease.Conditions {
+        var conditions = cluster
+        conditions.marks = marks
         let voters = Set(map.groups[group].roles.keys).subtracting([me])
-        outlook.voters = voters
-        outlook.named = taken.named(for: group, me, cluster.marks, horizon: horizon)
+        conditions.voters = voters
+        conditions.grantMarks = received.marksForGrant(
+            of: group, me: me, marks: cluster.marks, horizon: horizon)
         if visited.has(group) || flaw == .leaseByOldMap {
-            outlook.living.formIntersection(voters)
-            outlook.marks = outlook.marks.filter { $0.key == me || voters.contains($0.key) }
+            conditions.living.formIntersection(voters)
+            conditions.marks = conditions.marks.filter { $0.key == me || voters.contains($0.key) }
         }
-        // A node that hears no majority of the cluster may have missed the map that replaced it.
+        // A node that reaches no majority of the cluster may have missed the map that replaced it.
         if cluster.needsMajority, !cluster.isMajority(with: cluster.living) {
-            outlook.living = []
-            outlook.isSick = true
+            conditions.living = []
+            conditions.isUnhealthy = true
         }
-        if !whole.has(group) { outlook.isSick = true }
-        return outlook
+        if !whole.has(group) { conditions.isUnhealthy = true }
+        return conditions
     }
 
-    private mutating func collect(_ output: WriteLease.Output, of group: Int) {
+    private mutating func queueOutput(_ output: WriteLease.Output, of group: Int) {
         switch output {
-        case .send(let note, let origin): send(note, about: group, to: origin)
-        case .arrive(_, let afterMs):
-            next.arrive.insert(group: group)
+        case .send(let message, let origin): send(message, about: group, to: origin)
+        case .acquire(_, let afterMs):
+            next.acquire.insert(group: group)
             next.afterMs = max(next.afterMs, afterMs)
-        case .leave: next.leave.insert(group: group)
-        case .passedOver(let origin): next.passedOver.insert(origin)
+        case .release: next.release.insert(group: group)
+        case .skipped(let origin): next.skipped.insert(origin)
         case .fetch(let origin): next.fetch.insert(origin)
         case .overtaken: next.overtaken.insert(group: group)
         }
@@ -267,7 +279,7 @@ public struct GroupLeases: Sendable {
 extension Placement {
     /// Whether a member has every record of a group, and so may run its writes. A member that
     /// leaves still finishes the requests that it has accepted.
-    public func hasAll(of group: Int, _ origin: Origin) -> Bool {
+    public func hasAllRecords(of group: Int, on origin: Origin) -> Bool {
         groups[group].roles[origin].map { $0 != .gains } ?? false
     }
 }

@@ -23,7 +23,8 @@ public struct Inventory: Equatable, Sendable {
     }
 }
 
-/// What a member tells the planner. `number`, `whole`, `isNew` and `isSwept` describe its disk.
+/// What a member reports to the planner. `number`, `whole`, `isNew` and `isSwept` describe its
+/// disk.
 public struct Report: Equatable, Sendable {
     /// The number of its map; 0: it has none.
     public var number: UInt64
@@ -31,9 +32,9 @@ public struct Report: Equatable, Sendable {
     public var isNew = false
     /// It has no record of a group in which it has no role.
     public var isSwept = true
-    /// It has no room for more groups.
+    /// It has no space for more groups.
     public var isFull = false
-    /// How far it has the chains of the members that it does not hear.
+    /// How far it has the chains of the members that it cannot reach.
     public var marks: [Origin: Mark] = [:]
     /// nil: it knows of no file.
     public var files: FileCounts?
@@ -95,32 +96,32 @@ struct Spread: Sendable {
 
     init(_ inventory: Inventory) {
         self.inventory = inventory
-        readMap()
+        refreshFromMap()
     }
 
     /// The groups whose entries no batch may omit.
     var fenced: GroupSet { inventory.whole.union(gain?.request.groups ?? []) }
 
-    mutating func readMap() {
+    mutating func refreshFromMap() {
         tables = inventory.map.tablesDigest
         hasGainers = false
         keptBy = [:]
-        for (number, group) in inventory.map.groups.enumerated() {
+        for (index, group) in inventory.map.groups.enumerated() {
             for (origin, role) in group.roles {
-                keptBy[origin, default: []].insert(group: number)
+                keptBy[origin, default: []].insert(group: index)
                 if role == .gains { hasGainers = true }
             }
         }
     }
 
-    mutating func forget(_ member: Origin) {
+    mutating func forgetMember(_ member: Origin) {
         unsent[member] = nil
         reaches[member] = nil
         inventory.firm[member] = nil
     }
 
-    /// Notes a reach. Each group stays only in the highest reach that has it.
-    mutating func add(_ reach: Reach, of member: Origin, beyond mark: Mark) {
+    /// Records a reach. Each group stays only in the highest reach that has it.
+    mutating func recordReach(_ reach: Reach, of member: Origin, beyond mark: Mark) {
         let epoch = max(reach.cursor.mark.epoch, reaches[member]?.first?.cursor.mark.epoch ?? 0)
         let all = (reaches[member] ?? []) + [reach]
         var left = inventory.whole
@@ -159,35 +160,39 @@ struct StrongRepair: Sendable {
     private(set) var trimmed: UInt64 = 0
     /// The source of the copy that has just ended.
     var finished: Source?
-    private var copies: [Origin: (groups: GroupSet, agreed: GroupCopy)] = [:]
+    private var copies: [Origin: (groups: GroupSet, committed: GroupCopy)] = [:]
 
-    mutating func noteTrimmed(upTo sequence: UInt64) {
+    mutating func recordTrim(upTo sequence: UInt64) {
         guard sequence > trimmed else { return }
         trimmed = sequence
-        copies = copies.filter { $0.value.agreed.sequence >= sequence }
+        copies = copies.filter { $0.value.committed.sequence >= sequence }
     }
 
-    mutating func forget(_ groups: GroupSet) {
+    mutating func forgetCopies(of groups: GroupSet) {
         for origin in copies.keys { copies[origin]?.groups.subtract(groups) }
     }
 
-    /// The place in the log from which the node may go on, if there is one.
-    mutating func take(_ agreed: GroupCopy, _ inventory: Inventory, me: Origin) -> GroupCopy? {
+    /// The position in the log from which the node may go on, if there is one.
+    mutating func resumePosition(after committed: GroupCopy, inventory: Inventory, me: Origin)
+        -> GroupCopy?
+    {
         guard let source = finished.take() else { return nil }
-        if inventory.whole.isSubset(of: source.groups) { return agreed }
-        guard trimmed > sequence, agreed.sequence >= trimmed || source.trimmed == trimmed else {
+        if inventory.whole.isSubset(of: source.groups) { return committed }
+        guard trimmed > sequence, committed.sequence >= trimmed || source.trimmed == trimmed else {
             return nil
         }
-        copies[source.origin] = (source.groups, agreed)
-        let useful = copies.values.filter { $0.agreed.sequence >= trimmed }
+        copies[source.origin] = (source.groups, committed)
+        let useful = copies.values.filter { $0.committed.sequence >= trimmed }
         let left = useful.reduce(inventory.whole) { $0.subtracting($1.groups) }
         // If all replicas of a group are before the hole, nobody has more of it than this node now.
         for group in left {
             for replica in inventory.map.groups[group].sources where replica != me {
-                guard let copy = copies[replica], copy.agreed.sequence < trimmed else { return nil }
+                guard let copy = copies[replica], copy.committed.sequence < trimmed else {
+                    return nil
+                }
             }
         }
-        return useful.map(\.agreed).min { $0.sequence < $1.sequence }
+        return useful.map(\.committed).min { $0.sequence < $1.sequence }
     }
 }
 

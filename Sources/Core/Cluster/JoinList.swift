@@ -12,69 +12,72 @@ public struct JoinList: Sendable {
         case single
         case member
         /// The node is silent, or has not proved CLUSTER_SECRET.
-        case unknown(why: String)
+        case unknown(reason: String)
     }
 
     public enum Step: Equatable, Sendable {
         /// The node starts as a single node, which the others then join.
         case found
         case join(anyOf: [String])
-        case wait(for: [String], why: String)
+        case wait(for: [String], reason: String)
         /// The node has data, and would have to join another.
         case refuse
     }
 
-    private let nodes: [(address: String, answer: Verdict)]
+    private let nodes: [(address: String, verdict: Verdict)]
 
     /// The nodes are in the order of the list.
-    public init(_ nodes: [(address: String, answer: Verdict)]) { self.nodes = nodes }
+    public init(_ nodes: [(address: String, verdict: Verdict)]) { self.nodes = nodes }
 
-    public var ownAddress: String? { addresses(.me).first }
+    public var ownAddress: String? { addresses(with: .me).first }
 
-    public func step(hasData: Bool) -> Step {
-        let members = addresses(.member)
-        let singles = addresses(.single)
+    public func nextStep(hasData: Bool) -> Step {
+        let members = addresses(with: .member)
+        let singles = addresses(with: .single)
         if hasData {
             guard members.isEmpty, singles.isEmpty else { return .refuse }
             return ownAddress != nil ? .found : waitForUnknown ?? .refuse
         }
         if !members.isEmpty { return .join(anyOf: members) }
         if singles.count > 1 {
-            return .wait(for: singles, why: "each runs alone with its own data: empty all but one")
+            return .wait(
+                for: singles, reason: "each runs alone with its own data: empty all but one")
         }
         if singles.isEmpty { return waitForUnknown ?? stepAmongEmptyNodes }
         // A single node meets one engine at a time. All nodes sort alike, whatever their lists.
         for case (let address, .empty) in nodes where address < ownAddress ?? "" {
-            return .wait(for: [address], why: "it joins first")
+            return .wait(for: [address], reason: "it joins first")
         }
         return .join(anyOf: singles)
     }
 
     private var stepAmongEmptyNodes: Step {
         // A name that resolves wrongly may stand for a node with data.
-        guard addresses(.me).count <= 1 else {
-            return .wait(for: addresses(.me), why: "each leads to this node: correct the list")
+        guard addresses(with: .me).count <= 1 else {
+            return .wait(
+                for: addresses(with: .me), reason: "each leads to this node: correct the list")
         }
         let first = nodes[0]
         for case (let address, .empty(let theirs)) in nodes where theirs != first.address {
             return .wait(
-                for: [address], why: "its JOIN begins with \(theirs): give all nodes the same list")
+                for: [address],
+                reason: "its JOIN begins with \(theirs): give all nodes the same list")
         }
-        if first.answer == .me { return .found }
-        return .wait(for: [first.address], why: "the first node of the list founds the cluster")
+        if first.verdict == .me { return .found }
+        return .wait(for: [first.address], reason: "the first node of the list founds the cluster")
     }
 
     private var waitForUnknown: Step? {
         var silent: [String] = []
         var reasons: [String] = []
-        for case (let address, .unknown(let why)) in nodes {
+        for case (let address, .unknown(let reason)) in nodes {
             silent.append(address)
-            reasons.append(why)
+            reasons.append(reason)
         }
-        return silent.isEmpty ? nil : .wait(for: silent, why: reasons.joined(separator: "; "))
+        return silent.isEmpty ? nil : .wait(for: silent, reason: reasons.joined(separator: "; "))
     }
 
-    private func addresses(_ answer: Verdict) -> [String] {
-        nodes.filter { $0.answer == answer }.map(\.address)
+    private func addresses(with verdict: Verdict) -> [String] {
+        nodes.filter { $0.verdict == verdict }.map(\.address)
     }
 }

@@ -14,7 +14,7 @@ public struct RecordVersion: Sendable {
     }
 
     /// Whether this is a log that a later write of another kind would replace before it expires.
-    public func isLog(replacedBy write: RecordVersion) -> Bool {
+    public func isLiveLog(replacedBy write: RecordVersion) -> Bool {
         isLog && !write.isLog && stamp < write.stamp
             && (expiresAt == 0 || expiresAt > write.stamp.milliseconds)
     }
@@ -23,8 +23,8 @@ public struct RecordVersion: Sendable {
 /// The keys on which a strong log has met an eventual write with a later stamp.
 ///
 /// A node may not know yet that a key holds a log. It then runs a PUT or a DELETE as an eventual
-/// write, whose later stamp would replace agreed entries everywhere. But the same write is right
-/// after an agreed delete, which this node may not have read yet. Only the end of the strong log
+/// write, whose later stamp would replace committed entries everywhere. But the same write is right
+/// after a committed delete, which this node may not have read yet. Only the end of the strong log
 /// tells the two apart. If the log still exists there, its head gets a new stamp, and so wins on
 /// all nodes. Until then, the node drafts nothing else on that key.
 public struct LogConflicts<Name: Hashable> {
@@ -44,7 +44,7 @@ public struct LogConflicts<Name: Hashable> {
     private struct Conflict {
         /// A write that was not merged, because the log is here.
         var write: Entry?
-        /// The last agreed head or edit, which lost because the write was here first.
+        /// The last committed head or edit, which lost because the write was here first.
         var head: Entry?
     }
 
@@ -57,18 +57,18 @@ public struct LogConflicts<Name: Hashable> {
     public func contains(_ name: Name) -> Bool { conflicts[name] != nil }
 
     /// Call before an entry of a table with strong logs is merged. False: it must not be merged.
-    public mutating func admits(
-        _ entry: Entry, _ incoming: RecordVersion, over own: RecordVersion, for name: Name
+    public mutating func admitForMerge(
+        _ entry: Entry, version incoming: RecordVersion, over own: RecordVersion, for name: Name
     ) -> Bool {
         switch entry.route {
         case .chain:
-            guard own.isLog(replacedBy: incoming) else { return true }
+            guard own.isLiveLog(replacedBy: incoming) else { return true }
             if conflicts[name]?.write?.stamp ?? own.stamp < entry.stamp {
                 conflicts[name, default: Conflict()].write = entry
             }
             return false
         case .strongLog:
-            let loses = incoming.isLog(replacedBy: own)
+            let loses = incoming.isLiveLog(replacedBy: own)
             let isOutdated = conflicts[name]?.head.map { $0.stamp > entry.stamp } ?? false
             if !isOutdated, loses || contains(name) {
                 conflicts[name, default: Conflict()].head = loses ? entry : nil
@@ -84,7 +84,8 @@ public struct LogConflicts<Name: Hashable> {
         guard let conflict = conflicts[name] else { return .nothing }
         if let own, own.isLog {
             guard let write = conflict.write, write.stamp > own.stamp else { return .nothing }
-            let isReplaced = own.isLog(replacedBy: RecordVersion(stamp: write.stamp, isLog: false))
+            let isReplaced = own.isLiveLog(
+                replacedBy: RecordVersion(stamp: write.stamp, isLog: false))
             return isReplaced ? .ownHead(after: write.stamp) : .write(write)
         }
         if let head = conflict.head, let own {

@@ -10,7 +10,7 @@ public enum LogFault: UInt8, Sendable {
     case forked
 }
 
-/// What a member says of the strong log with each heartbeat.
+/// What a member reports about the strong log with each heartbeat.
 public struct LogReport: Equatable, Sendable {
     /// The furthest message that the member has applied, in this run or an earlier one.
     public var position: LogPosition
@@ -20,7 +20,7 @@ public struct LogReport: Equatable, Sendable {
     public var fault: LogFault?
     public var wantsRecovery = false
     /// Its disk or its clock lets it write nothing. That explains a stall, and prevents a recovery.
-    public var isSick = false
+    public var isUnhealthy = false
     /// Its own NATS server stores what the log gets.
     public var isEngineCurrent = false
 
@@ -43,8 +43,8 @@ public struct LogMonitor: Sendable {
         public var membershipNumber: UInt64
         /// See `StrongGroup.isForked`.
         public var isForked = false
-        /// See `LogReport.isSick`.
-        public var isSick = false
+        /// See `LogReport.isUnhealthy`.
+        public var isUnhealthy = false
         /// The node's own NATS server stores nothing, even with new files.
         public var isEngineIncurable = false
         /// Nothing but NATS can be the reason if this node applies no message.
@@ -58,7 +58,7 @@ public struct LogMonitor: Sendable {
         }
     }
 
-    /// A deposed leader may name an old end, until it hears of its successor.
+    /// A deposed leader may name an old end, until it learns of its successor.
     public static let lostTailMs: Int64 = 5000
     /// A node repeats its appends every second. Evidence that is not renewed no longer counts.
     static let evidenceMs: Int64 = 3000
@@ -82,7 +82,7 @@ public struct LogMonitor: Sendable {
     private var stalledSinceMs: Int64?
     /// Since when this node has not advanced, while all members answered.
     private var waitingSinceMs: Int64?
-    private var judgedMs: Int64?
+    private var evaluatedMs: Int64?
 
     public init(_ me: Origin, silenceMaxMs: Int64) {
         self.me = me
@@ -97,16 +97,16 @@ public struct LogMonitor: Sendable {
     }
 
     /// The recent reports of these members.
-    public func reports(of others: [Origin], at now: Int64) -> [Origin: LogReport] {
+    public func recentReports(of others: [Origin], at now: Int64) -> [Origin: LogReport] {
         reports.filter { others.contains($0.key) && isRecent($0.value.atMs, at: now) }
             .mapValues(\.report)
     }
 
     /// Whether this node knows how far a majority has come. Each acknowledged write has reached a
     /// member of that majority.
-    public func hearsMajority(of others: [Origin], at now: Int64) -> Bool {
-        let heardCount = others.count { isRecent(reports[$0]?.atMs, at: now) }
-        return 2 * (heardCount + 1) > others.count + 1
+    public func hasRecentReportsFromMajority(of others: [Origin], at now: Int64) -> Bool {
+        let reachableCount = others.count { isRecent(reports[$0]?.atMs, at: now) }
+        return 2 * (reachableCount + 1) > others.count + 1
     }
 
     private func isRecent(_ timeMs: Int64?, at now: Int64) -> Bool {
@@ -115,15 +115,17 @@ public struct LogMonitor: Sendable {
 
     // MARK: Evidence
 
-    /// Call when a subject has taken a message.
-    public mutating func noteProgress(of subject: Subject) {
+    /// Call when a subject has stored a message.
+    public mutating func recordProgress(of subject: Subject) {
         shortEnds[subject] = nil
         if subject == .strongLog { (stalledSinceMs, waitingSinceMs) = (nil, nil) }
     }
 
     /// Call when the leader has named a subject's `last` sequence. `known` is the highest one that
     /// NATS had acknowledged when the node asked.
-    public mutating func noteEnd(of subject: Subject, last: UInt64, known: UInt64, at now: Int64) {
+    public mutating func recordLastSequence(
+        of subject: Subject, last: UInt64, known: UInt64, at now: Int64
+    ) {
         guard last < known else {
             shortEnds[subject] = nil
             return
@@ -132,27 +134,28 @@ public struct LogMonitor: Sendable {
     }
 
     /// Renews `fault`, `wantsRecovery` and `beginsRecovery`.
-    public mutating func judge(_ conditions: Conditions, at now: Int64) {
+    public mutating func updateFaultState(_ conditions: Conditions, at now: Int64) {
         // NATS was probably frozen together with this node.
-        if !isRecent(judgedMs, at: now) { (stalledSinceMs, waitingSinceMs) = (nil, nil) }
-        judgedMs = now
-        let heard = reports(of: conditions.others, at: now)
-        let hearsMajority = hearsMajority(of: conditions.others, at: now)
+        if !isRecent(evaluatedMs, at: now) { (stalledSinceMs, waitingSinceMs) = (nil, nil) }
+        evaluatedMs = now
+        let recent = recentReports(of: conditions.others, at: now)
+        let reachesMajority = hasRecentReportsFromMajority(of: conditions.others, at: now)
         // The NATS server of a node that is cut off may still take itself for the leader.
-        if !hearsMajority { shortEnds = [:] }
+        if !reachesMajority { shortEnds = [:] }
         // A damaged NATS often loses its leader. What has been proved outlasts that.
         shortEnds = shortEnds.filter { _, time in
             now - time.upperBound
                 <= (time.count > Self.lostTailMs ? Self.stalledMs : Self.evidenceMs)
         }
-        let hasSickMember = conditions.isSick || heard.values.contains(where: \.isSick)
-        let allAnswer = heard.count == conditions.others.count && !hasSickMember
-        let isStalling = hearsMajority && conditions.expectsProgress && !hasSickMember
+        let hasUnhealthyMember =
+            conditions.isUnhealthy || recent.values.contains(where: \.isUnhealthy)
+        let allReply = recent.count == conditions.others.count && !hasUnhealthyMember
+        let isStalling = reachesMajority && conditions.expectsProgress && !hasUnhealthyMember
         stalledSinceMs = isStalling ? stalledSinceMs ?? now : nil
-        waitingSinceMs = isStalling && allAnswer ? waitingSinceMs ?? now : nil
+        waitingSinceMs = isStalling && allReply ? waitingSinceMs ?? now : nil
 
         // A fork never goes away, and any member may be on the wrong side of it.
-        if fault == .forked || conditions.isForked || heard.values.contains(where: \.isForked) {
+        if fault == .forked || conditions.isForked || recent.values.contains(where: \.isForked) {
             fault = .forked
         } else if shortEnds.values.contains(where: { $0.count > Self.lostTailMs }) {
             fault = .lostTail
@@ -162,17 +165,17 @@ public struct LogMonitor: Sendable {
 
         // A member that returns may end a stall, so it gets the time for that.
         let isHopeless = fault == .stalled && conditions.hasFollowedLog
-        let patienceMs = isHopeless ? Self.stalledMs : Self.longStallMs
+        let timeoutMs = isHopeless ? Self.stalledMs : Self.longStallMs
         wantsRecovery =
             fault == .forked || fault == .lostTail || conditions.isEngineIncurable
-            || now - (waitingSinceMs ?? now) >= patienceMs
+            || now - (waitingSinceMs ?? now) >= timeoutMs
 
         // The others take over the membership document of the member that begins.
-        let isFirst = heard.allSatisfy { origin, report in
+        let isFirst = recent.allSatisfy { origin, report in
             (conditions.membershipNumber, origin) > (report.membershipNumber, me)
         }
-        let isWanted = wantsRecovery || heard.values.contains(where: \.wantsRecovery)
-        beginsRecovery = isWanted && allAnswer && isFirst
+        let isWanted = wantsRecovery || recent.values.contains(where: \.wantsRecovery)
+        beginsRecovery = isWanted && allReply && isFirst
     }
 }
 
@@ -185,17 +188,17 @@ extension LogReport {
         packer.put(membershipNumber)
         packer.put(fault?.rawValue ?? 0)
         packer.put(wantsRecovery)
-        packer.put(isSick)
+        packer.put(isUnhealthy)
         packer.put(isEngineCurrent)
     }
 
     init(from: inout Unpacker) {
-        position = from.takeLogPosition()
+        position = from.readLogPosition()
         stamp = from.readStamp()
         membershipNumber = from.read(UInt64.self)
         fault = LogFault(rawValue: from.read(UInt8.self))
         wantsRecovery = from.readFlag()
-        isSick = from.readFlag()
+        isUnhealthy = from.readFlag()
         isEngineCurrent = from.readFlag()
     }
 }

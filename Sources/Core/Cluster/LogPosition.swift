@@ -46,7 +46,7 @@ extension Packer {
 }
 
 extension Unpacker {
-    public mutating func takeLogPosition() -> LogPosition {
+    public mutating func readLogPosition() -> LogPosition {
         LogPosition(sequence: read(UInt64.self), hash: read(UInt64.self))
     }
 }

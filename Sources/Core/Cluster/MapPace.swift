@@ -1,5 +1,5 @@
 /// Bounds how often the map changes. Each new map makes every node sync, ends all leases, and may
-/// reset listeners.
+/// reset subscribers.
 ///
 /// A map costs time, and the planner may spend only so far ahead. That allows a burst of 200 steps
 /// of moves and then two a second, or 20 changes of primaries or weights and then one in 5 s.
@@ -12,16 +12,16 @@ public struct MapPace: Sendable {
 
     public init() {}
 
-    public mutating func note(_ map: Placement, after old: Placement, at now: Int64) {
+    public mutating func recordChange(to map: Placement, from old: Placement, at now: Int64) {
         let isStep = zip(map.groups, old.groups).contains { $0.roles != $1.roles }
         let costMs = isStep ? Self.stepMs : Self.changeMs
         spentUntilMs = min(max(spentUntilMs, now) + costMs, now + Self.burstMs)
     }
 
-    public func allowsMap(at now: Int64) -> Bool {
+    public func allowsNewMap(at now: Int64) -> Bool {
         spentUntilMs + Self.changeMs <= now + Self.burstMs
     }
 
     /// Stays true between two maps that the bound has spaced out.
-    public func keepsChanging(at now: Int64) -> Bool { !allowsMap(at: now - Self.changeMs) }
+    public func isMapStillChanging(at now: Int64) -> Bool { !allowsNewMap(at: now - Self.changeMs) }
 }

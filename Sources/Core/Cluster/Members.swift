@@ -13,7 +13,7 @@ public struct Members: Sendable {
         self.silenceMaxMs = silenceMaxMs
     }
 
-    /// `now` is nil for a member that counts as dead until it is heard.
+    /// `now` is nil for a member that counts as dead until it is seen.
     public mutating func add(_ origin: Origin, at now: Int64?) {
         if origin != me { lastReceivedMs[origin] = now ?? .min / 2 }
     }
@@ -21,15 +21,15 @@ public struct Members: Sendable {
     public mutating func remove(_ origin: Origin) { lastReceivedMs[origin] = nil }
 
     /// Records a message from a member. A removed member stays removed.
-    public mutating func noteAlive(_ origin: Origin, at now: Int64) {
+    public mutating func markAlive(_ origin: Origin, at now: Int64) {
         if let last = lastReceivedMs[origin] { lastReceivedMs[origin] = max(last, now) }
     }
 
     public func isAlive(_ origin: Origin, at now: Int64) -> Bool {
-        wasHeard(origin, since: now - silenceMaxMs)
+        wasSeen(origin, since: now - silenceMaxMs)
     }
 
-    public func wasHeard(_ origin: Origin, since time: Int64) -> Bool {
+    public func wasSeen(_ origin: Origin, since time: Int64) -> Bool {
         origin == me || lastReceivedMs[origin].map { $0 >= time } ?? false
     }
 }

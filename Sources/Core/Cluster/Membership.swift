@@ -88,20 +88,20 @@ public struct Membership: Equatable, Sendable {
 
     /// Returns whether the document has changed.
     public mutating func renameEngine(of origin: Origin, to name: String) -> Bool {
-        guard let place = origins.firstIndex(of: origin), members[place].engineName != name
+        guard let index = origins.firstIndex(of: origin), members[index].engineName != name
         else { return false }
-        members[place].engineName = name
+        members[index].engineName = name
         number += 1
         return true
     }
 
     /// Takes over a member's addresses, and returns whether they were new. `number` stays.
-    public mutating func move(_ member: Member) -> Bool {
-        guard let place = members.firstIndex(where: member.isSame) else { return false }
-        let before = members[place]
-        members[place].address = member.address
-        members[place].engineAddress = member.engineAddress
-        return members[place] != before
+    public mutating func updateAddresses(of member: Member) -> Bool {
+        guard let index = members.firstIndex(where: member.isSame) else { return false }
+        let before = members[index]
+        members[index].address = member.address
+        members[index].engineAddress = member.engineAddress
+        return members[index] != before
     }
 
     public var packed: [UInt8] {
@@ -123,7 +123,7 @@ public struct Membership: Equatable, Sendable {
         var from = Unpacker(bytes)
         guard from.read(UInt8.self) == Batch.format else { return nil }
         number = from.read(UInt64.self)
-        for _ in 0..<from.readCount(bytesMin: 17) { members.append(from.takeMember()) }
+        for _ in 0..<from.readCount(bytesMin: 17) { members.append(from.readMember()) }
         for _ in 0..<from.readCount(bytesMin: 9) {
             former.append(Former(origin: from.read(Origin.self), sinceMs: from.read(Int64.self)))
         }
@@ -144,7 +144,7 @@ extension Packer {
 }
 
 extension Unpacker {
-    public mutating func takeMember() -> Membership.Member {
+    public mutating func readMember() -> Membership.Member {
         Membership.Member(
             origin: read(Origin.self), nodeID: readText(), address: readText(),
             engineAddress: readText(), engineName: readText())

@@ -4,7 +4,7 @@ public import Keyspace
 public struct MessageCounts: Equatable, Sendable {
     public static let zero = MessageCounts()
 
-    /// Messages to the listeners of a key, which include Pusher's events.
+    /// Messages to the subscribers of a key, which include Pusher's events.
     public var topics: UInt64
     /// Messages to Redis channels.
     public var channels: UInt64
@@ -19,7 +19,7 @@ public struct MessageCounts: Equatable, Sendable {
         channels &+= more.channels
     }
 
-    func beyond(_ other: MessageCounts) -> MessageCounts {
+    func subtracting(_ other: MessageCounts) -> MessageCounts {
         MessageCounts(
             topics: topics - min(topics, other.topics),
             channels: channels - min(channels, other.channels))
@@ -63,54 +63,57 @@ public struct MessageGaps: Sendable {
     // MARK: Sending
 
     public func ownSenderCounts(at now: Int64) -> SenderCounts {
-        var tally = own
-        tally.quietMs = now - publishedMs
-        return tally
+        var counts = own
+        counts.quietMs = now - publishedMs
+        return counts
     }
 
-    /// Counts a message, even if it can't be sent. Returns the tally that travels with it.
-    public mutating func publish(_ message: MessageCounts, at now: Int64) -> SenderCounts {
+    /// Counts a message, even if it can't be sent. Returns the counts that travel with it.
+    public mutating func recordPublish(_ message: MessageCounts, at now: Int64) -> SenderCounts {
         let before = ownSenderCounts(at: now)
         own.counts.add(message)
         publishedMs = now
         return before
     }
 
-    public mutating func finish() { own.isFinal = true }
+    public mutating func markOwnCountsFinal() { own.isFinal = true }
 
-    public func tally(of origin: Origin) -> SenderCounts? { known[origin] }
+    public func senderCounts(of origin: Origin) -> SenderCounts? { known[origin] }
 
     // MARK: Receiving
 
-    /// Takes a member's own tally, and the message that it came with. Returns what was missed.
-    public mutating func receive(
-        _ tally: SenderCounts, with message: MessageCounts = .zero, at now: Int64
+    /// Handles a member's own counts, and the message that they came with. Returns what was missed.
+    public mutating func detectMissed(
+        _ senderCounts: SenderCounts, with message: MessageCounts = .zero, at now: Int64
     ) -> MessageCounts {
-        let missed = missed(before: tally, at: now)
-        var next = tally
+        let missed = countMissed(before: senderCounts, at: now)
+        var next = senderCounts
         next.counts.add(message)
-        if let last = known[tally.origin], last.run == tally.run {
-            // A witness may have told of later messages.
-            next.counts.add(last.counts.beyond(next.counts))
+        if let last = known[senderCounts.origin], last.run == senderCounts.run {
+            // A witness may have reported later messages.
+            next.counts.add(last.counts.subtracting(next.counts))
         }
-        known[tally.origin] = next
+        known[senderCounts.origin] = next
         return missed
     }
 
-    /// Takes a witness's tally of a member that this node does not hear.
-    public mutating func receive(relayed tally: SenderCounts, at now: Int64) -> MessageCounts {
-        known[tally.origin]?.run == tally.run ? receive(tally, at: now) : .zero
+    /// Handles a witness's counts for a member that this node cannot reach.
+    public mutating func detectMissed(relayed senderCounts: SenderCounts, at now: Int64)
+        -> MessageCounts
+    {
+        known[senderCounts.origin]?.run == senderCounts.run
+            ? detectMissed(senderCounts, at: now) : .zero
     }
 
     public mutating func forget(_ origin: Origin) { known[origin] = nil }
 
-    private func missed(before tally: SenderCounts, at now: Int64) -> MessageCounts {
-        guard let last = known[tally.origin] else {
-            // Nobody listened here before this node's start.
-            return tally.quietMs > now - startedMs ? .zero : tally.counts.oneOfEach
+    private func countMissed(before senderCounts: SenderCounts, at now: Int64) -> MessageCounts {
+        guard let last = known[senderCounts.origin] else {
+            // Nobody subscribed here before this node's start.
+            return senderCounts.quietMs > now - startedMs ? .zero : senderCounts.counts.oneOfEach
         }
-        if last.run == tally.run { return tally.counts.beyond(last.counts) }
-        var missed = tally.counts
+        if last.run == senderCounts.run { return senderCounts.counts.subtracting(last.counts) }
+        var missed = senderCounts.counts
         // Nobody knows what a publishing member had accepted just before it crashed.
         if !last.isFinal { missed.add(last.counts.oneOfEach) }
         return missed
@@ -118,23 +121,23 @@ public struct MessageGaps: Sendable {
 }
 
 extension Packer {
-    public mutating func put(_ tally: MessageGaps.SenderCounts) {
-        put(tally.origin)
-        put(tally.run)
-        put(tally.counts.topics)
-        put(tally.counts.channels)
-        put(tally.quietMs)
-        put(tally.isFinal)
+    public mutating func put(_ senderCounts: MessageGaps.SenderCounts) {
+        put(senderCounts.origin)
+        put(senderCounts.run)
+        put(senderCounts.counts.topics)
+        put(senderCounts.counts.channels)
+        put(senderCounts.quietMs)
+        put(senderCounts.isFinal)
     }
 }
 
 extension Unpacker {
     /// nil: the message is cut short.
-    public mutating func takeSenderCounts() -> MessageGaps.SenderCounts? {
-        let tally = MessageGaps.SenderCounts(
+    public mutating func readSenderCounts() -> MessageGaps.SenderCounts? {
+        let senderCounts = MessageGaps.SenderCounts(
             origin: read(Origin.self), run: read(UInt64.self),
             counts: MessageCounts(topics: read(UInt64.self), channels: read(UInt64.self)),
             quietMs: read(Int64.self), isFinal: readFlag())
-        return isValid ? tally : nil
+        return isValid ? senderCounts : nil
     }
 }

@@ -126,13 +126,13 @@ public struct CopyHead: Equatable, Sendable {
         public var source: Origin
         public var map: Placement
         /// The copy has the sender's records of these groups, also those that it hides.
-        public var asked: GroupSet
+        public var requested: GroupSet
         /// The copy has no record of a table that is not spread.
         public var isGain: Bool
         /// The copy has only newer records.
         public var after: Stamp
         var ticket: UInt64
-        /// The asked groups that are whole on the sender. The cursors are true only for them.
+        /// The requested groups that are whole on the sender. The cursors are true only for them.
         var whole: GroupSet
         /// See `Inventory.firm`.
         var firm: [Origin: Mark]
@@ -192,26 +192,26 @@ public protocol Records {
     mutating func merge(_ entry: Entry)
     /// Merges an entry, and remembers it as a change of this node's own chain until `E` has it.
     /// Both are one record of the journal, or a crash could keep the one without the other.
-    mutating func commit(_ entry: Entry)
-    mutating func keep(_ cursor: Cursor, of origin: Origin)
+    mutating func commitOwnChange(_ entry: Entry)
+    mutating func persist(_ cursor: Cursor, of origin: Origin)
     /// The cursor of a member that is gone for good is no longer needed.
     mutating func dropCursor(of origin: Origin)
     /// Records that the first full copy is complete. It covers every write up to this stamp.
-    mutating func keepJoined(complete: Stamp)
+    mutating func persistFirstCopyComplete(upTo complete: Stamp)
     /// Records that the stream `E` has stored this node's chain up to this mark.
-    mutating func keepStored(_ mark: Mark, sequence: UInt64)
+    mutating func persistStoredMark(_ mark: Mark, sequence: UInt64)
     /// Records whether a relay is due. This node must then write records into its chain again
     /// before it reports following a member.
-    mutating func keepRelay(_ isOwed: Bool)
+    mutating func persistRelay(isPending: Bool)
     /// Drops the tombstones up to a stamp. Every member has them, so the deleted records cannot
     /// come back.
     mutating func dropTombstones(upTo stamp: Stamp)
     /// The group of an entry of a spread table; nil: every member keeps the entry.
     func group(of entry: Entry, under map: Placement) -> Int?
-    mutating func keep(_ inventory: Inventory)
+    mutating func persist(_ inventory: Inventory)
 }
 
-/// Actions for the host to carry out, in order.
+/// Actions for the host to execute, in order.
 public enum Output: Sendable {
     /// Sends the batch to all members, with no delivery guarantee.
     case publish(Batch)
@@ -221,8 +221,8 @@ public enum Output: Sendable {
     case append(Batch, expecting: UInt64)
     /// Asks `E` for the chain of an origin.
     case read(Origin, after: UInt64)
-    /// Asks a member for a full copy of its records. See `Replica.begin`.
-    case askCopy(of: Origin)
+    /// Asks a member for a full copy of its records. See `Replica.beginCopy`.
+    case requestCopy(of: Origin)
     /// The host writes all newer records and tombstones into this node's chain, in any order and in
     /// their current state. Then it calls `relayed`.
     case relay(after: Stamp)

@@ -11,7 +11,7 @@ public enum Health: UInt8, Sendable {
     /// It was out of the receiver's reach, and may lack changes of that time.
     case catchingUp
 
-    public var isSick: Bool { self != .well && self != .behind && self != .catchingUp }
+    public var isUnhealthy: Bool { self != .well && self != .behind && self != .catchingUp }
 }
 
 /// A part of the list of connections, or of problems.
@@ -34,11 +34,11 @@ public struct ConnectionRows: Equatable, Sendable {
 /// A short live message from one member to another. It may be lost, so the asking side repeats it.
 public enum PeerMessage: Equatable, Sendable {
     /// The sender wants to be the write leader.
-    case ask(Ask)
-    case grant(Grant)
+    case requestLease(LeaseRequest)
+    case grant(LeaseGrant)
     /// The sender wants the receiver's grant to last longer.
-    case renew(Ask)
-    case renewed(ticket: UInt64, askedMs: Int64)
+    case renew(LeaseRequest)
+    case renewed(ticket: UInt64, requestedMs: Int64)
     /// Sent with each heartbeat.
     case health(Health, ClusterClock.Reading, Ballot)
     /// The sender wants an acknowledgement of its chain up to this mark.
@@ -49,14 +49,14 @@ public enum PeerMessage: Equatable, Sendable {
     case farewell
     /// Asks the receiver for a position in its chain that covers all its acknowledged writes.
     /// With `isPrompt`, it names the present end without waiting for its shards.
-    case askEnd(id: UInt64, isPrompt: Bool = false)
+    case requestEnd(id: UInt64, isPrompt: Bool = false)
     case end(id: UInt64, Mark)
-    /// Like `askEnd`, but the receiver answers only once its rules `logs` have this digest.
-    case askLogRules(id: UInt64, digest: [UInt8])
+    /// Like `requestEnd`, but the receiver answers only once its rules `logs` have this digest.
+    case requestLogRules(id: UInt64, digest: [UInt8])
     /// Precedes `end`: the sender has applied the strong log up to this sequence.
-    case agreed(id: UInt64, sequence: UInt64)
+    case applied(id: UInt64, sequence: UInt64)
     /// How many subscribers does a key have on the receiver?
-    case askSubscribers(id: UInt64, table: [UInt8], key: [UInt8])
+    case requestSubscribers(id: UInt64, table: [UInt8], key: [UInt8])
     case subscribers(id: UInt64, UInt32)
     /// The sender has a gap in the receiver's chain.
     case resend(after: Mark)
@@ -70,29 +70,31 @@ public enum PeerMessage: Equatable, Sendable {
     case regroup(Membership, clusterID: String)
     /// Does the receiver have these versions, or newer ones, on its disk? If not, it stays silent.
     /// `map` is the number of the sender's map, or 0.
-    case askVersions(id: UInt64, [Entry], map: UInt64 = 0)
+    case requestVersions(id: UInt64, [Entry], map: UInt64 = 0)
     case hasVersions(id: UInt64)
     /// The receiver answers with `connections`.
-    case askAboutClients(id: UInt64, AdminQuestion)
+    case requestClients(id: UInt64, AdminQuestion)
     /// The receiver lists its problems, and answers with `connections`.
-    case askProblems(id: UInt64)
+    case requestProblems(id: UInt64)
     /// The sender's problems, as JSON objects with commas between them.
     case problems(String)
     case connections(id: UInt64, ConnectionRows)
     /// The sender can work with a map. It adds its report once it has one.
-    case standing(zone: String, Report?)
-    /// Notes about the leases of groups, under the map with this number.
-    case groups(map: UInt64, [GroupNote])
+    case mapStatus(zone: String, Report?)
+    /// Messages about the leases of groups, under the map with this number.
+    case groups(map: UInt64, [GroupMessage])
     /// The sender lacks changes of a silent member that the receiver has.
-    case askRelay
-    /// Sent with each heartbeat. The tallies are the sender's, and those of the members it has chosen.
+    case requestRelay
+    /// Sent with each heartbeat. The counts are the sender's, and those of the members it has
+    /// chosen.
     case serving(ServingRule.Report, [MessageGaps.SenderCounts])
 
-    /// Whether the receiver can act on the note only once it has reached the end of the sender's chain.
+    /// Whether the receiver can act on the message only once it has reached the end of the sender's
+    /// chain.
     public var namesOwnMark: Bool {
         switch self {
-        case .grant, .check, .end, .askVersions: true
-        case .groups(_, let notes): notes.contains { $0.note.namesOwnMark }
+        case .grant, .check, .end, .requestVersions: true
+        case .groups(_, let messages): messages.contains { $0.message.namesOwnMark }
         default: false
         }
     }
@@ -104,9 +106,9 @@ public enum PeerMessage: Equatable, Sendable {
         packer.put(Batch.format)
         packer.put(sender)
         switch self {
-        case .ask(let ask):
+        case .requestLease(let request):
             packer.put(UInt8(1))
-            packer.put(ask)
+            packer.put(request)
         case .grant(let grant):
             packer.put(UInt8(2))
             packer.put(grant)
@@ -118,29 +120,29 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(mark)
             packer.put(bypass)
         case .farewell: packer.put(UInt8(5))
-        case .groups(let map, let notes):
+        case .groups(let map, let messages):
             packer.put(Self.groupsKind)
             packer.put(map)
-            packer.put(UInt32(notes.count))
-            for one in notes {
+            packer.put(UInt32(messages.count))
+            for one in messages {
                 packer.put(one.group)
-                packer.put(one.note.packed(from: sender))
+                packer.put(one.message.packed(from: sender))
             }
-        case .askRelay: packer.put(UInt8(41))
-        case .askLogRules(let id, let digest):
+        case .requestRelay: packer.put(UInt8(41))
+        case .requestLogRules(let id, let digest):
             packer.put(kind: 71, id: id)
             packer.put(digest)
-        case .agreed(let id, let sequence):
+        case .applied(let id, let sequence):
             packer.put(kind: 70, id: id)
             packer.put(sequence)
-        case .serving(let report, let tallies): packer.put(serving: report, tallies)
-        case .askEnd(let id, let isPrompt):
+        case .serving(let report, let senderCounts): packer.put(serving: report, senderCounts)
+        case .requestEnd(let id, let isPrompt):
             packer.put(kind: 6, id: id)
             if isPrompt { packer.put(true) }
         case .end(let id, let mark):
             packer.put(kind: 7, id: id)
             packer.put(mark)
-        case .askSubscribers(let id, let table, let key):
+        case .requestSubscribers(let id, let table, let key):
             packer.put(kind: 8, id: id)
             packer.put(table)
             packer.put(key)
@@ -163,25 +165,25 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(UInt8(13))
             packer.put(membership.packed)
             packer.put(clusterID)
-        case .askVersions(let id, let versions, let map):
+        case .requestVersions(let id, let versions, let map):
             packer.put(kind: 14, id: id)
             packer.put(versions)
             if map > 0 { packer.put(map) }
         case .hasVersions(let id):
             packer.put(kind: 15, id: id)
-        case .renew(let ask):
+        case .renew(let request):
             packer.put(UInt8(16))
-            packer.put(ask)
-        case .renewed(let ticket, let askedMs):
+            packer.put(request)
+        case .renewed(let ticket, let requestedMs):
             packer.put(UInt8(17))
             packer.put(ticket)
-            packer.put(askedMs)
+            packer.put(requestedMs)
         case .health(let health, let clocks, let ballot):
             packer.put(health: health, clocks: clocks, ballot: ballot)
-        case .askAboutClients(let id, let question):
+        case .requestClients(let id, let question):
             packer.put(kind: 19, id: id)
             packer.put(question)
-        case .askProblems(let id):
+        case .requestProblems(let id):
             packer.put(kind: 50, id: id)
         case .problems(let rows):
             packer.put(UInt8(60))
@@ -190,7 +192,7 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(kind: 20, id: id)
             packer.put(UInt32(clamping: rows.count))
             packer.put(rows.text)
-        case .standing(let zone, let report):
+        case .mapStatus(let zone, let report):
             packer.put(UInt8(30))
             packer.put(zone)
             report?.pack(into: &packer)
@@ -198,152 +200,153 @@ public enum PeerMessage: Equatable, Sendable {
         return packer.bytes
     }
 
-    /// Decodes a note. nil: the bytes are not a note that this version understands.
-    public static func unpack(_ bytes: [UInt8]) -> (sender: Origin, note: PeerMessage)? {
+    /// Decodes a message. nil: the bytes are not a message that this version understands.
+    public static func unpack(_ bytes: [UInt8]) -> (sender: Origin, message: PeerMessage)? {
         var from = Unpacker(bytes)
         guard from.read(UInt8.self) == Batch.format else { return nil }
         let sender = from.read(Origin.self)
-        let note: PeerMessage
+        let message: PeerMessage
         switch from.read(UInt8.self) {
-        case 1: note = .ask(from.takeAsk())
-        case 2: note = .grant(from.takeGrant())
-        case 3: note = .check(from.takeMark())
-        case 4: note = .receipt(from.takeMark(), bypass: from.read(UInt64.self))
-        case 5: note = .farewell
+        case 1: message = .requestLease(from.readLeaseRequest())
+        case 2: message = .grant(from.readLeaseGrant())
+        case 3: message = .check(from.readMark())
+        case 4: message = .receipt(from.readMark(), bypass: from.read(UInt64.self))
+        case 5: message = .farewell
         case groupsKind:
             let map = from.read(UInt64.self)
-            var notes: [GroupNote] = []
+            var messages: [GroupMessage] = []
             for _ in 0..<from.readCount(bytesMin: 8) {
                 let group = from.read(UInt8.self)
                 let inner = from.readBytes()
                 guard inner.dropFirst(2).first != groupsKind, let one = unpack(inner) else {
                     return nil
                 }
-                notes.append(GroupNote(Int(group), one.note))
+                messages.append(GroupMessage(Int(group), one.message))
             }
-            note = .groups(map: map, notes)
-        case 41: note = .askRelay
-        case 71: note = .askLogRules(id: from.read(UInt64.self), digest: from.readBytes())
-        case 70: note = .agreed(id: from.read(UInt64.self), sequence: from.read(UInt64.self))
-        case 80: note = .serving(from.takeServingReport(), from.takeAllSenderCounts())
-        case 81: note = .strongLog(LogReport(from: &from))
-        case 6: note = .askEnd(id: from.read(UInt64.self), isPrompt: from.remainingBytes > 0)
-        case 7: note = .end(id: from.read(UInt64.self), from.takeMark())
+            message = .groups(map: map, messages)
+        case 41: message = .requestRelay
+        case 71: message = .requestLogRules(id: from.read(UInt64.self), digest: from.readBytes())
+        case 70: message = .applied(id: from.read(UInt64.self), sequence: from.read(UInt64.self))
+        case 80: message = .serving(from.readServingReport(), from.readAllSenderCounts())
+        case 81: message = .strongLog(LogReport(from: &from))
+        case 6: message = .requestEnd(id: from.read(UInt64.self), isPrompt: from.remainingBytes > 0)
+        case 7: message = .end(id: from.read(UInt64.self), from.readMark())
         case 8:
-            note = .askSubscribers(
+            message = .requestSubscribers(
                 id: from.read(UInt64.self), table: from.readBytes(), key: from.readBytes())
-        case 9: note = .subscribers(id: from.read(UInt64.self), from.read(UInt32.self))
-        case 10: note = .resend(after: from.takeMark())
-        case 11: note = .awaitsTurn(since: from.read(UInt64.self))
-        case 12: note = .synced(sequence: from.read(UInt64.self))
+        case 9: message = .subscribers(id: from.read(UInt64.self), from.read(UInt32.self))
+        case 10: message = .resend(after: from.readMark())
+        case 11: message = .awaitsTurn(since: from.read(UInt64.self))
+        case 12: message = .synced(sequence: from.read(UInt64.self))
         case 13:
             guard let membership = Membership(packed: from.readBytes()) else { return nil }
-            note = .regroup(membership, clusterID: from.readText())
+            message = .regroup(membership, clusterID: from.readText())
         case 14:
-            note = .askVersions(
-                id: from.read(UInt64.self), from.takeEntries(),
+            message = .requestVersions(
+                id: from.read(UInt64.self), from.readEntries(),
                 map: from.remainingBytes > 0 ? from.read(UInt64.self) : 0)
-        case 15: note = .hasVersions(id: from.read(UInt64.self))
-        case 16: note = .renew(from.takeAsk())
-        case 17: note = .renewed(ticket: from.read(UInt64.self), askedMs: from.read(Int64.self))
+        case 15: message = .hasVersions(id: from.read(UInt64.self))
+        case 16: message = .renew(from.readLeaseRequest())
+        case 17:
+            message = .renewed(ticket: from.read(UInt64.self), requestedMs: from.read(Int64.self))
         case 18:
-            note = .health(
+            message = .health(
                 Health(rawValue: from.read(UInt8.self)) ?? .behind,
                 .init(
                     systemMs: from.read(Int64.self), usedMs: from.read(Int64.self),
-                    stampMs: from.read(Int64.self)), from.takeBallot())
+                    stampMs: from.read(Int64.self)), from.readBallot())
         case 19:
             let id = from.read(UInt64.self)
-            guard let question = from.takeAdminQuestion() else { return nil }
-            note = .askAboutClients(id: id, question)
-        case 50: note = .askProblems(id: from.read(UInt64.self))
-        case 60: note = .problems(from.readText())
+            guard let question = from.readAdminQuestion() else { return nil }
+            message = .requestClients(id: id, question)
+        case 50: message = .requestProblems(id: from.read(UInt64.self))
+        case 60: message = .problems(from.readText())
         case 20:
-            note = .connections(
+            message = .connections(
                 id: from.read(UInt64.self),
                 ConnectionRows(count: Int(from.read(UInt32.self)), text: from.readBytes()))
         case 30:
-            note = .standing(
+            message = .mapStatus(
                 zone: from.readText(), from.remainingBytes > 0 ? Report(from: &from) : nil)
         default: return nil
         }
-        return from.isValid ? (sender, note) : nil
+        return from.isValid ? (sender, message) : nil
     }
 }
 
 extension Packer {
-    /// Begins a question or its answer.
+    /// Begins a request or its reply.
     fileprivate mutating func put(kind: UInt8, id: UInt64) {
         put(kind)
         put(id)
     }
 
     fileprivate mutating func put(
-        serving report: ServingRule.Report, _ tallies: [MessageGaps.SenderCounts]
+        serving report: ServingRule.Report, _ senderCounts: [MessageGaps.SenderCounts]
     ) {
         put(UInt8(80))
         put(report)
-        put(UInt32(tallies.count))
-        for tally in tallies { put(tally) }
+        put(UInt32(senderCounts.count))
+        for senderCounts in senderCounts { put(senderCounts) }
     }
 
     fileprivate mutating func put(health: Health, clocks: ClusterClock.Reading, ballot: Ballot) {
         put(UInt8(18))
         put(health.rawValue)
         for time in [clocks.systemMs, clocks.usedMs, clocks.stampMs] { put(time) }
-        put(ballot.isFit)
+        put(ballot.isReady)
         put(ballot.choice)
-        put(ballot.heardCount)
+        put(ballot.reachableCount)
         put(ballot.givenUp.sorted())
     }
 
-    fileprivate mutating func put(_ ask: Ask) {
-        put(ask.ticket)
-        put(ask.without)
-        for time in [ask.sentMs, ask.leaseMs, ask.stampMs] { put(time) }
+    fileprivate mutating func put(_ request: LeaseRequest) {
+        put(request.ticket)
+        put(request.without)
+        for time in [request.sentMs, request.leaseMs, request.stampMs] { put(time) }
     }
 
-    fileprivate mutating func put(_ grant: Grant) {
+    fileprivate mutating func put(_ grant: LeaseGrant) {
         put(grant.ticket)
         put(UInt32(grant.marks.count))
         for (origin, mark) in grant.marks {
             put(origin)
             put(mark)
         }
-        put(grant.askedMs)
+        put(grant.requestedMs)
         put(grant.afterMs)
         put(grant.bypass)
     }
 }
 
 extension Unpacker {
-    fileprivate mutating func takeAllSenderCounts() -> [MessageGaps.SenderCounts] {
-        (0..<readCount(bytesMin: 34)).compactMap { _ in takeSenderCounts() }
+    fileprivate mutating func readAllSenderCounts() -> [MessageGaps.SenderCounts] {
+        (0..<readCount(bytesMin: 34)).compactMap { _ in readSenderCounts() }
     }
 
-    fileprivate mutating func takeBallot() -> Ballot {
+    fileprivate mutating func readBallot() -> Ballot {
         var ballot = Ballot(
-            isFit: readFlag(), choice: read(Origin.self), heardCount: read(UInt8.self))
+            isReady: readFlag(), choice: read(Origin.self), reachableCount: read(UInt8.self))
         ballot.givenUp = Set(readBytes())
         return ballot
     }
 
-    fileprivate mutating func takeAsk() -> Ask {
-        var ask = Ask(ticket: read(UInt64.self))
-        ask.without = readBytes()
-        ask.sentMs = read(Int64.self)
-        ask.leaseMs = read(Int64.self)
-        ask.stampMs = read(Int64.self)
-        return ask
+    fileprivate mutating func readLeaseRequest() -> LeaseRequest {
+        var request = LeaseRequest(ticket: read(UInt64.self))
+        request.without = readBytes()
+        request.sentMs = read(Int64.self)
+        request.leaseMs = read(Int64.self)
+        request.stampMs = read(Int64.self)
+        return request
     }
 
-    fileprivate mutating func takeGrant() -> Grant {
-        var grant = Grant(ticket: read(UInt64.self), marks: [:])
+    fileprivate mutating func readLeaseGrant() -> LeaseGrant {
+        var grant = LeaseGrant(ticket: read(UInt64.self), marks: [:])
         for _ in 0..<readCount(bytesMin: 13) {
             let origin = read(Origin.self)
-            grant.marks[origin] = takeMark()
+            grant.marks[origin] = readMark()
         }
-        grant.askedMs = read(Int64.self)
+        grant.requestedMs = read(Int64.self)
         grant.afterMs = read(Int64.self)
         grant.bypass = read(UInt64.self)
         return grant

@@ -8,12 +8,12 @@ public struct Placement: Equatable, Sendable {
         /// The member takes the group's changes and copies its records. It serves nothing yet.
         case gains
         case serves
-        /// The member still takes the group's changes, but passes requests on.
+        /// The member still takes the group's changes, but forwards requests.
         case leaves
     }
 
     public struct Group: Equatable, Sendable {
-        /// The replica that gets passed requests while it lives.
+        /// The replica that gets forwarded requests while it lives.
         public var primary: Origin
         public var roles: [Origin: Role]
         /// The replicas that the planner aims at, in ascending order.
@@ -64,12 +64,12 @@ public struct Placement: Equatable, Sendable {
     }
 
     /// The groups in which a member has any role.
-    public func kept(by origin: Origin) -> GroupSet {
+    public func groups(keptBy origin: Origin) -> GroupSet {
         groups { $0.roles[origin] != nil }
     }
 
     /// The groups whose requests a member answers.
-    public func served(by origin: Origin) -> GroupSet {
+    public func groups(servedBy origin: Origin) -> GroupSet {
         groups { $0.roles[origin] == .serves }
     }
 
@@ -85,13 +85,13 @@ public struct Placement: Equatable, Sendable {
     }
 
     /// The groups whose records would be lost with this member.
-    public func orphans(without origin: Origin) -> GroupSet {
+    public func groupsLost(without origin: Origin) -> GroupSet {
         groups { $0.sources == [origin] }
     }
 
     /// The first message that the strong log must keep: most replicas of each group have synced the
     /// earlier ones. Without `waitsForAll`, one of the replicas in `synced` is enough.
-    public func trimmable(synced: [Origin: UInt64], waitsForAll: Bool) -> UInt64 {
+    public func firstSequenceToKeep(synced: [Origin: UInt64], waitsForAll: Bool) -> UInt64 {
         groups.reduce(.max) { lowest, group in
             let sources = group.sources
             let known = sources.compactMap { synced[$0] }.sorted(by: >)
@@ -124,30 +124,30 @@ public struct Placement: Equatable, Sendable {
 public final class MapView: Equatable, Sendable {
     public let map: Placement
     public let me: Origin
-    /// The other members that this node hears.
+    /// The other members that this node can reach.
     public let living: Set<Origin>
     public let served: GroupSet
     public let kept: GroupSet
     /// The members that may lack changes or take no writes. This node may be one of them.
-    public let unfit: Set<Origin>
+    public let notReady: Set<Origin>
     /// The groups whose first replica is this node.
     public let primaryGroups: GroupSet
-    /// For each group, the replicas that may be asked, the primary first: the fit ones, or all that
-    /// live if none is fit. This node may be one of them.
+    /// For each group, the replicas that may be asked, the primary first: the ready ones, or all
+    /// that live if none is ready. This node may be one of them.
     public let servers: [[Origin]]
     /// The first of each group's servers; 0: there is none.
     private let firsts: [Origin]
 
-    public init(_ map: Placement, me: Origin, living: Set<Origin>, unfit: Set<Origin> = []) {
+    public init(_ map: Placement, me: Origin, living: Set<Origin>, notReady: Set<Origin> = []) {
         self.map = map
         self.me = me
         self.living = living
-        served = map.served(by: me)
-        kept = map.kept(by: me)
-        self.unfit = unfit
+        served = map.groups(servedBy: me)
+        kept = map.groups(keptBy: me)
+        self.notReady = notReady
         servers = map.groups.indices.map { group in
             let all = map.replicas(of: group).filter { $0 == me || living.contains($0) }
-            return all.allSatisfy(unfit.contains) ? all : all.filter { !unfit.contains($0) }
+            return all.allSatisfy(notReady.contains) ? all : all.filter { !notReady.contains($0) }
         }
         let firsts = servers.map { $0.first ?? 0 }
         self.firsts = firsts
@@ -155,15 +155,15 @@ public final class MapView: Equatable, Sendable {
     }
 
     /// The groups for which a member may be asked.
-    public func offered(by origin: Origin) -> GroupSet {
+    public func groups(offeredBy origin: Origin) -> GroupSet {
         GroupSet { $0 < servers.count && servers[$0].contains(origin) }
     }
 
-    /// All nodes that hear the same members get the same answer.
+    /// All nodes that reach the same members get the same answer.
     public func firstReplica(of group: Int) -> Origin? { firsts[group] == 0 ? nil : firsts[group] }
 
-    public func place(of group: Int) -> Place {
-        served.has(group) ? .here : firstReplica(of: group).map(Place.at) ?? .nowhere
+    public func location(of group: Int) -> KeyLocation {
+        served.has(group) ? .here : firstReplica(of: group).map(KeyLocation.at) ?? .nowhere
     }
 
     /// Whom to ask for each group: this node for those that it serves. Groups without a living
@@ -181,12 +181,12 @@ public final class MapView: Equatable, Sendable {
 
     public static func == (one: MapView, other: MapView) -> Bool {
         one.map == other.map && one.me == other.me && one.living == other.living
-            && one.unfit == other.unfit
+            && one.notReady == other.notReady
     }
 }
 
 /// Where a request about a key is answered.
-public enum Place: Equatable, Sendable {
+public enum KeyLocation: Equatable, Sendable {
     case here
     case at(Origin)
     /// No replica of the key's group is alive.

@@ -3,9 +3,9 @@ import Keyspace
 
 /// Makes the next map from the present one and from what the members report.
 ///
-/// It first decides whom it wants to hold each group (`Seating`), and then moves each group's roles
-/// one step toward that. A step adds or removes one member of a group, and waits until the group's
-/// living members have the step before on their disks.
+/// It first decides whom it wants to hold each group (`ReplicaAssignment`), and then moves each
+/// group's roles one step toward that. A step adds or removes one member of a group, and waits
+/// until the group's living members have the step before on their disks.
 public struct Planner: Equatable, Sendable {
     public struct Member: Equatable, Sendable {
         public enum State: Sendable {
@@ -19,8 +19,8 @@ public struct Planner: Equatable, Sendable {
         public var state: State
         public var zone: String
         public var report: Report?
-        /// Otherwise it is the primary only of groups without a fit replica.
-        public var isFit = true
+        /// Otherwise it is the primary only of groups without a ready replica.
+        public var isReady = true
 
         public init(state: State, zone: String = "", report: Report?) {
             self.state = state
@@ -35,7 +35,7 @@ public struct Planner: Equatable, Sendable {
     public var members: [Origin: Member] = [:]
     /// Changes of the map's weights.
     public var weights: [Origin: Int] = [:]
-    /// The tables of `tablesToGather` that were found empty just now.
+    /// The tables of `tablesToStopSpreading` that were found empty just now.
     public var emptyTables: Set<[UInt8]> = []
     /// The groups of the first map. The simulator has few.
     public var groupCount = Slot.groups
@@ -46,7 +46,7 @@ public struct Planner: Equatable, Sendable {
     }
 
     /// The spread tables whose rule says that they should not be.
-    public func tablesToGather(_ map: Placement?) -> Set<[UInt8]> {
+    public func tablesToStopSpreading(_ map: Placement?) -> Set<[UInt8]> {
         guard let map else { return [] }
         return map.exceptions.symmetricDifference(exceptions).filter {
             map.isSpread(.shared, table: $0)
@@ -54,27 +54,27 @@ public struct Planner: Equatable, Sendable {
     }
 
     /// The next map; nil: the present one stays.
-    public func step(_ map: Placement?) -> Placement? {
+    public func nextMap(after map: Placement?) -> Placement? {
         let number = map?.number ?? 0
-        guard isNewest(number), var next = map ?? first() else { return nil }
+        guard isNewest(mapNumber: number), var next = map ?? firstMap() else { return nil }
         next.number = number + 1
         next.replicas = min(replicas, members.count)
-        if let map { next.exceptions = exceptions(after: map) }
-        next.weights = weights(after: next)
+        if let map { next.exceptions = nextSpreadExceptions(after: map) }
+        next.weights = nextWeights(after: next)
         for group in next.groups.indices
         where next.groups[group].roles.keys.contains(where: { members[$0] == nil }) {
             next.groups[group].roles = next.groups[group].roles.filter { members[$0.key] != nil }
             next.groups[group].since = next.number
         }
-        var seating = Seating(next, members)
-        seating.plan()
-        for number in next.groups.indices {
-            var group = next.groups[number]
-            group.wanted = seating.wanted(number)
-            advance(&group, number, replicas: next.replicas)
-            Self.checkStep(from: next.groups[number], to: group)
-            if group.roles != next.groups[number].roles { group.since = next.number }
-            next.groups[number] = group
+        var assignment = ReplicaAssignment(next, members)
+        assignment.assignAndRebalance()
+        for index in next.groups.indices {
+            var group = next.groups[index]
+            group.wanted = assignment.wantedReplicas(of: index)
+            advanceRoles(of: &group, index: index, replicas: next.replicas)
+            Self.checkRoleChangeInvariants(from: next.groups[index], to: group)
+            if group.roles != next.groups[index].roles { group.since = next.number }
+            next.groups[index] = group
         }
         choosePrimaries(&next)
         next.number = number
@@ -84,25 +84,25 @@ public struct Planner: Equatable, Sendable {
     }
 
     /// All that a member may change if it is not the elected planner. nil: the map has the weights.
-    public func reweigh(_ map: Placement?) -> Placement? {
-        guard var next = map, !weights.isEmpty, isNewest(next.number) else { return nil }
-        next.weights = weights(after: next)
+    public func reweightedMap(after map: Placement?) -> Placement? {
+        guard var next = map, !weights.isEmpty, isNewest(mapNumber: next.number) else { return nil }
+        next.weights = nextWeights(after: next)
         if next == map { return nil }
         next.number += 1
         return next
     }
 
-    private func isNewest(_ number: UInt64) -> Bool {
+    private func isNewest(mapNumber number: UInt64) -> Bool {
         members.values.allSatisfy { $0.report?.number ?? 0 <= number }
     }
 
-    private func weights(after map: Placement) -> [Origin: UInt16] {
+    private func nextWeights(after map: Placement) -> [Origin: UInt16] {
         map.weights.merging(weights.mapValues { UInt16(clamping: $0) }) { $1 }
             .filter { members[$0] != nil && $1 != Placement.defaultWeight }
     }
 
     /// Until the first map every member has everything, unless it is new.
-    private func first() -> Placement? {
+    private func firstMap() -> Placement? {
         guard members.count > replicas,
             members.values.allSatisfy({ $0.report != nil || $0.state == .lost })
         else { return nil }
@@ -118,8 +118,8 @@ public struct Planner: Equatable, Sendable {
 
     /// A table that stops being spread shows all of its records on every member. So no member may
     /// have an old one left.
-    private func exceptions(after map: Placement) -> Set<[UInt8]> {
-        var waiting = tablesToGather(map)
+    private func nextSpreadExceptions(after map: Placement) -> Set<[UInt8]> {
+        var waiting = tablesToStopSpreading(map)
         let isSwept = members.values.allSatisfy {
             $0.state == .living && $0.report?.number == map.number && $0.report?.isSwept == true
         }
@@ -131,49 +131,53 @@ public struct Planner: Equatable, Sendable {
 
     // MARK: Roles
 
-    private func advance(_ group: inout Placement.Group, _ number: Int, replicas: Int) {
+    private func advanceRoles(of group: inout Placement.Group, index: Int, replicas: Int) {
         let wanted = group.wanted
         let since = group.since
-        let isSettled =
+        let isStable =
             group.roles.count == wanted.count && wanted.allSatisfy { group.roles[$0] == .serves }
-        if isSettled, !wanted.isEmpty { return }
-        let seated = group.roles.keys.sorted()
+        if isStable, !wanted.isEmpty { return }
+        let assigned = group.roles.keys.sorted()
         func hasReported(_ origin: Origin) -> Bool { members[origin]?.report?.number ?? 0 >= since }
-        func isReady(_ origin: Origin) -> Bool {
+        func hasGroup(_ origin: Origin) -> Bool {
             isLiving(origin) && hasReported(origin)
-                && members[origin]!.report?.whole.has(number) == true
+                && members[origin]!.report?.whole.has(index) == true
         }
         func hasFiles(_ origin: Origin) -> Bool {
-            members[origin]?.report?.withFiles.has(number) ?? true
+            members[origin]?.report?.withFiles.has(index) ?? true
         }
         let sources = group.sources
-        if sources.isEmpty { return refound(&group, isReady: isReady) }
-        if !seated.contains(where: { isLiving($0) && group.roles[$0] == .serves }),
-            let last = seated.first(where: { isLiving($0) && (sources.contains($0) || isReady($0)) }
+        if sources.isEmpty { return recreateLostGroup(&group, hasGroup: hasGroup) }
+        if !assigned.contains(where: { isLiving($0) && group.roles[$0] == .serves }),
+            let last = assigned.first(where: {
+                isLiving($0) && (sources.contains($0) || hasGroup($0))
+            }
             )
         {
             return group.roles[last] = .serves
         }
-        guard seated.allSatisfy({ !isLiving($0) || hasReported($0) }) else { return }
+        guard assigned.allSatisfy({ !isLiving($0) || hasReported($0) }) else { return }
 
         let before = group.roles
         if let ready = wanted.first(where: {
-            before[$0] == .leaves || before[$0] == .gains && isReady($0) && hasFiles($0)
+            before[$0] == .leaves || before[$0] == .gains && hasGroup($0) && hasFiles($0)
         }) {
             group.roles[ready] = .serves
         }
         // A silent replica may come back with writes that only the member who goes has confirmed.
-        func isSpare(_ origin: Origin, _ roles: [Origin: Placement.Role]) -> Bool {
+        func isSpare(_ origin: Origin, among roles: [Origin: Placement.Role]) -> Bool {
             let others = roles.filter { $0 != origin && $1 == .serves }.keys
             guard isLiving(origin) else { return others.count >= replicas }
             let whole = others.count { isLiving($0) && hasFiles($0) }
             return whole >= replicas && wanted.allSatisfy(hasReported)
         }
-        let unwanted = seated.filter { !wanted.contains($0) }.sorted {
+        let unwanted = assigned.filter { !wanted.contains($0) }.sorted {
             (isLiving($0) ? 1 : 0, $0) < (isLiving($1) ? 1 : 0, $1)
         }
         if !before.values.contains(.leaves),
-            let spare = unwanted.first(where: { before[$0] == .serves && isSpare($0, group.roles) })
+            let spare = unwanted.first(where: {
+                before[$0] == .serves && isSpare($0, among: group.roles)
+            })
         {
             group.roles[spare] = .leaves
         }
@@ -181,8 +185,9 @@ public struct Planner: Equatable, Sendable {
 
         if let struck = unwanted.first(where: { before[$0] == .gains }) {
             group.roles[struck] = nil
-        } else if let gone = unwanted.first(where: { before[$0] == .leaves && isSpare($0, before) })
-        {
+        } else if let gone = unwanted.first(where: {
+            before[$0] == .leaves && isSpare($0, among: before)
+        }) {
             group.roles[gone] = nil
         } else if sources.contains(where: isLiving),
             let new = wanted.first(where: { before[$0] == nil })
@@ -191,7 +196,9 @@ public struct Planner: Equatable, Sendable {
         }
     }
 
-    private static func checkStep(from old: Placement.Group, to new: Placement.Group) {
+    private static func checkRoleChangeInvariants(
+        from old: Placement.Group, to new: Placement.Group
+    ) {
         guard old.roles != new.roles, !old.sources.isEmpty else { return }
         invariant(!new.sources.isEmpty, "a map takes the last copy of a group")
         invariant(
@@ -202,11 +209,11 @@ public struct Planner: Equatable, Sendable {
     }
 
     /// All replicas were forgotten. One member, the primary, begins the group again.
-    private func refound(_ group: inout Placement.Group, isReady: (Origin) -> Bool) {
+    private func recreateLostGroup(_ group: inout Placement.Group, hasGroup: (Origin) -> Bool) {
         let gainers = group.roles.keys.sorted().filter(isLiving)
         let candidates = gainers.filter { $0 == group.primary } + gainers + group.wanted
-        guard let founder = gainers.first(where: isReady) ?? candidates.first else { return }
-        group.roles = [founder: isReady(founder) ? .serves : .gains]
+        guard let founder = gainers.first(where: hasGroup) ?? candidates.first else { return }
+        group.roles = [founder: hasGroup(founder) ? .serves : .gains]
         group.primary = founder
     }
 
@@ -220,8 +227,8 @@ public struct Planner: Equatable, Sendable {
         func candidates(_ group: Placement.Group) -> [Origin] {
             let living = group.roles.compactMap { $1 == .serves && isLiving($0) ? $0 : nil }
                 .sorted()
-            let fit = living.filter { members[$0]?.isFit == true }
-            return fit.isEmpty ? living : fit
+            let ready = living.filter { members[$0]?.isReady == true }
+            return ready.isEmpty ? living : ready
         }
         func lightest(_ group: Placement.Group) -> Origin? {
             let all = candidates(group)
@@ -229,34 +236,34 @@ public struct Planner: Equatable, Sendable {
             return (wanted.isEmpty ? all : wanted).min { load($0).next < load($1).next }
         }
         var open: [Int] = []
-        for (number, group) in map.groups.enumerated() {
+        for (index, group) in map.groups.enumerated() {
             if candidates(group).contains(group.primary) {
                 counts[group.primary, default: 0] += 1
             } else {
-                open.append(number)
+                open.append(index)
             }
         }
-        for number in open {
-            let group = map.groups[number]
+        for index in open {
+            let group = map.groups[index]
             if let primary = lightest(group) {
-                map.groups[number].primary = primary
+                map.groups[index].primary = primary
                 counts[primary, default: 0] += 1
             } else if group.roles[group.primary] != .serves, let source = group.sources.first {
-                map.groups[number].primary = source
+                map.groups[index].primary = source
             }
         }
-        // A new primary resets listeners, so primaries are evened out only once, after the moves.
+        // A new primary resets subscribers, so primaries are evened out only once, after the moves.
         var isUneven = map.groups.allSatisfy { group in
             group.wanted.allSatisfy { group.roles[$0] == .serves }
         }
         while isUneven {
             isUneven = false
-            for (number, group) in map.groups.enumerated() {
+            for (index, group) in map.groups.enumerated() {
                 guard let other = lightest(group), load(other).next < load(group.primary).last
                 else { continue }
                 counts[group.primary, default: 0] -= 1
                 counts[other, default: 0] += 1
-                map.groups[number].primary = other
+                map.groups[index].primary = other
                 isUneven = true
             }
         }

@@ -1,5 +1,5 @@
 /// A node's request to be the write leader, or to stay it.
-public struct Ask: Equatable, Sendable {
+public struct LeaseRequest: Equatable, Sendable {
     public var ticket: UInt64
     /// The members whose grants the sender does not wait for.
     public var without: [Origin]
@@ -16,24 +16,24 @@ public struct Ask: Equatable, Sendable {
 }
 
 /// A member's consent that the receiver becomes the write leader.
-public struct Grant: Equatable, Sendable {
+public struct LeaseGrant: Equatable, Sendable {
     public var ticket: UInt64
     /// The receiver must first have the members' chains up to these marks.
     public var marks: [Origin: Mark]
     /// The `sentMs` of the request.
-    public var askedMs: Int64
+    public var requestedMs: Int64
     /// The members that the request leaves out may have given stamps up to this time.
     public var afterMs: Int64
-    /// See `Promises.reportBypass`.
+    /// See `Promises.bypassNumberToReport`.
     public var bypass: UInt64
 
     public init(
-        ticket: UInt64, marks: [Origin: Mark], askedMs: Int64 = 0, afterMs: Int64 = 0,
+        ticket: UInt64, marks: [Origin: Mark], requestedMs: Int64 = 0, afterMs: Int64 = 0,
         bypass: UInt64 = 0
     ) {
         self.ticket = ticket
         self.marks = marks
-        self.askedMs = askedMs
+        self.requestedMs = requestedMs
         self.afterMs = afterMs
         self.bypass = bypass
     }
@@ -46,12 +46,12 @@ public struct Grant: Equatable, Sendable {
 /// out. So two nodes that cannot reach each other are never the write leader at once.
 struct Promises: Sendable {
     private struct Promise {
-        var ask: Ask
+        var request: LeaseRequest
         var endMs: Int64
         var isRenewable = true
     }
 
-    private var given: [Origin: Promise] = [:]
+    private var granted: [Origin: Promise] = [:]
     /// A lease from before this node's start may last until then.
     private let unknownUntilMs: Int64
     private var bypasses: [Origin: UInt64] = [:]
@@ -63,47 +63,50 @@ struct Promises: Sendable {
     }
 
     /// `now` is when the request arrived. The promise lasts a third longer than its leader counts.
-    mutating func give(_ ask: Ask, to origin: Origin, at now: Int64) {
-        let endMs = max(now + ask.leaseMs * 4 / 3, given[origin]?.endMs ?? now)
+    mutating func grant(_ request: LeaseRequest, to origin: Origin, at now: Int64) {
+        let endMs = max(now + request.leaseMs * 4 / 3, granted[origin]?.endMs ?? now)
         // A request can arrive after its own renewals.
-        let stampMs = max(ask.stampMs, given[origin]?.ask.stampMs ?? 0)
-        given[origin] = Promise(ask: ask, endMs: endMs)
-        given[origin]?.ask.stampMs = stampMs
-        bypass(ask.without)
+        let stampMs = max(request.stampMs, granted[origin]?.request.stampMs ?? 0)
+        granted[origin] = Promise(request: request, endMs: endMs)
+        granted[origin]?.request.stampMs = stampMs
+        recordBypass(of: request.without)
         // The two will agree with each other, because this request waits for the other's grant.
-        for (other, promise) in given
-        where promise.ask.without.contains(origin) && !ask.without.contains(other) {
-            given[other]?.ask.without.removeAll { $0 == origin }
-            given[other]?.isRenewable = false
+        for (other, promise) in granted
+        where promise.request.without.contains(origin) && !request.without.contains(other) {
+            granted[other]?.request.without.removeAll { $0 == origin }
+            granted[other]?.isRenewable = false
         }
     }
 
-    mutating func renew(_ ask: Ask, of origin: Origin, at now: Int64) -> Bool {
-        guard let promise = given[origin], promise.isRenewable, promise.ask.ticket == ask.ticket
+    mutating func renew(_ request: LeaseRequest, of origin: Origin, at now: Int64) -> Bool {
+        guard let promise = granted[origin], promise.isRenewable,
+            promise.request.ticket == request.ticket
         else { return false }
-        given[origin]?.ask.stampMs = max(promise.ask.stampMs, ask.stampMs)
-        given[origin]?.endMs = max(promise.endMs, now + ask.leaseMs * 4 / 3)
+        granted[origin]?.request.stampMs = max(promise.request.stampMs, request.stampMs)
+        granted[origin]?.endMs = max(promise.endMs, now + request.leaseMs * 4 / 3)
         return true
     }
 
     mutating func stopRenewing(_ origins: [Origin]) {
-        for origin in origins { given[origin]?.isRenewable = false }
+        for origin in origins { granted[origin]?.isRenewable = false }
     }
 
     /// The member has stopped serving, so nobody has to wait for its lease.
-    mutating func forget(_ origin: Origin) { given[origin] = nil }
+    mutating func forget(_ origin: Origin) { granted[origin] = nil }
 
     func haveExpired(_ origins: [Origin], at now: Int64) -> Bool {
-        origins.allSatisfy { now >= given[$0]?.endMs ?? unknownUntilMs }
+        origins.allSatisfy { now >= granted[$0]?.endMs ?? unknownUntilMs }
     }
 
     /// The latest time in a stamp that these members can have given under their leases.
-    func lastStampMs(of origins: [Origin]) -> Int64 {
-        origins.compactMap { given[$0] }.reduce(0) { max($0, $1.ask.stampMs + $1.ask.leaseMs) }
+    func latestPossibleStampMs(of origins: [Origin]) -> Int64 {
+        origins.compactMap { granted[$0] }.reduce(0) {
+            max($0, $1.request.stampMs + $1.request.leaseMs)
+        }
     }
 
-    /// Notes that a write leader goes on without these members.
-    mutating func bypass(_ origins: [Origin]) {
+    /// Records that a write leader goes on without these members.
+    mutating func recordBypass(of origins: [Origin]) {
         for origin in origins {
             lastBypass &+= 1
             bypasses[origin] = lastBypass
@@ -113,10 +116,11 @@ struct Promises: Sendable {
     /// A number that changes whenever this node helps a write leader to go on without the member; 0
     /// if it never has. While such a lease lasts, its leader may begin at any time, so each report
     /// differs.
-    mutating func reportBypass(of origin: Origin, at now: Int64) -> UInt64 {
+    mutating func bypassNumberToReport(of origin: Origin, at now: Int64) -> UInt64 {
         let number = bypasses[origin] ?? 0
-        if given.values.contains(where: { now < $0.endMs && $0.ask.without.contains(origin) }) {
-            bypass([origin])
+        if granted.values.contains(where: { now < $0.endMs && $0.request.without.contains(origin) })
+        {
+            recordBypass(of: [origin])
         }
         return number
     }

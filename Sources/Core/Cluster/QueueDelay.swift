@@ -13,8 +13,8 @@ public struct QueueDelay: Sendable {
 
     public init() {}
 
-    /// Notes a message that this node has sent or received.
-    public mutating func note(bytes: Int, at now: Int64) {
+    /// Records a message that this node has sent or received.
+    public mutating func recordMessage(bytes: Int, at now: Int64) {
         let current = now / Self.periodMs
         if current > period {
             formerBytes = current == period + 1 ? largestBytes : 0
@@ -24,9 +24,9 @@ public struct QueueDelay: Sendable {
         largestBytes = max(largestBytes, bytes)
     }
 
-    public func ms(at now: Int64) -> Int64 {
+    public func delayMs(at now: Int64) -> Int64 {
         var recent = self
-        recent.note(bytes: 0, at: now)
+        recent.recordMessage(bytes: 0, at: now)
         return Int64(max(recent.largestBytes, recent.formerBytes) / Self.bytesPerMs)
     }
 }

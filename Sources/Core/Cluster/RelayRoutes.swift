@@ -2,8 +2,8 @@ public import Keyspace
 
 /// After a regrouping, the relays of some members stand for the strong log that this node has missed.
 ///
-/// Only a member that was further can know of an agreed delete that this node lacks. What any other
-/// member relays over a log is an eventual write. See `LogConflicts`.
+/// Only a member that was further can know of a committed delete that this node lacks. What any
+/// other member relays over a log is an eventual write. See `LogConflicts`.
 public struct RelayRoutes: Sendable {
     /// The stamp of the last message of the old log that each member had.
     private var stamps: [Origin: Stamp] = [:]
@@ -11,7 +11,7 @@ public struct RelayRoutes: Sendable {
     public init() {}
 
     /// A member's first stamp counts. Later ones may come from the new log.
-    public mutating func note(_ stamp: Stamp, of member: Origin) {
+    public mutating func recordLastLogStamp(_ stamp: Stamp, of member: Origin) {
         stamps[member] = stamps[member] ?? stamp
     }
 

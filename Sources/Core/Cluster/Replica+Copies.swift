@@ -3,13 +3,13 @@ import Keyspace
 /// Copies of records: for a new member, for one that missed more than the streams still hold, and
 /// for one that gains groups.
 extension Replica {
-    // MARK: Giving
+    // MARK: Sending
 
     /// The header for a copy whose records are read from now on; nil if this node has nothing to
     /// give yet. `sequence` is how far this node has applied the strong log.
     ///
     /// A caller without a map gets none of the spread tables. It learns the map from the header.
-    public func copyHead(for request: CopyRequest? = nil, sequence: UInt64 = 0) -> CopyHead? {
+    public func makeCopyHead(for request: CopyRequest? = nil, sequence: UInt64 = 0) -> CopyHead? {
         if isNew { return nil }
         var cursors = members.filter { !$0.value.isLeaving }.mapValues(\.cursor)
         cursors[origin] = Cursor()
@@ -28,15 +28,15 @@ extension Replica {
             else { return nil }
         }
         head.part = CopyHead.Part(
-            source: origin, map: inventory.map, asked: request.groups, isGain: request.isGain,
+            source: origin, map: inventory.map, requested: request.groups, isGain: request.isGain,
             after: request.after, ticket: request.ticket,
             whole: request.groups.intersection(whole), firm: inventory.firm)
         head.part?.firm[origin] = end
         return head
     }
 
-    /// Whether the records that are read now still fit the header. If not, the copy must end.
-    public func mayGive(_ head: CopyHead) -> Bool {
+    /// Whether the records that are read now still match the header. If not, the copy must end.
+    public func canContinueSendingCopy(_ head: CopyHead) -> Bool {
         guard let spread else { return true }
         guard head.cursors[origin]?.mark.epoch == epoch else { return false }
         guard let part = head.part else { return spread.spoiledAt.isEmpty }
@@ -45,9 +45,9 @@ extension Replica {
             && part.whole.allSatisfy { spread.spoiledAt[$0] ?? 0 <= part.map.number }
     }
 
-    // MARK: Taking
+    // MARK: Receiving
 
-    /// What goes with `Output.askCopy`; nil without a map.
+    /// What goes with `Output.requestCopy`; nil without a map.
     public var copyRequest: CopyRequest? {
         spread.map {
             CopyRequest(
@@ -58,9 +58,10 @@ extension Replica {
     }
 
     /// Starts receiving a member's copy. Returns false if merging it would be unsafe.
-    public mutating func begin(_ copy: CopyHead, _ records: inout some Records) -> Bool {
+    public mutating func beginReceivingCopy(_ copy: CopyHead, _ records: inout some Records) -> Bool
+    {
         if let part = copy.part {
-            adopt(part.map, &records)
+            adoptMap(part.map, &records)
             guard part.map.tablesDigest == spread?.tables else { return false }
         }
         // Tombstones up to the horizon are gone here. An older copy would bring the deleted records
@@ -73,32 +74,32 @@ extension Replica {
         let addsUp = copy.part != nil && !copy.isGain && !isNew
         for (origin, cursor) in copy.cursors
         where (addsUp ? cursor.reached : cursor.mark).epoch < epoch(of: origin) { return false }
-        if copy.isGain, !coversGain(copy) { return false }
+        if copy.isGain, !isCopySufficientForGain(copy) { return false }
         let isNewEpoch = copy.cursors.contains { origin, cursor in
             epoch(of: origin) > 0 && cursor.mark.epoch > epoch(of: origin)
         }
         if copy.isGain, copying?.head.isGain == true { copying = nil }
-        interruptCopy(&records)
+        abortReceivingCopy(&records)
         copying = (copy, isNewEpoch)
         for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
             // Records are read after the header, so they may come from any later position in the
             // epoch.
-            begin(Mark(cursor.reached.epoch, .max), of: origin, &records)
+            markBegun(upTo: Mark(cursor.reached.epoch, .max), of: origin, &records)
         }
         if copy.isGain { beginGain(copy, &records) }
         return true
     }
 
-    mutating func interruptCopy(_ records: inout some Records) {
+    mutating func abortReceivingCopy(_ records: inout some Records) {
         guard let head = copying.take()?.head else { return }
-        noteLeftovers()
+        markLeftovers()
         // Records of a copy that was interrupted may exist on this node alone. Those of a gain come
         // from epochs that this node follows, so it relays them if their origin loses them.
-        if head.isGain { failGain() } else { oweRelay(&records) }
+        if head.isGain { failGain() } else { scheduleRelay(&records) }
     }
 
     /// Merges some records of the copy, in any order. False: the copy is out of date and has ended.
-    public mutating func take(copied entries: [Entry], _ records: inout some Records) -> Bool {
+    public mutating func merge(copied entries: [Entry], _ records: inout some Records) -> Bool {
         guard let head = copying?.head else { return false }
         // A member has restarted or left since the copy began. A late chunk may hold a write that
         // all other nodes have lost.
@@ -106,7 +107,7 @@ extension Replica {
             member == origin || members[member] != nil && epoch(of: member) <= cursor.reached.epoch
         }
         guard isCurrent, !isSweeping else {
-            interruptCopy(&records)
+            abortReceivingCopy(&records)
             return false
         }
         if head.isGain { spread?.gain?.hasMoved = true }
@@ -120,11 +121,11 @@ extension Replica {
     }
 
     /// Call once the whole copy has arrived.
-    public mutating func finishCopy(_ records: inout some Records) {
+    public mutating func finishReceivingCopy(_ records: inout some Records) {
         spread?.strong.finished = nil
         guard let (copy, isNewEpoch) = copying.take() else { return }
         if copy.isGain { return finishGain(copy, &records) }
-        if copy.part?.asked.isSubset(of: whole) != true { noteLeftovers() }
+        if copy.part?.requested.isSubset(of: whole) != true { markLeftovers() }
         spread?.strong.finished = StrongRepair.Source(
             origin: copy.part?.source ?? 0, groups: copy.part?.whole ?? .all,
             trimmed: copy.part?.ticket ?? 0)
@@ -136,13 +137,13 @@ extension Replica {
             let epoch = member.cursor.mark.epoch
             if epoch > 0, epoch != cursor.mark.epoch { hasOtherEpoch = true }
             guard cursor.mark > member.cursor.mark, !member.isLeaving,
-                var cursor = reach(cursor, of: origin, by: copy.part, &records)
+                var cursor = commonCursor(adding: cursor, of: origin, from: copy.part, &records)
             else { continue }
             cursor.begun = max(cursor.begun, member.cursor.begun)
             members[origin]?.cursor = cursor
             members[origin]?.needsCopy = false
             members[origin]?.hasGap = false
-            records.keep(cursor, of: origin)
+            records.persist(cursor, of: origin)
         }
         if isNew || spread == nil { copied = max(copied, copy.complete) }
         if isNew {
@@ -150,20 +151,21 @@ extension Replica {
             clock.advance(to: newestClaim)
             horizon = copy.horizon
             records.dropTombstones(upTo: horizon)
-            records.keepJoined(complete: copied)
+            records.persistFirstCopyComplete(upTo: copied)
         }
-        if isNewEpoch || hasOtherEpoch { oweRelay(&records) }
+        if isNewEpoch || hasOtherEpoch { scheduleRelay(&records) }
     }
 
     /// The cursor that all whole groups have reached with this copy and earlier ones, if any.
-    private mutating func reach(
-        _ cursor: Cursor, of member: Origin, by part: CopyHead.Part?, _ records: inout some Records
+    private mutating func commonCursor(
+        adding cursor: Cursor, of member: Origin, from part: CopyHead.Part?,
+        _ records: inout some Records
     ) -> Cursor? {
         guard spread != nil, let mark = members[member]?.cursor.mark else { return cursor }
         // A sender has the records of its own chain in all groups, until the horizon passes them.
-        let groups = part.map { $0.source == member ? $0.asked : $0.whole } ?? .all
+        let groups = part.map { $0.source == member ? $0.requested : $0.whole } ?? .all
         let firm = part.map { $0.firm[member] ?? Mark(0, 0) } ?? cursor.mark
-        mapState.add(
+        mapState.recordReach(
             Spread.Reach(groups: groups, cursor: cursor, firm: firm), of: member, beyond: mark)
         guard let common = mapState.commonReach(of: member) else { return nil }
         // The cursor skips changes of the groups that are not whole yet.
@@ -175,17 +177,20 @@ extension Replica {
     // MARK: The strong log
 
     /// Call when a read shows that the strong log has lost its messages up to this sequence.
-    public mutating func noteTrimmed(upTo sequence: UInt64) {
-        spread?.strong.noteTrimmed(upTo: sequence)
+    public mutating func recordStrongLogTrim(upTo sequence: UInt64) {
+        spread?.strong.recordTrim(upTo: sequence)
     }
 
-    /// Call after `finishCopy`, with the sender's place in the strong log. Returns the place to
-    /// which this node may skip; nil: it stays where it is.
-    public mutating func agreed(_ copy: GroupCopy) -> GroupCopy? {
+    /// Call after `finishReceivingCopy`, with the sender's position in the strong log. Returns the
+    /// position to which this node may skip; nil: it stays where it is.
+    public mutating func strongLogPosition(after copy: GroupCopy) -> GroupCopy? {
         guard let inventory else { return copy }
-        guard let place = mapState.strong.take(copy, inventory, me: origin) else { return nil }
-        if place.sequence > mapState.strong.sequence { mapState.gain = nil }
-        return place
+        guard
+            let position = mapState.strong.resumePosition(
+                after: copy, inventory: inventory, me: origin)
+        else { return nil }
+        if position.sequence > mapState.strong.sequence { mapState.gain = nil }
+        return position
     }
 }
 

@@ -6,7 +6,7 @@ public enum Move: Sendable {
     /// Asks a replica for a copy. A host that is busy with another copy ignores it.
     case copy(CopyRequest, from: Origin)
     /// Removes these groups' records and tombstones up to the stamp, without event or message, and
-    /// so that no restart after the next sync brings them back. Then the host calls `swept`.
+    /// so that no restart after the next sync brings them back. Then the host calls `didSweep`.
     case sweep(GroupSet, upTo: Stamp)
     /// A sync now would let the planner go on sooner.
     case sync
@@ -17,7 +17,7 @@ public enum Move: Sendable {
 /// From the start of a gain no batch may omit their entries. So the node lacks only what stands
 /// before its cursors of that moment, and a copy from a replica that has come as far brings that.
 struct Gain: Sendable {
-    enum Stage { case asking, sweepDue, sweeping, copying }
+    enum Stage { case requesting, sweepDue, sweeping, copying }
 
     /// A member's cursor at the start.
     struct Start {
@@ -30,10 +30,10 @@ struct Gain: Sendable {
     /// This node itself, for groups that have lost all replicas and begin empty.
     var source: Origin
     var starts: [Origin: Start] = [:]
-    var stage = Stage.asking
+    var stage = Stage.requesting
     var hasMoved = false
     var movedMs: Int64
-    var askDueMs: Int64
+    var requestDueMs: Int64
 }
 
 /// The reports that are on their way to the disk, and then to `E`.
@@ -50,32 +50,33 @@ struct Reporting: Sendable {
 extension Replica {
     /// Time for the others to adopt a map. A gain that began sooner would refuse their batches.
     private static let gainDelayMs: Int64 = 200
-    private static let askEveryMs: Int64 = 200
-    /// After this time a replica that does not hear all living members may give the copy too.
-    private static let askPatienceMs: Int64 = 2000
-    private static let askSilenceMs: Int64 = 4000
+    private static let requestEveryMs: Int64 = 200
+    /// After this time a replica that cannot reach all living members may send the copy too.
+    private static let requestGraceMs: Int64 = 2000
+    private static let requestSilenceMs: Int64 = 4000
     private static let copySilenceMs: Int64 = 10_000
     /// A sweep reads all records.
     private static let sweepEveryMs: Int64 = 2000
     private static let fullMs: Int64 = 600_000
 
-    /// Takes a newer map. Entries of the strong log may be dropped only under a map that was passed here.
-    public mutating func adopt(_ map: Placement, _ records: inout some Records) {
+    /// Adopts a newer map. Entries of the strong log may be dropped only under a map that was
+    /// passed here.
+    public mutating func adoptMap(_ map: Placement, _ records: inout some Records) {
         guard map.number > spread?.inventory.map.number ?? 0 else { return }
-        let kept = map.kept(by: origin)
+        let kept = map.groups(keptBy: origin)
         if spread == nil {
             var inventory = Inventory(map: map, whole: isNew ? [] : .all, kept: .all)
             inventory.firm = members.mapValues(\.cursor.mark)
             spread = Spread(inventory)
         } else if map.exceptions != mapState.inventory.map.exceptions {
-            changeTables(to: map, &records)
+            applySpreadTableChanges(of: map, &records)
         }
         // A group that lost all replicas has begun again. Its founder lacks what this node has left
         // of it, and a later gain would keep that here alone.
         let isRefounded = zip(mapState.inventory.map.groups, map.groups).contains { old, new in
             !new.sources.isEmpty && !old.sources.contains(where: new.sources.contains)
         }
-        if isRefounded { oweRelay(&records) }
+        if isRefounded { scheduleRelay(&records) }
         let lost = mapState.inventory.kept.subtracting(kept)
         for group in lost.intersection(whole) where group < map.groups.count {
             mapState.spoiledAt[group] = map.number
@@ -83,20 +84,21 @@ extension Replica {
         mapState.inventory.map = map
         mapState.inventory.kept = kept
         mapState.inventory.whole = whole.intersection(kept)
-        mapState.readMap()
-        if !lost.isEmpty { lose(lost, &records) }
+        mapState.refreshFromMap()
+        if !lost.isEmpty { dropGroups(lost, &records) }
         for member in mapState.unsent.keys { mapState.unsent[member]?.sentMs = .min / 2 }
         mapState.gainDueMs = nil
         mapState.wantsSync = true
-        records.keep(mapState.inventory)
+        records.persist(mapState.inventory)
     }
 
-    private mutating func changeTables(to map: Placement, _ records: inout some Records) {
+    private mutating func applySpreadTableChanges(of map: Placement, _ records: inout some Records)
+    {
         let old = mapState.inventory.map
         // A table stops being spread while it is empty, but a write may race with the map.
         let changed = old.exceptions.symmetricDifference(map.exceptions)
-        if changed.contains(where: { old.isSpread(.shared, table: $0) }) { oweRelay(&records) }
-        if copying?.head.part != nil { interruptCopy(&records) }
+        if changed.contains(where: { old.isSpread(.shared, table: $0) }) { scheduleRelay(&records) }
+        if copying?.head.part != nil { abortReceivingCopy(&records) }
         mapState.gain = nil
         mapState.unsent = [:]
         mapState.reaches = [:]
@@ -104,13 +106,13 @@ extension Replica {
         mapState.tablesSince = map.number
         mapState.onDisk = .all
         mapState.lastSweep.groups = []
-        noteLeftovers()
+        markLeftovers()
     }
 
-    private mutating func lose(_ groups: GroupSet, _ records: inout some Records) {
+    private mutating func dropGroups(_ groups: GroupSet, _ records: inout some Records) {
         mapState.leftovers.formUnion(groups)
         mapState.lastSweep.groups.subtract(groups)
-        mapState.strong.forget(groups)
+        mapState.strong.forgetCopies(of: groups)
         mapState.reaches = mapState.reaches.mapValues {
             $0.map {
                 Spread.Reach(
@@ -119,11 +121,11 @@ extension Replica {
         }
         copying?.head.part?.whole.subtract(groups)
         mapState.gain?.request.groups.subtract(groups)
-        if mapState.gain?.request.groups.isEmpty == true { endGain(&records) }
+        if mapState.gain?.request.groups.isEmpty == true { abortGain(&records) }
     }
 
-    /// Once a turn. `living` are the other members that this node hears, and `sequence` is how far
-    /// it has applied the strong log.
+    /// Once a turn. `living` are the other members that this node can reach, and `sequence` is how
+    /// far it has applied the strong log.
     public mutating func advanceMoves(
         at now: Int64, living: Set<Origin>, reports: [Origin: Report], sequence: UInt64,
         _ records: inout some Records
@@ -136,16 +138,18 @@ extension Replica {
         for (origin, member) in members where !living.contains(origin) {
             reporting.marks[origin] = member.cursor.mark
         }
-        if mapState.gain == nil { chooseGain(at: now, living, reports, sequence) }
-        advanceGain(at: now, living, &moves, &records)
-        sweepLeftovers(at: now, &moves)
-        checkMoves()
+        if mapState.gain == nil {
+            chooseGain(at: now, living: living, reports: reports, sequence: sequence)
+        }
+        advanceGain(at: now, living: living, into: &moves, &records)
+        sweepLeftovers(at: now, into: &moves)
+        checkMoveInvariants()
         if mapState.wantsSync { moves.append(.sync) }
         mapState.wantsSync = false
         return moves
     }
 
-    private func checkMoves() {
+    private func checkMoveInvariants() {
         let kept = mapState.inventory.kept
         let sweeping = mapState.sweeping
         invariant(whole.isSubset(of: kept), "a group is whole, but its changes are not taken")
@@ -159,11 +163,11 @@ extension Replica {
 
     // MARK: Gains
 
-    /// Call when there is no room for the groups that this node gains.
+    /// Call when there is no space for the groups that this node gains.
     public mutating func refuseGains(at now: Int64) { reporting.fullUntilMs = now + Self.fullMs }
 
     private mutating func chooseGain(
-        at now: Int64, _ living: Set<Origin>, _ reports: [Origin: Report], _ sequence: UInt64
+        at now: Int64, living: Set<Origin>, reports: [Origin: Report], sequence: UInt64
     ) {
         let inventory = mapState.inventory
         let missing = inventory.kept.subtracting(inventory.whole).subtracting(mapState.onDisk)
@@ -171,10 +175,12 @@ extension Replica {
         guard !missing.isEmpty, now >= mapState.gainDueMs!, reporting.fullUntilMs == nil else {
             return
         }
-        mapState.gainDueMs = now + Self.askEveryMs
+        mapState.gainDueMs = now + Self.requestEveryMs
         var offers: [Origin: GroupSet] = [:]
         for group in missing {
-            for source in sources(of: inventory.map.groups[group], living, reports) {
+            for source in bestCopySources(
+                of: inventory.map.groups[group], living: living, reports: reports)
+            {
                 offers[source, default: []].insert(group: group)
             }
         }
@@ -184,7 +190,7 @@ extension Replica {
         let request = CopyRequest(
             groups: groups, isGain: true, ticket: UInt64(epoch) << 32 | UInt64(mapState.gainCount),
             map: inventory.map.number, sequence: sequence)
-        var gain = Gain(request: request, source: source, movedMs: now, askDueMs: now)
+        var gain = Gain(request: request, source: source, movedMs: now, requestDueMs: now)
         for (origin, member) in members {
             let isOld = inventory.firm[origin]?.epoch != member.cursor.mark.epoch
             gain.starts[origin] = Gain.Start(
@@ -197,8 +203,8 @@ extension Replica {
 
     /// The living replicas that have the most changes of the group's silent members. Such a replica
     /// may be the only one with a write that it confirmed.
-    private func sources(
-        of group: Placement.Group, _ living: Set<Origin>, _ reports: [Origin: Report]
+    private func bestCopySources(
+        of group: Placement.Group, living: Set<Origin>, reports: [Origin: Report]
     ) -> [Origin] {
         let all = group.sources
         if all.isEmpty { return group.primary == origin ? [origin] : [] }
@@ -211,21 +217,22 @@ extension Replica {
     }
 
     private mutating func advanceGain(
-        at now: Int64, _ living: Set<Origin>, _ moves: inout [Move], _ records: inout some Records
+        at now: Int64, living: Set<Origin>, into moves: inout [Move], _ records: inout some Records
     ) {
         guard var gain = mapState.gain else { return }
         if gain.hasMoved || isSweeping { gain.movedMs = now }
         gain.hasMoved = false
-        let silenceMs = gain.stage == .asking ? Self.askSilenceMs : Self.copySilenceMs
+        let silenceMs = gain.stage == .requesting ? Self.requestSilenceMs : Self.copySilenceMs
         guard now - gain.movedMs < silenceMs, reporting.fullUntilMs == nil,
             gain.source == origin || living.contains(gain.source)
-        else { return endGain(&records) }
-        if gain.stage == .asking, now >= gain.askDueMs {
-            gain.askDueMs = now + Self.askEveryMs
-            let isPatient = now - gain.movedMs < Self.askPatienceMs
+        else { return abortGain(&records) }
+        if gain.stage == .requesting, now >= gain.requestDueMs {
+            gain.requestDueMs = now + Self.requestEveryMs
+            let isInGrace = now - gain.movedMs < Self.requestGraceMs
             for (origin, start) in gain.starts {
                 gain.request.marks[origin] =
-                    isPatient && living.contains(origin) ? start.mark : leastMark(of: origin, start)
+                    isInGrace && living.contains(origin)
+                    ? start.mark : minimumMark(of: origin, start: start)
             }
             moves.append(.copy(gain.request, from: gain.source))
         } else if gain.stage == .sweepDue, mapState.sweeping == nil {
@@ -239,17 +246,17 @@ extension Replica {
         }
         mapState.gain = gain
         if gain.source == origin, gain.stage == .copying {
-            makeWhole(gain.request.groups, &records)
+            markWhole(gain.request.groups, &records)
         }
     }
 
     /// How far a replica must have a member's chain. This node can read the rest again.
-    private func leastMark(of member: Origin, _ start: Gain.Start) -> Mark {
+    private func minimumMark(of member: Origin, start: Gain.Start) -> Mark {
         min(start.mark, mapState.inventory.firm[member] ?? Mark(0, 0))
     }
 
     /// Whether a copy with this header has all that the gain lacks.
-    func coversGain(_ head: CopyHead) -> Bool {
+    func isCopySufficientForGain(_ head: CopyHead) -> Bool {
         guard let gain = spread?.gain, head.part?.ticket == gain.request.ticket,
             head.cursors.count == members.count + 1, head.cursors[origin] != nil
         else { return false }
@@ -259,7 +266,8 @@ extension Replica {
             else { return false }
             let epochs = [theirs.mark, theirs.reached, member.cursor.reached].map(\.epoch)
             let hasCome =
-                theirs.mark >= leastMark(of: origin, start) && theirs.claim >= start.oldClaim
+                theirs.mark >= minimumMark(of: origin, start: start)
+                && theirs.claim >= start.oldClaim
             return epochs.allSatisfy { $0 == start.mark.epoch }
                 && (hasCome || flaw == .gainWithoutCover)
         }
@@ -270,12 +278,12 @@ extension Replica {
         // The replica has dropped the tombstones that would meet an older entry of a chain.
         horizon = max(horizon, head.horizon)
         mapState.inventory.floor = horizon
-        records.keep(mapState.inventory)
+        records.persist(mapState.inventory)
     }
 
     mutating func finishGain(_ head: CopyHead, _ records: inout some Records) {
-        guard coversGain(head), let gain = spread?.gain, gain.stage == .copying else {
-            noteLeftovers()
+        guard isCopySufficientForGain(head), let gain = spread?.gain, gain.stage == .copying else {
+            markLeftovers()
             return failGain()
         }
         for (origin, start) in gain.starts.sorted(by: { $0.key < $1.key })
@@ -285,30 +293,30 @@ extension Replica {
             else { continue }
             // Only the origin, which is silent, is sure to have the changes in between.
             let firm = mapState.inventory.firm[origin] ?? Mark(0, 0)
-            mapState.add(
+            mapState.recordReach(
                 Spread.Reach(groups: whole, cursor: cursor, firm: firm), of: origin,
                 beyond: theirs.mark)
             cursor.mark = theirs.mark
             cursor.sequence = min(cursor.sequence, theirs.sequence)
             members[origin]?.cursor = cursor
             members[origin]?.pending = nil
-            records.keep(cursor, of: origin)
+            records.persist(cursor, of: origin)
         }
-        if head.part?.asked != gain.request.groups { noteLeftovers() }
-        makeWhole(gain.request.groups, &records)
+        if head.part?.requested != gain.request.groups { markLeftovers() }
+        markWhole(gain.request.groups, &records)
     }
 
-    private mutating func makeWhole(_ groups: GroupSet, _ records: inout some Records) {
+    private mutating func markWhole(_ groups: GroupSet, _ records: inout some Records) {
         invariant(mapState.gain?.stage == .copying, "a group became whole before its sweep")
         mapState.inventory.whole.formUnion(groups)
         mapState.gain = nil
         mapState.failed = []
         mapState.wantsSync = true
-        records.keep(mapState.inventory)
+        records.persist(mapState.inventory)
     }
 
-    private mutating func endGain(_ records: inout some Records) {
-        if copying?.head.isGain == true { interruptCopy(&records) } else { failGain() }
+    private mutating func abortGain(_ records: inout some Records) {
+        if copying?.head.isGain == true { abortReceivingCopy(&records) } else { failGain() }
     }
 
     mutating func failGain() {
@@ -324,10 +332,10 @@ extension Replica {
     }
 
     /// Call when the host has merged records of groups in which this node may have no role.
-    public mutating func noteLeftovers() { spread?.leftovers = .all }
+    public mutating func markLeftovers() { spread?.leftovers = .all }
 
     /// Records above the horizon stay, hidden: this node may have to send them again.
-    private mutating func sweepLeftovers(at now: Int64, _ moves: inout [Move]) {
+    private mutating func sweepLeftovers(at now: Int64, into moves: inout [Move]) {
         let inventory = mapState.inventory
         let last = mapState.lastSweep
         let groups = mapState.leftovers.subtracting(inventory.kept).subtracting(mapState.onDisk)
@@ -342,7 +350,7 @@ extension Replica {
     }
 
     /// The sweep has ended. `isClean`: no record of its groups is left.
-    public mutating func swept(isClean: Bool) {
+    public mutating func didSweep(isClean: Bool) {
         guard let groups = spread?.sweeping.take() else { return }
         if !isClean { mapState.leftovers.formUnion(groups) }
         if mapState.gain?.stage == .sweeping { mapState.gain?.stage = .copying }
@@ -367,13 +375,13 @@ extension Replica {
         return report
     }
 
-    mutating func beginReport() {
+    mutating func captureReportForSync() {
         let report = presentReport
         reporting.syncing = (report, spread?.tables)
         spread?.onDisk.formUnion(report.whole)
     }
 
-    mutating func endReport() {
+    mutating func markReportSynced() {
         guard let (report, tables) = reporting.syncing.take() else { return }
         if tables == spread?.tables { spread?.onDisk = report.whole }
         if reporting.synced == nil, !isRepeating { reporting.synced = (report, last) }
@@ -381,7 +389,7 @@ extension Replica {
 
     /// A report waits until `E` has the writes from before its map. A replica that the planner then
     /// drops is not the only other member that has one of them.
-    mutating func releaseReport() {
+    mutating func releaseReportIfStored() {
         guard let (report, position) = reporting.synced, isFenced, unstoredStart >= position else {
             return
         }

@@ -22,33 +22,35 @@ extension Replica {
 
     /// Whether this node may tell a member that it has the results of that member's splices. A copy
     /// can overtake a splice, so both must have the same map, and one in which nobody gains.
-    public func confirmsSplices(underMap number: UInt64) -> Bool {
+    public func mayConfirmSplices(underMap number: UInt64) -> Bool {
         number == spread?.inventory.map.number ?? 0 && spread?.hasGainers != true
     }
 
     // MARK: Sending
 
     /// Brings a member's cursor up to the end of this node's chain, now or at the next tick.
-    public mutating func catchUp(_ member: Origin) -> [Output] {
+    public mutating func sendUnsentChanges(to member: Origin) -> [Output] {
         guard let unsent = spread?.unsent[member] else { return [] }
         guard published == last else {
             spread?.unsent[member]?.sentMs = .min / 2
             return []
         }
         guard unsent.count > 0 else { return [] }
-        return [part(of: batch(after: published), for: member, at: unsent.sentMs)]
+        return [makeSendOutput(of: makeBatch(after: published), for: member, at: unsent.sentMs)]
     }
 
-    mutating func sendParts(at now: Int64, _ outputs: inout [Output], _ records: some Records) {
+    mutating func sendFilteredBatches(
+        at now: Int64, into outputs: inout [Output], _ records: some Records
+    ) {
         if published < unstoredStart {
             // Changes already in `E` are not sent live. The members find the gap.
             published = unstoredStart
             mapState.unsent = [:]
-            noteLeftovers()
+            markLeftovers()
         }
         let receivers = members.compactMap { $1.isLeaving ? nil : $0 }.sorted()
         while published < last {
-            let all = batch(after: published)
+            let all = makeBatch(after: published)
             published = all.last
             let groups = all.entries.map { records.group(of: $0, under: mapState.inventory.map) }
             for case let group? in groups { mapState.leftovers.insert(group: group) }
@@ -66,19 +68,23 @@ extension Replica {
                     }
                 }
                 mapState.unsent[member] = unsent
-                if !some.entries.isEmpty { outputs.append(part(of: some, for: member, at: now)) }
+                if !some.entries.isEmpty {
+                    outputs.append(makeSendOutput(of: some, for: member, at: now))
+                }
             }
         }
         var empty: Batch?
         for member in receivers
         where now - (mapState.unsent[member]?.sentMs ?? .min / 2) >= heartbeatMs {
-            empty = empty ?? batch(after: published)
-            outputs.append(part(of: empty!, for: member, at: now))
+            empty = empty ?? makeBatch(after: published)
+            outputs.append(makeSendOutput(of: empty!, for: member, at: now))
         }
     }
 
     /// Makes a batch that ends at `published` begin where the member's last one ended.
-    private mutating func part(of batch: Batch, for member: Origin, at now: Int64) -> Output {
+    private mutating func makeSendOutput(of batch: Batch, for member: Origin, at now: Int64)
+        -> Output
+    {
         let unsent = mapState.unsent.updateValue(Spread.Unsent(sentMs: now), forKey: member)
         var batch = batch
         batch.filter?.omitted = unsent?.omitted ?? []
@@ -112,7 +118,7 @@ extension Replica {
 
     /// Counts a claim only when `E` has what it covers. Then every replica can reach that mark even
     /// if the origin dies, and the claim stays true for a group that this node gains later.
-    mutating func takeStoredClaim(
+    mutating func applyStoredClaim(
         of batch: Batch, isStored: Bool, into member: inout Member, _ records: inout some Records
     ) {
         let new = (
@@ -135,6 +141,6 @@ extension Replica {
     mutating func raiseFirmMark(of member: Origin, to mark: Mark, _ records: inout some Records) {
         guard mark > mapState.inventory.firm[member] ?? Mark(0, 0) else { return }
         mapState.inventory.firm[member] = mark
-        records.keep(mapState.inventory)
+        records.persist(mapState.inventory)
     }
 }

@@ -32,7 +32,7 @@ public struct Replica: Sendable {
         /// The disk is new, so the node must first get a full copy.
         public var isNew = false
         /// A relay or a copy was begun but never finished.
-        public var owesRelay = false
+        public var hasPendingRelay = false
         /// The host will read local changes that `E` may lack from the disk, and write them again.
         /// They are not in `unstored`.
         public var repeats = false
@@ -61,7 +61,7 @@ public struct Replica: Sendable {
 
         /// Marks the member as removed, and reads its whole chain again. This node has skipped late
         /// batches of earlier epochs, because it expected the member to resend them.
-        mutating func leave() {
+        mutating func markRemoved() {
             isLeaving = true
             needsCopy = false
             readingUntilMs = 0
@@ -96,12 +96,15 @@ public struct Replica: Sendable {
             self.others = others
         }
 
-        /// Writes from outside the chains are covered only up to this stamp. Called before `reach`.
-        public mutating func limit(to stamp: Stamp) { others = others.map { min($0, stamp) } }
+        /// Writes from outside the chains are covered only up to this stamp. Called before
+        /// `advanceClaim`.
+        public mutating func limitCoverage(to stamp: Stamp) {
+            others = others.map { min($0, stamp) }
+        }
 
-        /// Notes that the sync covers every local write up to `clock`. Later writes have greater
+        /// Records that the sync covers every local write up to `clock`. Later writes have greater
         /// stamps.
-        public mutating func reach(_ clock: Stamp) {
+        public mutating func advanceClaim(to clock: Stamp) {
             guard mayClaim else { return }
             claim = max(claim, clock)
             if let others { complete = max(complete, min(claim, others)) }
@@ -110,7 +113,7 @@ public struct Replica: Sendable {
 
     public static let storeEveryMs: Int64 = 50
     static let replyWaitMs: Int64 = 1000
-    /// About 4 MB for one request, which leaves the link room for other live messages.
+    /// About 4 MB for one request, which leaves the link capacity for other live messages.
     static let resentBatchesMax = 16
     /// How far ahead stamps are reserved: after a restart, a node's stamps are at most this far
     /// ahead of its clock.
@@ -190,8 +193,8 @@ public struct Replica: Sendable {
 
     /// Batches end after the entry that reaches this size.
     public var batchBytesMax = Replica.fullBytes
-    /// An outbox of this size is stored at once. Otherwise the pause between two batches would
-    /// limit the rate of writes.
+    /// Unstored changes of this size are stored at once. Otherwise the pause between two batches
+    /// would limit the rate of writes.
     private static let fullBytes = 256 << 10
     /// A node without changes sends an empty batch this often.
     public var heartbeatMs: Int64 = 500
@@ -220,7 +223,7 @@ public struct Replica: Sendable {
     /// Whether this node has the writes of a stamp's origin, up to that stamp. `mark` is a later
     /// position in the origin's chain, if one is known. True for an origin that is not a member,
     /// because it sends nothing more.
-    public func has(_ stamp: Stamp, before mark: Mark?) -> Bool {
+    public func hasWrites(upTo stamp: Stamp, before mark: Mark?) -> Bool {
         guard let cursor = members[stamp.origin]?.cursor else { return true }
         return cursor.claim >= stamp || mark.map { cursor.mark >= $0 } ?? false
     }
@@ -251,7 +254,7 @@ public struct Replica: Sendable {
         claimAt = UInt64(unstored.count)
         isNew = recovered.isNew
         isRepeating = recovered.repeats
-        if recovered.owesRelay { relay = .wanted }
+        if recovered.hasPendingRelay { relay = .wanted }
         horizon = max(recovered.horizon, recovered.inventory?.floor ?? recovered.horizon)
         spread = recovered.inventory.map(Spread.init)
         safe = recovered.point
@@ -270,7 +273,7 @@ public struct Replica: Sendable {
             // before.
             self.members[member, default: Member()].cursor = cursor
             self.members[member]?.isOriginal = true
-            if !members.contains(member) { self.members[member]?.leave() }
+            if !members.contains(member) { self.members[member]?.markRemoved() }
         }
         if flaw != .stampsReused { clock.advance(to: newestClaim) }
     }
@@ -278,7 +281,7 @@ public struct Replica: Sendable {
     // MARK: Writes of this node
 
     /// The stamp of a write made now; nil when a sync has to reserve more first.
-    public mutating func stamp(at now: Int64) -> Stamp? {
+    public mutating func nextStamp(at now: Int64) -> Stamp? {
         var next = clock
         let stamp = next.next(at: now)
         guard stamp <= safe.reserved || flaw == .stampsReused else { return nil }
@@ -286,21 +289,21 @@ public struct Replica: Sendable {
         return stamp
     }
 
-    /// Carries out a write of this node.
-    public mutating func write(_ entry: Entry, _ records: inout some Records) {
+    /// Executes a write of this node.
+    public mutating func writeLocalChange(_ entry: Entry, _ records: inout some Records) {
         unstored.append(entry)
         unstoredBytes += entry.size
-        records.commit(entry)
+        records.commitOwnChange(entry)
     }
 
     /// Call once the host has rewritten all local changes from before this start.
-    public mutating func repeated() { isRepeating = false }
+    public mutating func didRewriteLocalChanges() { isRepeating = false }
 
     // MARK: Relays
 
     /// Schedules a relay, which resends every record that some member may lack.
-    public mutating func oweRelay(_ records: inout some Records) {
-        records.keepRelay(true)
+    public mutating func scheduleRelay(_ records: inout some Records) {
+        records.persistRelay(isPending: true)
         relay = relay == .running || relay == .again ? .again : .wanted
     }
 
@@ -312,22 +315,22 @@ public struct Replica: Sendable {
     }
 
     /// The host has written the last record of a relay.
-    public mutating func relayed(_ records: inout some Records) {
+    public mutating func didWriteRelay(_ records: inout some Records) {
         guard isRelaying else { return }
         relay = relay == .again ? .wanted : .sent(last)
-        endRelay(&records)
+        endRelayIfStored(&records)
     }
 
-    private mutating func endRelay(_ records: inout some Records) {
+    private mutating func endRelayIfStored(_ records: inout some Records) {
         guard case .sent(let position) = relay, unstoredStart >= position else { return }
         relay = .none
-        records.keepRelay(false)
+        records.persistRelay(isPending: false)
     }
 
     // MARK: Syncs
 
     /// Returns the stamps that a sync that begins now will make durable. The host completes them
-    /// with `reach`.
+    /// with `advanceClaim`.
     public mutating func beginSync(at now: Int64) -> SyncPoint {
         let ahead = Stamp(
             milliseconds: max(now, clock.last.milliseconds) + Replica.reservedAheadMs, counter: 0,
@@ -336,36 +339,36 @@ public struct Replica: Sendable {
         let isLeft = members.values.contains(where: \.isLeaving)
         let others = members.values.reduce(Stamp(rawValue: .max)) { min($0, $1.cursor.claim) }
         var point = SyncPoint(
-            after: safe, mayClaim: isSettled && !isNew,
+            after: safe, mayClaim: hasRecoveredLostChanges && !isNew,
             others: isLeft || isRelaying ? nil : others)
         point.reserved = max(safe.reserved, ahead)
         point.complete = max(safe.complete, copied)
-        beginReport()
+        captureReportForSync()
         return point
     }
 
     /// Advances the clock, for a host without its own clock. Every later write has a greater stamp.
-    public mutating func step(at now: Int64) -> Stamp { stamp(at: now) ?? clock.last }
+    public mutating func advanceClock(at now: Int64) -> Stamp { nextStamp(at: now) ?? clock.last }
 
-    public mutating func synced(_ point: SyncPoint) {
+    public mutating func didSync(_ point: SyncPoint) {
         invariant(point.claim >= safe.claim, "a sync took a claim back")
         invariant(point.complete >= safe.complete, "a sync made the node less complete")
         invariant(point.reserved >= safe.reserved, "a sync gave reserved stamps back")
         safe = point
         claimAt = last
-        endReport()
+        markReportSynced()
     }
 
     /// Whether this node has got back all changes that it lost in its last crash and that others
     /// had. A member reports following this epoch only after sending what it had from the previous
     /// one.
-    public var isSettled: Bool {
+    public var hasRecoveredLostChanges: Bool {
         isFenced && !isRepeating
             && members.values.allSatisfy { $0.isLeaving || $0.follows == epoch }
     }
 
     /// The members from before this start that may hold changes which this node lost in a crash.
-    public var owing: Set<Origin> {
+    public var membersWithLostChanges: Set<Origin> {
         Set(members.filter { $1.isOriginal && $1.follows != epoch }.keys)
     }
 
@@ -389,25 +392,27 @@ public struct Replica: Sendable {
             followingAt = last
         }
         if spread != nil {
-            sendParts(at: now, &outputs, records)
+            sendFilteredBatches(at: now, into: &outputs, records)
         } else if published < last || now - lastPublishedMs >= heartbeatMs {
             repeat {
                 // Changes already in `E` are not published live.
-                let batch = batch(after: max(published, unstoredStart))
+                let batch = makeBatch(after: max(published, unstoredStart))
                 published = batch.last
                 outputs.append(.publish(batch))
             } while published < last
             lastPublishedMs = now
         }
-        store(at: now, &outputs, &records)
-        for member in members.keys.sorted() { fetch(member, at: now, &outputs) }
-        moveHorizon(&records)
-        releaseReport()
+        appendNextBatch(at: now, into: &outputs, &records)
+        for member in members.keys.sorted() {
+            fetchMissingChanges(of: member, at: now, into: &outputs)
+        }
+        advanceHorizon(&records)
+        releaseReportIfStored()
         return outputs
     }
 
     /// Sends a member a batch at the next tick, which shows it any gap.
-    public mutating func hurryHeartbeat(for member: Origin) {
+    public mutating func sendHeartbeatAtNextTick(to member: Origin) {
         lastPublishedMs = .min / 2
         spread?.unsent[member]?.sentMs = .min / 2
     }
@@ -419,20 +424,20 @@ public struct Replica: Sendable {
 
     /// Republishes changes that a member missed and that `E` lacks, for example while there is no
     /// majority. They are not filtered, because the member may have a newer map.
-    public func resend(after mark: Mark, to member: Origin) -> [Output] {
+    public func resendChanges(after mark: Mark, to member: Origin) -> [Output] {
         // Changes older than the queue of unstored changes have to be read from `E` first.
         var position = mark.epoch == epoch ? mark.position : 0
         guard position >= unstoredStart else { return [] }
         var outputs: [Output] = []
         while position < published, outputs.count < Replica.resentBatchesMax {
-            let batch = batch(after: position)
+            let batch = makeBatch(after: position)
             position = batch.last
             outputs.append(spread == nil ? .publish(batch) : .send(batch, to: member))
         }
         return outputs
     }
 
-    func batch(after position: UInt64, isEmpty: Bool = false) -> Batch {
+    func makeBatch(after position: UInt64, isEmpty: Bool = false) -> Batch {
         invariant(
             position >= unstoredStart && position <= last, "a batch begins outside the outbox")
         let first = Int(position - unstoredStart)
@@ -453,8 +458,8 @@ public struct Replica: Sendable {
             filter: spread.map { Batch.Filter(tables: $0.tables) })
     }
 
-    private mutating func store(
-        at now: Int64, _ outputs: inout [Output], _ records: inout some Records
+    private mutating func appendNextBatch(
+        at now: Int64, into outputs: inout [Output], _ records: inout some Records
     ) {
         if inFlight == nil {
             // The first batch of an epoch is stored even if it is empty: it fences off late batches
@@ -462,7 +467,7 @@ public struct Replica: Sendable {
             let isDue =
                 now - lastStoredMs >= Replica.storeEveryMs || unstoredBytes >= Replica.fullBytes
             guard !isFenced || (!unstored.isEmpty && isDue) else { return }
-            inFlight = batch(after: unstoredStart)
+            inFlight = makeBatch(after: unstoredStart)
             appendDueMs = now
         }
         guard now >= appendDueMs, let inFlight else { return }
@@ -470,24 +475,27 @@ public struct Replica: Sendable {
         lastStoredMs = now
         outputs.append(.append(inFlight, expecting: lastSequence))
         if flaw == .pointerMovesEarly {
-            moveUnstored(to: inFlight.last)
-            records.keepStored(Mark(epoch, inFlight.last), sequence: storedSequence)
+            dropUnstored(upTo: inFlight.last)
+            records.persistStoredMark(Mark(epoch, inFlight.last), sequence: storedSequence)
         }
     }
 
-    private mutating func fetch(_ member: Origin, at now: Int64, _ outputs: inout [Output]) {
+    private mutating func fetchMissingChanges(
+        of member: Origin, at now: Int64, into outputs: inout [Output]
+    ) {
         guard let state = members[member], now >= state.readingUntilMs else { return }
         if isNew || state.needsCopy, !state.isLeaving {
             // The origin has all of its own changes. If it is silent, another member may have
             // enough of them.
             let others = members.keys.sorted()
             let turn = Int(now / Replica.replyWaitMs) % (others.count + 1)
-            outputs.append(.askCopy(of: turn < others.count ? others[turn] : member))
+            outputs.append(.requestCopy(of: turn < others.count ? others[turn] : member))
         } else if state.hasGap || state.isLeaving {
             outputs.append(.read(member, after: state.cursor.sequence))
             if state.isLeaving {
                 // The reply is not needed: the next read shows what was stored.
-                outputs.append(.append(end(of: member), expecting: state.cursor.sequence))
+                outputs.append(
+                    .append(makeEndOfChainBatch(of: member), expecting: state.cursor.sequence))
             }
         } else {
             return
@@ -495,7 +503,7 @@ public struct Replica: Sendable {
         members[member]?.readingUntilMs = now + Replica.replyWaitMs
     }
 
-    private func end(of member: Origin) -> Batch {
+    private func makeEndOfChainBatch(of member: Origin) -> Batch {
         let none = Mark(0, 0)
         return Batch(
             origin: member, epoch: 0, start: Start(after: none, recovered: none), previous: 0,
@@ -506,8 +514,8 @@ public struct Replica: Sendable {
     /// The highest stamp that this node has merged, or may have given before its start.
     public var newestStamp: Stamp { clock.last }
 
-    /// Notes that the host's clock has advanced to this stamp.
-    public mutating func observe(_ stamp: Stamp) { clock.advance(to: stamp) }
+    /// Records that the host's clock has advanced to this stamp.
+    public mutating func advanceClock(to stamp: Stamp) { clock.advance(to: stamp) }
 
     /// The highest claim of any member. A new node's writes must come after it, because the others
     /// may count themselves complete up to there.
@@ -515,7 +523,7 @@ public struct Replica: Sendable {
         members.values.reduce(max(safe.claim, copied)) { max($0, $1.cursor.claim) }
     }
 
-    private mutating func moveHorizon(_ records: inout some Records) {
+    private mutating func advanceHorizon(_ records: inout some Records) {
         // A gainer needs the tombstones that meet the late pieces of its copy.
         if spread?.hasGainers == true, flaw != .tombstonesDropInCopy { return }
         var lowest = safe.complete
@@ -534,7 +542,7 @@ public struct Replica: Sendable {
     // MARK: The stream `E`
 
     /// Handles the engine's reply to the batch in flight.
-    public mutating func appended(
+    public mutating func handleAppendResult(
         _ result: Appended, at now: Int64, _ records: inout some Records
     ) -> [Output] {
         guard let batch = inFlight else { return [] }
@@ -542,7 +550,7 @@ public struct Replica: Sendable {
         case .stored(let sequence):
             // Ignore a late reply to an earlier append.
             guard sequence > lastSequence else { return [] }
-            wasStored(batch, sequence, &records)
+            didStore(batch, sequence: sequence, &records)
             return []
         case .refused(let last):
             // The subject has a newer message: this same batch, or one from before the last crash.
@@ -554,8 +562,8 @@ public struct Replica: Sendable {
         }
     }
 
-    private mutating func wasStored(
-        _ batch: Batch, _ sequence: UInt64, _ records: inout some Records
+    private mutating func didStore(
+        _ batch: Batch, sequence: UInt64, _ records: inout some Records
     ) {
         invariant(batch.epoch == epoch, "a batch of another epoch was in flight")
         invariant(batch.previous <= unstoredStart, "the stored chain has a gap")
@@ -564,12 +572,12 @@ public struct Replica: Sendable {
         stored = Mark(epoch, batch.last)
         isFenced = true
         inFlight = nil
-        moveUnstored(to: batch.last)
-        records.keepStored(stored, sequence: sequence)
-        endRelay(&records)
+        dropUnstored(upTo: batch.last)
+        records.persistStoredMark(stored, sequence: sequence)
+        endRelayIfStored(&records)
     }
 
-    private mutating func moveUnstored(to position: UInt64) {
+    private mutating func dropUnstored(upTo position: UInt64) {
         guard position > unstoredStart else { return }
         let count = Int(position - unstoredStart)
         unstoredBytes -= unstored[..<count].reduce(0) { $0 + $1.size }
@@ -581,11 +589,11 @@ public struct Replica: Sendable {
     }
 
     /// Handles an origin's messages read from `E`, in order. They may come from a lagging server.
-    public mutating func read(
+    public mutating func receiveStoredBatches(
         _ messages: [(sequence: UInt64, batch: Batch)], of origin: Origin, at now: Int64,
         _ records: inout some Records
     ) {
-        if origin == self.origin { return readOwn(messages, &records) }
+        if origin == self.origin { return receiveOwnStoredBatches(messages, &records) }
         guard !isNew, let member = members[origin], !member.needsCopy else { return }
         members[origin]?.readingUntilMs = now + Replica.storeEveryMs
         var isEnd = false
@@ -599,7 +607,7 @@ public struct Replica: Sendable {
                     if entry.isSplice, entry.stamp <= member.cursor.claim { continue }
                     merge(entry, of: batch, &records)
                 }
-            } else if !take(batch, isStored: true, &records) {
+            } else if !apply(batch, isStored: true, &records) {
                 // `E` gets the whole chain, so a gap means that the missing changes were trimmed.
                 members[origin]?.needsCopy = true
                 break
@@ -608,15 +616,15 @@ public struct Replica: Sendable {
             isEnd = isEnd || batch.isEnd
         }
         guard let read = members[origin] else { return }
-        records.keep(read.cursor, of: origin)
+        records.persist(read.cursor, of: origin)
         guard read.isLeaving, isEnd else { return }
         members[origin] = nil
-        oweRelay(&records)
+        scheduleRelay(&records)
         records.dropCursor(of: origin)
-        spread?.forget(origin)
+        spread?.forgetMember(origin)
     }
 
-    private mutating func readOwn(
+    private mutating func receiveOwnStoredBatches(
         _ messages: [(sequence: UInt64, batch: Batch)], _ records: inout some Records
     ) {
         for (sequence, batch) in messages where sequence > lastSequence {
@@ -625,7 +633,7 @@ public struct Replica: Sendable {
                     isCopy = true
                     return
                 }
-                wasStored(batch, sequence, &records)
+                didStore(batch, sequence: sequence, &records)
                 continue
             }
             // This node wrote the batch, then lost it in a crash. The batch in flight expects
@@ -637,7 +645,7 @@ public struct Replica: Sendable {
             // tombstones dropped. Skip splices: a member that has applied one relays its result.
             for entry in batch.entries where entry.stamp > horizon && !entry.isSplice {
                 clock.advance(to: entry.stamp)
-                write(entry, &records)
+                writeLocalChange(entry, &records)
             }
         }
     }
@@ -645,17 +653,17 @@ public struct Replica: Sendable {
     // MARK: Changes of others
 
     /// Handles a live message.
-    public mutating func receiveLive(_ batch: Batch, _ records: inout some Records) {
+    public mutating func receiveLiveBatch(_ batch: Batch, _ records: inout some Records) {
         guard !isNew, let member = members[batch.origin], !member.isLeaving else { return }
-        if take(batch, isStored: false, &records) {
-            records.keep(members[batch.origin]!.cursor, of: batch.origin)
+        if apply(batch, isStored: false, &records) {
+            records.persist(members[batch.origin]!.cursor, of: batch.origin)
         } else {
             members[batch.origin]?.hasGap = true
         }
     }
 
     /// Applies a batch of a member's chain. False: an earlier batch is missing.
-    private mutating func take(_ batch: Batch, isStored: Bool, _ records: inout some Records)
+    private mutating func apply(_ batch: Batch, isStored: Bool, _ records: inout some Records)
         -> Bool
     {
         guard var member = members[batch.origin] else { return true }
@@ -675,18 +683,19 @@ public struct Replica: Sendable {
             // We cannot know what the member recovered in an epoch that we never saw. If a copy has
             // begun the new epoch, `reached` no longer shows what we had of the old one.
             let isSure = batch.epoch == reached.epoch + 1
-            if !isSure || reached > batch.start.recovered { oweRelay(&records) }
+            if !isSure || reached > batch.start.recovered { scheduleRelay(&records) }
         }
         if batch.last > position {
-            begin(Mark(batch.epoch, batch.last), of: batch.origin, &records)
+            markBegun(upTo: Mark(batch.epoch, batch.last), of: batch.origin, &records)
         }
         member.cursor.begun = members[batch.origin]!.cursor.begun
         // The entries of a filtered batch have no positions, so known ones are merged again.
         var known = Int(clamping: Int64(position) - Int64(batch.previous))
         if batch.filter?.omits == true, batch.last > position { known = 0 }
         for entry in batch.entries.dropFirst(max(0, known)) {
-            // A member repeats its queue of unstored changes after a crash. A record up to the horizon may have been
-            // deleted since, and its tombstone dropped. An eviction has its record's old stamp.
+            // A member repeats its unstored changes after a crash. A record up to the horizon may
+            // have been deleted since, and its tombstone dropped. An eviction has its record's old
+            // stamp.
             guard entry.stamp > horizon || entry.isTombstone else { continue }
             merge(entry, of: batch, &records)
         }
@@ -696,7 +705,7 @@ public struct Replica: Sendable {
                 member.cursor.claim = max(member.cursor.claim, batch.claim)
                 member.complete = max(member.complete, batch.complete)
             } else {
-                takeStoredClaim(of: batch, isStored: isStored, into: &member, &records)
+                applyStoredClaim(of: batch, isStored: isStored, into: &member, &records)
             }
             member.follows = max(member.follows, batch.following[origin] ?? 0)
             member.hasGap = false
@@ -714,35 +723,35 @@ public struct Replica: Sendable {
         members[origin]?.cursor.reached.epoch ?? 0
     }
 
-    mutating func begin(
-        _ mark: Mark, of origin: Origin, _ records: inout some Records
+    mutating func markBegun(
+        upTo mark: Mark, of origin: Origin, _ records: inout some Records
     ) {
         guard var cursor = members[origin]?.cursor, cursor.begun < mark else { return }
         cursor.begun = mark
         members[origin]?.cursor = cursor
-        records.keep(cursor, of: origin)
+        records.persist(cursor, of: origin)
     }
 
     // MARK: Members
 
     /// Whether this node still reads what the origin has written.
-    public func reads(_ origin: Origin) -> Bool { members[origin] != nil }
+    public func isReadingChain(of origin: Origin) -> Bool { members[origin] != nil }
 
     /// Asks `E` for the chain of a silent member: without live messages, a gap would go unnoticed.
-    public func readOn(_ origin: Origin) -> [Output] {
+    public func pollChain(of origin: Origin) -> [Output] {
         guard !isNew, let member = members[origin] else { return [] }
         return [.read(origin, after: member.cursor.sequence)]
     }
 
-    public mutating func add(_ member: Origin) {
+    public mutating func addMember(_ member: Origin) {
         if member != origin, members[member] == nil { members[member] = Member() }
     }
 
     /// Removes a member that is gone for good. Its last changes are still read from `E`, and then
     /// it is forgotten.
-    public mutating func forget(_ member: Origin, _ records: inout some Records) {
+    public mutating func forgetMember(_ member: Origin, _ records: inout some Records) {
         guard let cursor = members[member]?.cursor else { return }
-        records.keep(cursor, of: member)
-        members[member]?.leave()
+        records.persist(cursor, of: member)
+        members[member]?.markRemoved()
     }
 }

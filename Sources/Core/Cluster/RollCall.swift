@@ -1,9 +1,9 @@
 public import Keyspace
 
-/// What a member tells another one on that one's own port, where no engine is needed.
+/// What a member sends another one on that one's own port, where no engine is needed.
 ///
-/// The answer has only facts. The caller judges them against its state at the time of receipt, so a
-/// slow answer cannot raise a false alarm.
+/// The reply has only facts. The caller evaluates them against its state at the time of receipt, so
+/// a slow reply cannot raise a false alarm.
 public struct RollCall: Equatable, Sendable {
     /// How far a member's chain of changes has come. Both values are on that member's disk before
     /// another member sees them.
@@ -22,7 +22,7 @@ public struct RollCall: Equatable, Sendable {
     }
 
     public enum Verdict: Equatable, Sendable {
-        /// The answer says nothing about the caller.
+        /// The reply says nothing about the caller.
         case unrelated
         case confirmed
         /// The member has run on from another directory: this one is a backup or a clone.
@@ -38,9 +38,9 @@ public struct RollCall: Equatable, Sendable {
     public var sender: Membership.Member
     public var progress: Progress
     public var wallMs: Int64
-    /// In an answer: what the sender has seen of the caller. nil: the caller is no member there.
+    /// In a reply: what the sender has seen of the caller. nil: the caller is no member there.
     public var seen: Progress?
-    /// In an answer with `seen`: the sender's members.
+    /// In a reply with `seen`: the sender's members.
     public var membership: Membership?
 
     public init(
@@ -54,25 +54,27 @@ public struct RollCall: Equatable, Sendable {
         self.wallMs = wallMs
     }
 
-    /// What an answer means for the node that would send this call now.
+    /// What a reply means for the node that would send this call now.
     ///
     /// - Parameter plansRegrouping: the node is about to take a new cluster id, as the other
     ///   survivors may have done already.
-    public func judge(_ answer: RollCall, members: [Origin], plansRegrouping: Bool) -> Verdict {
+    public func verdict(forReply reply: RollCall, members: [Origin], plansRegrouping: Bool)
+        -> Verdict
+    {
         let mine = ClusterID(clusterID)
-        let theirs = ClusterID(answer.clusterID)
-        guard mine.lineage == theirs.lineage, answer.sender.origin != sender.origin,
-            members.contains(answer.sender.origin)
+        let theirs = ClusterID(reply.clusterID)
+        guard mine.lineage == theirs.lineage, reply.sender.origin != sender.origin,
+            members.contains(reply.sender.origin)
         else { return .unrelated }
-        if answer.seen?.exceeds(progress) == true, theirs.generation >= mine.generation {
+        if reply.seen?.exceeds(progress) == true, theirs.generation >= mine.generation {
             return .copy
         }
-        guard answer.clusterID == clusterID else {
+        guard reply.clusterID == clusterID else {
             guard theirs.generation > mine.generation, !plansRegrouping else { return .unrelated }
-            return answer.membership.map(Verdict.regrouped) ?? .removed
+            return reply.membership.map(Verdict.regrouped) ?? .removed
         }
-        if answer.seen != nil { return .confirmed }
-        return answer.number > number ? .removed : .unrelated
+        if reply.seen != nil { return .confirmed }
+        return reply.number > number ? .removed : .unrelated
     }
 
     public var packed: [UInt8] {
@@ -94,7 +96,7 @@ public struct RollCall: Equatable, Sendable {
         var from = Unpacker(bytes)
         clusterID = from.readText()
         number = from.read(UInt64.self)
-        sender = from.takeMember()
+        sender = from.readMember()
         wallMs = from.read(Int64.self)
         progress = Progress(epoch: from.read(UInt32.self), claim: from.readStamp())
         if from.remainingBytes > 0 {

@@ -1,7 +1,7 @@
 import Keyspace
 
-/// Why a node is not fit to serve, and lets its clients go.
-public enum Unfitness: UInt8, Sendable {
+/// Why a node is not ready to serve, and lets its clients go.
+public enum NotReadyReason: UInt8, Sendable {
     case cutOff = 1
     case diskStalled, brokenLink
     /// The node runs alone at a member's address. It refuses reads and writes too.
@@ -17,25 +17,25 @@ public enum Unfitness: UInt8, Sendable {
     }
 }
 
-/// Decides whether this node is fit to serve.
+/// Decides whether this node is ready to serve.
 ///
-/// Neither end of a broken link can tell it from the other's death. So a witness, which hears both,
-/// chooses one of them. See docs/internals/decisions/0046.
+/// Neither end of a broken link can tell it from the other's death. So a witness, which reaches
+/// both, chooses one of them. See docs/internals/decisions/0046.
 public struct ServingRule: Sendable {
     /// What the node knows of itself.
-    public struct Outlook: Sendable {
-        /// The other members that it hears.
-        public var heard: Set<Origin>
+    public struct Conditions: Sendable {
+        /// The other members that it can reach.
+        public var reachable: Set<Origin>
         public var memberCount: Int
-        public var takesMinorityWrites = false
+        public var acceptsMinorityWrites = false
         public var isDiskStalled = false
         /// A cluster expects a member with other data at its address.
         public var hasWrongData = false
         /// The strong log's messages arrive, so it reaches the leader of NATS.
-        public var hearsLog = true
+        public var receivesLog = true
 
-        public init(heard: Set<Origin>, memberCount: Int) {
-            self.heard = heard
+        public init(reachable: Set<Origin>, memberCount: Int) {
+            self.reachable = reachable
             self.memberCount = memberCount
         }
     }
@@ -45,12 +45,12 @@ public struct ServingRule: Sendable {
         case none, lacksLog
         /// It has started or was cut off, and its links come back one after another.
         case returning
-        case chosen, unfit
+        case chosen, notReady
     }
 
     /// Sent to all members with each heartbeat.
     public struct Report: Equatable, Sendable {
-        var heard: Set<Origin> = []
+        var reachable: Set<Origin> = []
         var handicap = Handicap.returning
         /// The members that the sender has chosen as a witness.
         public internal(set) var chosen: Set<Origin> = []
@@ -78,89 +78,100 @@ public struct ServingRule: Sendable {
 
     public init(_ me: Origin) { self.me = me }
 
-    /// The members that live according to those which this node hears.
-    public var heardByOthers: Set<Origin> { Set(others.values.flatMap(\.report.heard)) }
+    /// The members that live according to those which this node can reach.
+    public var reachableByOthers: Set<Origin> { Set(others.values.flatMap(\.report.reachable)) }
 
     public mutating func receive(_ report: Report, from sender: Origin, at now: Int64) {
         others[sender] = (report, now)
     }
 
-    /// Renews `report`. nil: the node is fit.
-    public mutating func judge(_ outlook: Outlook, at now: Int64) -> Unfitness? {
-        others = others.filter { outlook.heard.contains($0.key) }
-        let heardCount = outlook.heard.count + 1
-        let isMinority = 2 * heardCount < outlook.memberCount
+    /// Renews `report`. nil: the node is ready.
+    public mutating func updateReadiness(_ conditions: Conditions, at now: Int64) -> NotReadyReason?
+    {
+        others = others.filter { conditions.reachable.contains($0.key) }
+        let reachableCount = conditions.reachable.count + 1
+        let isMinority = 2 * reachableCount < conditions.memberCount
         minoritySinceMs = isMinority ? minoritySinceMs ?? now : nil
         if isMinority { returningUntilMs = now + Self.returningMs }
-        if heardCount == outlook.memberCount { returningUntilMs = .min }
+        if reachableCount == conditions.memberCount { returningUntilMs = .min }
         if others.values.contains(where: { $0.report.chosen.contains(me) }) {
             chosenUntilMs = now + Self.chosenMs
         }
-        let unfitness = unfitness(outlook, at: now)
-        let chosen = choose(at: now)
+        let reason = notReadyReason(under: conditions, at: now)
+        let chosen = chooseEndsOfBrokenLinks(at: now)
         report = Report(
-            heard: outlook.heard, handicap: handicap(unfitness, outlook, at: now), chosen: chosen)
-        return unfitness
+            reachable: conditions.reachable,
+            handicap: handicap(for: reason, under: conditions, at: now), chosen: chosen)
+        return reason
     }
 
-    private func unfitness(_ outlook: Outlook, at now: Int64) -> Unfitness? {
-        if outlook.hasWrongData { return .wrongData }
-        if outlook.isDiskStalled { return .diskStalled }
-        if let minoritySinceMs, now - minoritySinceMs >= Self.cutOffMs, !outlook.takesMinorityWrites
+    private func notReadyReason(under conditions: Conditions, at now: Int64) -> NotReadyReason? {
+        if conditions.hasWrongData { return .wrongData }
+        if conditions.isDiskStalled { return .diskStalled }
+        if let minoritySinceMs, now - minoritySinceMs >= Self.cutOffMs,
+            !conditions.acceptsMinorityWrites
         {
             return .cutOff
         }
         return now < chosenUntilMs ? .brokenLink : nil
     }
 
-    private func handicap(_ unfitness: Unfitness?, _ outlook: Outlook, at now: Int64) -> Handicap {
-        if let unfitness { return unfitness == .brokenLink ? .chosen : .unfit }
+    private func handicap(for reason: NotReadyReason?, under conditions: Conditions, at now: Int64)
+        -> Handicap
+    {
+        if let reason { return reason == .brokenLink ? .chosen : .notReady }
         if now < returningUntilMs { return .returning }
-        return outlook.hearsLog ? .none : .lacksLog
+        return conditions.receivesLog ? .none : .lacksLog
     }
 
     // MARK: As a witness
 
-    private mutating func choose(at now: Int64) -> Set<Origin> {
-        let ends = others.filter { $0.value.report.heard.contains(me) }.sorted { $0.key < $1.key }
+    private mutating func chooseEndsOfBrokenLinks(at now: Int64) -> Set<Origin> {
+        let ends = others.filter { $0.value.report.reachable.contains(me) }.sorted {
+            $0.key < $1.key
+        }
         var broken: [Link: Int64] = [:]
         var chosen: Set<Origin> = []
         for (low, one) in ends {
             for (high, other) in ends where low < high {
-                if one.report.heard.contains(high), other.report.heard.contains(low) { continue }
+                if one.report.reachable.contains(high), other.report.reachable.contains(low) {
+                    continue
+                }
                 let link = Link(low: low, high: high)
                 let sinceMs = brokenSinceMs[link] ?? now
                 broken[link] = sinceMs
                 // Only new reports of both ends count, so a death is never taken for a broken link.
                 guard min(one.atMs, other.atMs) - sinceMs >= Self.brokenMs else { continue }
-                let firstWitness = one.report.heard.intersection(other.report.heard).min()
+                let firstWitness = one.report.reachable.intersection(other.report.reachable).min()
                 guard firstWitness == me, chosen.isDisjoint(with: [low, high]) else { continue }
-                chosen.insert(rank(low, one.report) > rank(high, other.report) ? low : high)
+                chosen.insert(
+                    rank(of: low, reporting: one.report) > rank(of: high, reporting: other.report)
+                        ? low : high)
             }
         }
         brokenSinceMs = broken
         return chosen
     }
 
-    private func rank(_ origin: Origin, _ said: Report) -> (UInt8, Int) {
+    private func rank(of origin: Origin, reporting theirs: Report) -> (UInt8, Int) {
         // The member's report may be older than this node's last choice.
-        let least: Handicap = report.chosen.contains(origin) ? .chosen : .none
-        return (max(said.handicap.rawValue, least.rawValue), -said.heard.count)
+        let minimum: Handicap = report.chosen.contains(origin) ? .chosen : .none
+        return (max(theirs.handicap.rawValue, minimum.rawValue), -theirs.reachable.count)
     }
 }
 
 extension Packer {
     mutating func put(_ report: ServingRule.Report) {
-        put(report.heard.sorted())
+        put(report.reachable.sorted())
         put(report.handicap.rawValue)
         put(report.chosen.sorted())
     }
 }
 
 extension Unpacker {
-    mutating func takeServingReport() -> ServingRule.Report {
+    mutating func readServingReport() -> ServingRule.Report {
         ServingRule.Report(
-            heard: Set(readBytes()), handicap: .init(rawValue: read(UInt8.self)) ?? .unfit,
+            reachable: Set(readBytes()), handicap: .init(rawValue: read(UInt8.self)) ?? .notReady,
             chosen: Set(readBytes()))
     }
 }

@@ -55,9 +55,9 @@ extension GroupRecords {
 /// NATS may lose the end of the subject, and then store other messages under the same sequences.
 /// So the members tell each other their positions. A node decides nothing while one of them is
 /// ahead, and it applies a message only once it is sure that the message is part of their history.
-public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
+public struct StrongGroup<Operation: Sendable, Reply: Sendable>: Sendable {
     public enum Outcome: Sendable {
-        case answered(Answer)
+        case completed(Reply)
         /// The operation may have taken effect. The messages that would show it were trimmed.
         case unknown
     }
@@ -65,11 +65,11 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     /// The result of running some operations in order on the current records.
     public struct Decision: Sendable {
         public var entries: [Entry]
-        public var answers: [Answer]
+        public var replies: [Reply]
 
-        public init(entries: [Entry], answers: [Answer]) {
+        public init(entries: [Entry], replies: [Reply]) {
             self.entries = entries
-            self.answers = answers
+            self.replies = replies
         }
     }
 
@@ -77,8 +77,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         case append(Proposal, expecting: UInt64)
         case read(after: UInt64)
         /// Asks any member for the whole group.
-        case askCopy
-        case answer(ticket: UInt64, Outcome)
+        case requestCopy
+        case reply(ticket: UInt64, Outcome)
     }
 
     private struct Waiting {
@@ -90,7 +90,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         var proposal: Proposal
         var expected: UInt64
         var operations: [Waiting]
-        var answers: [Answer]
+        var replies: [Reply]
         var firstSentMs: Int64
     }
 
@@ -121,8 +121,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     private var needsCopy = false
     /// The positions of members that are ahead of this node.
     private var ahead: [Origin: LogPosition] = [:]
-    private var hearsMajority = false
-    /// The next message, while this node can't tell whether it has taken the place of a lost one.
+    private var reachesMajority = false
+    /// The next message, while this node can't tell whether it has replaced a lost one.
     private var unconfirmed: Message?
     /// NATS or a member has another history than this node. The group does nothing more.
     public private(set) var isForked = false
@@ -139,19 +139,19 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
 
     /// When the proposal in flight was first sent; nil if there is none, or if another one is known
     /// to have come first.
-    public var unansweredSinceMs: Int64? {
+    public var pendingSinceMs: Int64? {
         guard let inFlight, known <= inFlight.expected else { return nil }
         return inFlight.firstSentMs
     }
 
     /// Sends the proposal in flight again at the next tick.
-    public mutating func repeatAppend(evenIfLarge: Bool) {
+    public mutating func scheduleAppendRetry(evenIfLarge: Bool) {
         if evenIfLarge || isProposalSmall { appendDueMs = 0 }
     }
 
     /// Call when the engines are about to change their leader. Appends get no reply meanwhile, so
     /// they are repeated sooner for the next second.
-    public mutating func expectHandover(at now: Int64) {
+    public mutating func expectEngineLeaderChange(at now: Int64) {
         handoverUntilMs = now + Self.replyWaitMs
         if isProposalSmall { appendDueMs = min(appendDueMs, now + Self.handoverWaitMs) }
     }
@@ -163,8 +163,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
 
     // MARK: The members' positions
 
-    /// Takes the position of a member, or the one that this node had reached before it crashed.
-    public mutating func note(
+    /// Records the position of a member, or the one that this node had reached before it crashed.
+    public mutating func recordPosition(
         _ position: LogPosition, of member: Origin, _ records: inout some GroupRecords
     ) -> [Output] {
         guard flaw != .sequenceTrusted else { return [] }
@@ -176,29 +176,34 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
             return []
         }
         ahead[member] = position
-        learn(of: position.sequence)
+        recordKnownSequence(position.sequence)
         return applyIfConfirmed(&records)
     }
 
-    /// Takes `LogMonitor.hearsMajority`. Call it after the positions that have changed it.
-    public mutating func note(hearsMajority: Bool, _ records: inout some GroupRecords) -> [Output] {
-        self.hearsMajority = hearsMajority
+    /// Records `LogMonitor.hasRecentReportsFromMajority`. Call it after the positions that have
+    /// changed it.
+    public mutating func update(reachesMajority: Bool, _ records: inout some GroupRecords)
+        -> [Output]
+    {
+        self.reachesMajority = reachesMajority
         return applyIfConfirmed(&records)
     }
 
     /// The last message that this node has, applied or not. Reads begin after it.
-    public func end(of records: some GroupRecords) -> LogPosition {
+    public func endPosition(of records: some GroupRecords) -> LogPosition {
         unconfirmed?.position ?? records.position
     }
 
-    /// A proposal that was on its way when NATS lost its tail can be stored in the tail's place.
+    /// A proposal that was on its way when NATS lost its tail can be stored instead of that tail.
     /// No member proposes after it, because a member of each majority is further.
     private mutating func applyIfConfirmed(_ records: inout some GroupRecords) -> [Output] {
         guard let position = unconfirmed?.position else { return [] }
-        let passed = ahead.values.filter { $0.sequence <= position.sequence }
-        if !passed.allSatisfy(position.matches) { isForked = true }
-        let isLast = hearsMajority && ahead.isEmpty
-        guard !isForked, isLast || !passed.isEmpty || flaw == .appliedUnconfirmed else { return [] }
+        let reached = ahead.values.filter { $0.sequence <= position.sequence }
+        if !reached.allSatisfy(position.matches) { isForked = true }
+        let isLast = reachesMajority && ahead.isEmpty
+        guard !isForked, isLast || !reached.isEmpty || flaw == .appliedUnconfirmed else {
+            return []
+        }
         return applyUnconfirmed(&records)
     }
 
@@ -209,12 +214,12 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         guard let inFlight else { return [] }
         guard inFlight.proposal.id == message.proposal.id, flaw != .ownMessageNotKnown else {
             // Another proposal was stored first, so ours can no longer be stored.
-            decideAgain()
+            requeueInFlight()
             return []
         }
         self.inFlight = nil
-        return zip(inFlight.operations, inFlight.answers).map {
-            .answer(ticket: $0.ticket, .answered($1))
+        return zip(inFlight.operations, inFlight.replies).map {
+            .reply(ticket: $0.ticket, .completed($1))
         }
     }
 
@@ -227,18 +232,18 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     ) -> [Output] {
         guard !isForked else { return [] }
         var outputs: [Output] = []
-        let end = end(of: records).sequence
+        let end = endPosition(of: records).sequence
         if known > end || needsCopy, now >= readDueMs {
             readDueMs = now + Self.replyWaitMs
-            outputs.append(needsCopy ? .askCopy : .read(after: end))
+            outputs.append(needsCopy ? .requestCopy : .read(after: end))
         }
         // A proposal made before the missing messages are applied would be refused.
-        let isCurrent = known <= records.sequence && !needsCopy && hearsMajority
+        let isCurrent = known <= records.sequence && !needsCopy && reachesMajority
         if isCurrent, inFlight == nil, !waiting.isEmpty {
             let operations = Array(waiting.prefix(Self.operationsMax))
             guard let decision = decide(operations.map(\.operation)) else { return outputs }
             invariant(
-                decision.answers.count == operations.count, "an operation has no answer, or two")
+                decision.replies.count == operations.count, "an operation has no answer, or two")
             waiting.removeFirst(operations.count)
             number += 1
             let id = Proposal.ID(origin: origin, epoch: epoch, number: number)
@@ -246,16 +251,16 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
                 id: id, predecessorHash: records.position.hash, entries: decision.entries)
             inFlight = InFlight(
                 proposal: proposal, expected: records.sequence, operations: operations,
-                answers: decision.answers, firstSentMs: now)
+                replies: decision.replies, firstSentMs: now)
             appendDueMs = now
-            if flaw == .answeredEarly
+            if flaw == .repliedEarly
                 || (flaw == .readsOwnState && decision.entries.isEmpty)
             {
-                for (operation, answer) in zip(operations, decision.answers) {
-                    outputs.append(.answer(ticket: operation.ticket, .answered(answer)))
+                for (operation, reply) in zip(operations, decision.replies) {
+                    outputs.append(.reply(ticket: operation.ticket, .completed(reply)))
                 }
                 inFlight?.operations = []
-                inFlight?.answers = []
+                inFlight?.replies = []
             }
         }
         if let inFlight, unconfirmed == nil, now >= appendDueMs {
@@ -270,19 +275,20 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     }
 
     /// Handles the engine's reply to the append of a proposal.
-    public mutating func appended(
-        _ id: Proposal.ID, _ result: Appended, _ records: inout some GroupRecords
+    public mutating func handleAppendResult(
+        of id: Proposal.ID, _ result: Appended, in records: inout some GroupRecords
     ) -> [Output] {
         switch result {
         case .stored(let sequence):
             // Ignore a late reply to an earlier proposal.
             guard let inFlight, inFlight.proposal.id == id else { return [] }
-            return take(inFlight.proposal, sequence, after: inFlight.expected, &records)
+            return receive(
+                inFlight.proposal, sequence: sequence, after: inFlight.expected, &records)
         case .refused(let last):
-            learn(of: last)
+            recordKnownSequence(last)
         case .unknown:
             appendDueMs = 0
-            if flaw == .unknownTakenForRefused { decideAgain() }
+            if flaw == .unknownTakenForRefused { requeueInFlight() }
         }
         return []
     }
@@ -292,13 +298,13 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     /// Handles a message of the subject, live or from a read. Live messages may be lost. `previous`
     /// is the sequence that its append expected. It reveals a gap, although sequences are not
     /// consecutive.
-    public mutating func take(
-        _ proposal: Proposal, _ sequence: UInt64, after previous: UInt64,
+    public mutating func receive(
+        _ proposal: Proposal, sequence: UInt64, after previous: UInt64,
         _ records: inout some GroupRecords
     ) -> [Output] {
-        let end = end(of: records)
+        let end = endPosition(of: records)
         guard !isForked, sequence >= end.sequence else { return [] }
-        learn(of: sequence)
+        recordKnownSequence(sequence)
         guard previous <= end.sequence else { return [] }
         let position = LogPosition(sequence: sequence, hash: proposal.hash)
         if position.matches(end) { return [] }
@@ -318,22 +324,22 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
 
     /// Handles the messages that a read returned. If the subject was trimmed, there may be a gap
     /// before the first one.
-    public mutating func read(
+    public mutating func receiveStoredProposals(
         _ messages: [(sequence: UInt64, previous: UInt64, proposal: Proposal)],
         _ records: inout some GroupRecords
     ) -> [Output] {
         readDueMs = 0
-        if let first = messages.first, first.previous > end(of: records).sequence {
+        if let first = messages.first, first.previous > endPosition(of: records).sequence {
             needsCopy = true
         }
         var outputs: [Output] = []
         for (sequence, previous, proposal) in messages {
-            outputs += take(proposal, sequence, after: previous, &records)
+            outputs += receive(proposal, sequence: sequence, after: previous, &records)
         }
         return outputs
     }
 
-    public mutating func take(
+    public mutating func applyCopy(
         _ copy: GroupCopy, _ records: inout some GroupRecords
     ) -> [Output] {
         guard !isForked, copy.sequence > records.sequence else { return [] }
@@ -346,16 +352,16 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         self.inFlight = nil
         // The copy includes the next proposal after the sequence that ours expected. That proposal
         // may have been ours.
-        return inFlight.operations.map { .answer(ticket: $0.ticket, .unknown) }
+        return inFlight.operations.map { .reply(ticket: $0.ticket, .unknown) }
     }
 
-    private mutating func learn(of sequence: UInt64) {
+    private mutating func recordKnownSequence(_ sequence: UInt64) {
         guard sequence > known else { return }
         known = sequence
         readDueMs = 0
     }
 
-    private mutating func decideAgain() {
+    private mutating func requeueInFlight() {
         guard let inFlight else { return }
         waiting.insert(contentsOf: inFlight.operations, at: 0)
         self.inFlight = nil
@@ -367,14 +373,14 @@ public enum Trim {
     /// The last message that may be trimmed: every member has synced it, and one later message
     /// stays to hold the sequence. Applied but unsynced messages must stay: a power cut can take
     /// them from all members at once, leaving the only copy in the subject.
-    public static func through(synced: [UInt64], last: UInt64) -> UInt64 {
+    public static func lastTrimmable(synced: [UInt64], last: UInt64) -> UInt64 {
         min(synced.min() ?? 0, last > 0 ? last - 1 : 0)
     }
 
     /// The first message to keep. A majority has synced all earlier ones, and a member that lacks
     /// them must take a copy. `synced` holds each living member's last synced sequence. Returns nil
     /// if no majority is alive.
-    public static func before(synced: [UInt64], members: Int, waitsForAll: Bool) -> UInt64? {
+    public static func firstToKeep(synced: [UInt64], members: Int, waitsForAll: Bool) -> UInt64? {
         guard 2 * synced.count > members else { return nil }
         return waitsForAll ? synced.min() : synced.sorted(by: >)[members / 2]
     }

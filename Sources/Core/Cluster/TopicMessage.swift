@@ -1,11 +1,11 @@
 public import Keyspace
 
-/// A message for the listeners of a key, which is not stored. It reaches each node at most once.
+/// A message for the subscribers of a key, which is not stored. It reaches each node at most once.
 public struct TopicMessage: Equatable, Sendable {
     /// The first byte between nodes. It differs from `Batch.format`, which begins the message of a
     /// Redis channel on the same subject.
     private static let format: UInt8 = 0x80
-    /// Messages are never conflated, so each listener's shard may have to queue many.
+    /// Messages are never conflated, so each subscriber's shard may have to queue many.
     public static let valueBytesMax = 64 * 1024
 
     public var table: [UInt8]
@@ -53,7 +53,7 @@ public struct TopicMessage: Equatable, Sendable {
         packer.put(ownerName)
     }
 
-    /// What a node keeps of a message that it has to drop, so that its listeners get `lagged`.
+    /// What a node keeps of a message that it has to drop, so that its subscribers get `lagged`.
     public var lost: TopicMessage {
         var notice = self
         notice.value = []

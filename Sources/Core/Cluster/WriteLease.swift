@@ -14,7 +14,7 @@ import Safety
 /// only after their leases have expired: see `Promises`.
 public struct WriteLease: Sendable {
     /// The host's current view of the other members.
-    public struct Outlook: Sendable {
+    public struct Conditions: Sendable {
         /// The other members that may be alive, and have not reported that they are sick.
         public var living: Set<Origin>
         /// This node's position in each member's chain of changes. Includes dead members and this
@@ -27,17 +27,17 @@ public struct WriteLease: Sendable {
         /// name them, so it has to wait.
         public var hasUnchainedWrites = false
         /// Members that may still hold writes which this node lost in a crash.
-        public var owing: Set<Origin> = []
+        public var membersWithLostChanges: Set<Origin> = []
         /// False: each side of a partition has a write leader of its own.
         public var needsMajority = false
         /// This node cannot write.
-        public var isSick = false
+        public var isUnhealthy = false
         /// The time in the stamps that this node gives now.
         public var stampMs: Int64 = 0
         /// The other members that count towards a majority; nil: all in `marks`.
         public var voters: Set<Origin>?
-        /// Under a map, the marks that a grant names: see `TakenMarks`.
-        public var named: [Origin: Mark]?
+        /// Under a map, the marks that a grant names: see `ReceivedMarks`.
+        public var grantMarks: [Origin: Mark]?
 
         public init(living: Set<Origin>, marks: [Origin: Mark], isCaughtUp: Bool) {
             self.living = living
@@ -48,23 +48,25 @@ public struct WriteLease: Sendable {
         /// How many other members make a majority with this node.
         var quorum: Int { (voters.map { $0.count + 1 } ?? marks.count) / 2 }
 
-        func votes(_ origin: Origin) -> Bool { voters?.contains(origin) ?? true }
+        func isVoter(_ origin: Origin) -> Bool { voters?.contains(origin) ?? true }
 
         func isMajority(with others: some Sequence<Origin>) -> Bool {
-            others.count(where: votes) >= quorum
+            others.count(where: isVoter) >= quorum
         }
     }
 
     public enum Output: Equatable, Sendable {
         case send(PeerMessage, to: Origin)
-        /// The host applies all changes that it has received, then calls `arrived`. `hasMajority`:
-        /// most members have granted, and this node has everything that they had. Its stamps must
-        /// be later than `afterMs`, or the last writes of a former leader could replace its own.
-        case arrive(hasMajority: Bool, afterMs: Int64)
-        /// The host finishes the writes in progress, puts them into its chain, then calls `left`.
-        case leave
-        /// This member is alive, but its grant or its changes did not come within `patienceMs`.
-        case passedOver(Origin)
+        /// The host applies all changes that it has received, then calls `didAcquire`.
+        /// `hasMajority`: most members have granted, and this node has everything that they had.
+        /// Its stamps must be later than `afterMs`, or the last writes of a former leader could
+        /// replace its own.
+        case acquire(hasMajority: Bool, afterMs: Int64)
+        /// The host finishes the writes in progress, puts them into its chain, then calls
+        /// `didRelease`.
+        case release
+        /// This member is alive, but its grant or its changes did not come within `timeoutMs`.
+        case skipped(Origin)
         /// Only this member has some changes of a silent one. The host gets them from it.
         case fetch(from: Origin)
         /// Others may have gone on without this node's writes so far. They can still arrive there,
@@ -72,11 +74,11 @@ public struct WriteLease: Sendable {
         case overtaken
     }
 
-    private enum Phase { case away, asking, arriving, here, leaving }
+    private enum Phase { case away, requesting, acquiring, here, releasing }
 
     /// How long to wait for a live member. This is longer than a leader election in the engine,
     /// during which gaps in a chain cannot be filled.
-    public static let patienceMs: Int64 = 15_000
+    public static let timeoutMs: Int64 = 15_000
     /// How long to wait for changes that must come from a silent member's chain.
     static let majorityWaitMs: Int64 = 3000
     /// How long a plain write waits for the lease.
@@ -92,7 +94,7 @@ public struct WriteLease: Sendable {
     /// The grants may be out of date.
     private var isDoubtful = false
     /// This node's request, and the highest ticket of any node. The lower ticket goes first.
-    private var ask = Ask()
+    private var ownRequest = LeaseRequest()
     private var highest: UInt64
     /// The time in the stamps that the request announces, less the monotonic time.
     private var stampOffsetMs: Int64 = 0
@@ -100,11 +102,12 @@ public struct WriteLease: Sendable {
     private var floorMs: Int64 = 0
     private var repeatDueMs: Int64 = 0
     private var fetchDueMs: Int64 = 0
-    private var grants: [Origin: Grant] = [:]
+    private var grants: [Origin: LeaseGrant] = [:]
     /// The members that this node has asked, and that are still alive.
     private var consulted: Set<Origin> = []
     /// Requests of other members that are not granted yet, oldest first.
-    private var requests: [(origin: Origin, ask: Ask, sinceMs: Int64, atMs: Int64)] = []
+    private var requests: [(origin: Origin, request: LeaseRequest, sinceMs: Int64, atMs: Int64)] =
+        []
     private var promises: Promises
     /// What each member last said about going on without this node.
     private var bypasses: [Origin: UInt64] = [:]
@@ -112,7 +115,7 @@ public struct WriteLease: Sendable {
 
     /// Living members that this node does not wait for, until they grant and it has their changes
     /// up to the mark.
-    public private(set) var passedOver: [Origin: Mark] = [:]
+    public private(set) var skipped: [Origin: Mark] = [:]
     /// Why writes do not get the lease: `slow`, `noMajority` or nil.
     public private(set) var block: WriteBlock?
     /// The end of the lease under which this node is the write leader.
@@ -138,89 +141,92 @@ public struct WriteLease: Sendable {
     /// Whether this node or another one waits for a grant.
     var isWaiting: Bool { wantedSinceMs != nil || !requests.isEmpty }
 
-    /// Whether a member has waited for this node's grant for nearly `patienceMs`. The host tells
+    /// Whether a member has waited for this node's grant for nearly `timeoutMs`. The host tells
     /// all members, so that they do not wait in turn. Meanwhile this node does not ask.
-    public func isOverdue(at now: Int64) -> Bool {
-        requests.first.map { now - $0.sinceMs >= Self.patienceMs - Self.slowMs } ?? false
+    public func isGrantOverdue(at now: Int64) -> Bool {
+        requests.first.map { now - $0.sinceMs >= Self.timeoutMs - Self.slowMs } ?? false
     }
 
-    /// Notes that a write needs this node to be the write leader. With `anew`, the members are
+    /// Records that a write needs this node to be the write leader. With `anew`, the members are
     /// asked again even if it already is.
-    public mutating func want(anew: Bool, at now: Int64) {
-        if (phase == .arriving && !isDoubtful) || (phase == .here && !anew) { return }
+    public mutating func request(anew: Bool, at now: Int64) {
+        if (phase == .acquiring && !isDoubtful) || (phase == .here && !anew) { return }
         if phase == .here { isDoubtful = true }
         if anew { wantsMajority = true }
         wantedSinceMs = wantedSinceMs ?? now
     }
 
     /// Call after this node has stalled for so long that the others may have continued without it.
-    public mutating func doubt(at now: Int64) {
-        if phase == .asking { phase = .away }
+    public mutating func markInDoubt(at now: Int64) {
+        if phase == .requesting { phase = .away }
         isDoubtful = true
         if wantedSinceMs != nil { wantedSinceMs = now }
     }
 
     /// Call when the members have changed. No earlier request or grant counts any longer.
-    mutating func startAnew(at now: Int64) {
+    mutating func resetForNewMembers(at now: Int64) {
         requests = []
-        doubt(at: now)
+        markInDoubt(at: now)
     }
 
     /// Call when this node has got all records. It refused writes only because it lacked them, and
     /// the next tick finds any other reason.
-    mutating func recover() { block = nil }
+    mutating func clearWriteBlock() { block = nil }
 
-    // MARK: Notes
+    // MARK: Messages
 
-    /// Handles a note about the lease, and returns the answer if it is due at once.
-    public mutating func receive(_ note: PeerMessage, from origin: Origin, at now: Int64)
+    /// Handles a message about the lease, and returns the reply if it is due at once.
+    public mutating func receive(_ message: PeerMessage, from origin: Origin, at now: Int64)
         -> PeerMessage?
     {
-        switch note {
-        case .ask(let theirs):
+        switch message {
+        case .requestLease(let theirs):
             highest = max(highest, theirs.ticket)
             promises.stopRenewing(theirs.without)
-            // A member that has passed this node over grants nothing until it gets a grant.
-            if phase == .asking, theirs.without.contains(me), theirs.ticket >= ask.ticket {
+            // A member that has skipped this node grants nothing until it gets a grant.
+            if phase == .requesting, theirs.without.contains(me), theirs.ticket >= ownRequest.ticket
+            {
                 phase = .away
             }
-            if let place = requests.firstIndex(where: { $0.origin == origin }) {
-                requests[place].ask = theirs
-                requests[place].atMs = now
+            if let index = requests.firstIndex(where: { $0.origin == origin }) {
+                requests[index].request = theirs
+                requests[index].atMs = now
             } else {
                 requests.append((origin, theirs, now, now))
             }
         case .grant(let grant):
-            noteBypass(grant.bypass, by: origin)
-            if passedOver[origin] != nil { passedOver[origin] = grant.marks[origin] }
-            if phase == .asking, grant.ticket == ask.ticket { grants[origin] = grant }
+            recordBypass(grant.bypass, by: origin)
+            if skipped[origin] != nil { skipped[origin] = grant.marks[origin] }
+            if phase == .requesting, grant.ticket == ownRequest.ticket { grants[origin] = grant }
         case .renew(let theirs):
             guard promises.renew(theirs, of: origin, at: now) else { return nil }
-            return .renewed(ticket: theirs.ticket, askedMs: theirs.sentMs)
-        case .renewed(let ticket, let askedMs):
-            guard ticket == ask.ticket, let grant = grants[origin] else { return nil }
-            grants[origin]?.askedMs = max(grant.askedMs, askedMs)
-        case .receipt(_, let bypass): noteBypass(bypass, by: origin)
+            return .renewed(ticket: theirs.ticket, requestedMs: theirs.sentMs)
+        case .renewed(let ticket, let requestedMs):
+            guard ticket == ownRequest.ticket, let grant = grants[origin] else { return nil }
+            grants[origin]?.requestedMs = max(grant.requestedMs, requestedMs)
+        case .receipt(_, let bypass): recordBypass(bypass, by: origin)
         case .farewell: promises.forget(origin)
         default: break
         }
         return nil
     }
 
-    /// The note that confirms a member's chain up to the mark.
-    public mutating func receipt(_ mark: Mark, for origin: Origin, at now: Int64) -> PeerMessage {
-        .receipt(mark, bypass: promises.reportBypass(of: origin, at: now))
+    /// The message that confirms a member's chain up to the mark.
+    public mutating func makeReceipt(upTo mark: Mark, for origin: Origin, at now: Int64)
+        -> PeerMessage
+    {
+        .receipt(mark, bypass: promises.bypassNumberToReport(of: origin, at: now))
     }
 
-    private mutating func noteBypass(_ number: UInt64, by origin: Origin) {
+    private mutating func recordBypass(_ number: UInt64, by origin: Origin) {
         guard number != 0, bypasses.updateValue(number, forKey: origin) != number else { return }
         isOvertaken = true
     }
 
     /// Call once the other members' changes are applied. False: this node is not the write leader
     /// after all, and asks again.
-    public mutating func arrived() -> Bool {
-        invariant(phase == .arriving, "the lease arrived although it was not on its way")
+    public mutating func didAcquire() -> Bool {
+        invariant(phase == .acquiring, "the lease arrived although it was not on its way")
         phase = isDoubtful ? .away : .here
         guard phase == .here else { return false }
         wantedSinceMs = nil
@@ -229,62 +235,72 @@ public struct WriteLease: Sendable {
         return true
     }
 
-    public mutating func left() {
-        invariant(phase == .leaving, "the lease left although it was not leaving")
+    public mutating func didRelease() {
+        invariant(phase == .releasing, "the lease left although it was not leaving")
         phase = .away
     }
 
     // MARK: A turn
 
-    /// Call once a turn, after the node has published its chain up to its mark in `outlook`, and
+    /// Call once a turn, after the node has published its chain up to its mark in `conditions`, and
     /// before it acts on receipts.
-    public mutating func tick(at now: Int64, _ outlook: Outlook) -> [Output] {
-        var outlook = outlook
-        if flaw == .minorityDecides { outlook.needsMajority = false }
+    public mutating func tick(at now: Int64, conditions: Conditions) -> [Output] {
+        var conditions = conditions
+        if flaw == .minorityDecides { conditions.needsMajority = false }
         var outputs: [Output] = []
-        let heard = outlook.living
-        passedOver = passedOver.filter { heard.contains($0) && outlook.marks[$0] ?? $1 < $1 }
-        if outlook.needsMajority, !outlook.isMajority(with: heard.subtracting(passedOver.keys)) {
-            passedOver = [:]
+        let reachable = conditions.living
+        skipped = skipped.filter { reachable.contains($0) && conditions.marks[$0] ?? $1 < $1 }
+        if conditions.needsMajority,
+            !conditions.isMajority(with: reachable.subtracting(skipped.keys))
+        {
+            skipped = [:]
         }
-        outlook.living.subtract(passedOver.keys)
-        checkMajority(at: now, outlook)
+        conditions.living.subtract(skipped.keys)
+        updateWriteBlock(at: now, conditions: conditions)
         if isOvertaken, flaw != .overtakenIgnored { outputs.append(.overtaken) }
         isOvertaken = false
-        if outlook.hasUnchainedWrites { requests.removeAll { !heard.contains($0.origin) } }
-        if phase == .here || phase == .arriving { holdLease(at: now, outlook, &outputs) }
+        if conditions.hasUnchainedWrites { requests.removeAll { !reachable.contains($0.origin) } }
+        if phase == .here || phase == .acquiring {
+            renewLease(at: now, conditions: conditions, into: &outputs)
+        }
         if phase == .here {
             // A member that comes back may have been the write leader on its side of a partition.
-            consulted.formIntersection(outlook.living)
-            guard isDoubtful || !requests.isEmpty || consulted != outlook.living else {
+            consulted.formIntersection(conditions.living)
+            guard isDoubtful || !requests.isEmpty || consulted != conditions.living else {
                 return outputs
             }
-            phase = .leaving
-            return outputs + [.leave]
+            phase = .releasing
+            return outputs + [.release]
         }
-        if !outlook.hasUnchainedWrites { grantRequests(at: now, outlook, &outputs) }
+        if !conditions.hasUnchainedWrites {
+            grantRequests(at: now, conditions: conditions, into: &outputs)
+        }
         guard var sinceMs = wantedSinceMs else { return outputs }
-        if phase == .asking, consulted != outlook.living { phase = .away }
+        if phase == .requesting, consulted != conditions.living { phase = .away }
         // A node that cannot catch up asks anyway, while a third of the timeout is left for the
-        // answers.
-        if phase == .away, outlook.isCaughtUp || now - sinceMs >= Self.patienceMs * 2 / 3 {
-            beginAsking(at: now, outlook)
+        // replies.
+        if phase == .away, conditions.isCaughtUp || now - sinceMs >= Self.timeoutMs * 2 / 3 {
+            beginRequest(at: now, conditions: conditions)
             // A repeated request gets that third too: leases may have to expire first.
-            sinceMs = max(sinceMs, now - Self.patienceMs * 2 / 3)
+            sinceMs = max(sinceMs, now - Self.timeoutMs * 2 / 3)
             wantedSinceMs = sinceMs
         }
-        if phase == .asking { collect(at: now, waitedMs: now - sinceMs, heard, outlook, &outputs) }
+        if phase == .requesting {
+            collectGrants(
+                at: now, waitedMs: now - sinceMs, reachable: reachable, conditions: conditions,
+                into: &outputs)
+        }
         return outputs
     }
 
-    private mutating func checkMajority(at now: Int64, _ outlook: Outlook) {
+    private mutating func updateWriteBlock(at now: Int64, conditions: Conditions) {
         let isMinority =
-            outlook.needsMajority && !outlook.isMajority(with: outlook.living)
-        if isMinority || outlook.isSick || isOverdue(at: now) {
+            conditions.needsMajority && !conditions.isMajority(with: conditions.living)
+        if isMinority || conditions.isUnhealthy || isGrantOverdue(at: now) {
             if isMinority, block != .noMajority { isOvertaken = true }
             block = .noMajority
             wantedSinceMs = nil
-            doubt(at: now)
+            markInDoubt(at: now)
         } else if let sinceMs = wantedSinceMs {
             if block == nil, now - sinceMs >= Self.slowMs { block = .slow }
         } else {
@@ -295,131 +311,141 @@ public struct WriteLease: Sendable {
     // MARK: Granting
 
     private mutating func grantRequests(
-        at now: Int64, _ outlook: Outlook, _ outputs: inout [Output]
+        at now: Int64, conditions: Conditions, into outputs: inout [Output]
     ) {
-        guard phase == .away || phase == .asking else { return }
+        guard phase == .away || phase == .requesting else { return }
         // A member repeats its request for as long as it waits.
         requests.removeAll { [leaseMs] in now - $0.atMs > leaseMs }
         // From here on a request waits for other members, so this node is not overdue.
-        for place in requests.indices { requests[place].sinceMs = now }
+        for index in requests.indices { requests[index].sinceMs = now }
         // A grant to one of these would renew the lease that an earlier request waits for.
-        var leftOut = Set(phase == .asking ? ask.without : [])
+        var leftOut = Set(phase == .requesting ? ownRequest.without : [])
         for (origin, theirs, _, atMs) in requests where !leftOut.contains(origin) {
-            guard phase == .away || (theirs.ticket, origin) < (ask.ticket, me) else { continue }
+            guard phase == .away || (theirs.ticket, origin) < (ownRequest.ticket, me) else {
+                continue
+            }
             guard promises.haveExpired(theirs.without, at: now) || flaw == .leaseIgnored else {
                 leftOut.formUnion(theirs.without)
                 continue
             }
             requests.removeAll { $0.origin == origin }
             grants[origin] = nil
-            promises.give(theirs, to: origin, at: atMs)
-            let grant = Grant(
-                ticket: theirs.ticket, marks: outlook.named ?? outlook.marks,
-                askedMs: theirs.sentMs,
-                afterMs: promises.lastStampMs(of: theirs.without),
-                bypass: promises.reportBypass(of: origin, at: now))
+            promises.grant(theirs, to: origin, at: atMs)
+            let grant = LeaseGrant(
+                ticket: theirs.ticket, marks: conditions.grantMarks ?? conditions.marks,
+                requestedMs: theirs.sentMs,
+                afterMs: promises.latestPossibleStampMs(of: theirs.without),
+                bypass: promises.bypassNumberToReport(of: origin, at: now))
             outputs.append(.send(.grant(grant), to: origin))
         }
     }
 
-    // MARK: Asking
+    // MARK: Requesting
 
-    private mutating func beginAsking(at now: Int64, _ outlook: Outlook) {
+    private mutating func beginRequest(at now: Int64, conditions: Conditions) {
         highest &+= 1
-        let absent = outlook.marks.keys.filter { $0 != me && !outlook.living.contains($0) }
-        ask = Ask(ticket: highest, without: outlook.needsMajority ? absent.sorted() : [])
-        ask.leaseMs = leaseMs
-        stampOffsetMs = max(outlook.stampMs, floorMs) - now
-        consulted = outlook.living
+        let absent = conditions.marks.keys.filter { $0 != me && !conditions.living.contains($0) }
+        ownRequest = LeaseRequest(
+            ticket: highest, without: conditions.needsMajority ? absent.sorted() : [])
+        ownRequest.leaseMs = leaseMs
+        stampOffsetMs = max(conditions.stampMs, floorMs) - now
+        consulted = conditions.living
         grants = [:]
         repeatDueMs = now
-        fetchDueMs = now + (outlook.named == nil ? Self.majorityWaitMs : 0)
+        fetchDueMs = now + (conditions.grantMarks == nil ? Self.majorityWaitMs : 0)
         isDoubtful = false
-        phase = .asking
-        promises.stopRenewing(ask.without)
+        phase = .requesting
+        promises.stopRenewing(ownRequest.without)
     }
 
-    private mutating func collect(
-        at now: Int64, waitedMs: Int64, _ heard: Set<Origin>, _ outlook: Outlook,
-        _ outputs: inout [Output]
+    private mutating func collectGrants(
+        at now: Int64, waitedMs: Int64, reachable: Set<Origin>, conditions: Conditions,
+        into outputs: inout [Output]
     ) {
         grants = grants.filter { origin, grant in
-            consulted.contains(origin) && (!outlook.needsMajority || now < grant.askedMs + leaseMs)
+            consulted.contains(origin)
+                && (!conditions.needsMajority || now < grant.requestedMs + leaseMs)
         }
         func sources(of origin: Origin) -> [Origin] {
-            guard origin != me, let mark = outlook.marks[origin] else { return [] }
+            guard origin != me, let mark = conditions.marks[origin] else { return [] }
             return grants.filter { $1.marks[origin] ?? mark > mark }.keys.sorted()
         }
         let late = consulted.sorted().filter {
-            grants[$0] == nil || !sources(of: $0).isEmpty || outlook.owing.contains($0)
+            grants[$0] == nil || !sources(of: $0).isEmpty
+                || conditions.membersWithLostChanges.contains($0)
         }
-        let source = outlook.marks.keys.sorted().flatMap(sources).first
+        let source = conditions.marks.keys.sorted().flatMap(sources).first
         if now >= repeatDueMs {
             repeatDueMs = now + Self.repeatMs
-            (ask.sentMs, ask.stampMs) = (now, now + stampOffsetMs)
-            // A member that was passed over is asked too: its grant shows that it has recovered.
-            for origin in heard.sorted() {
+            (ownRequest.sentMs, ownRequest.stampMs) = (now, now + stampOffsetMs)
+            // A member that was skipped is asked too: its grant shows that it has recovered.
+            for origin in reachable.sorted() {
                 // After a relay the source's grant names other marks.
-                let asks = grants[origin] == nil || (outlook.named != nil && origin == source)
-                outputs.append(.send(asks ? .ask(ask) : .renew(ask), to: origin))
+                let needsGrant =
+                    grants[origin] == nil || (conditions.grantMarks != nil && origin == source)
+                outputs.append(
+                    .send(needsGrant ? .requestLease(ownRequest) : .renew(ownRequest), to: origin))
             }
         }
         let mustWait =
-            outlook.needsMajority
+            conditions.needsMajority
             ? source != nil && flaw != .absentChangesIgnored
             : source != nil && wantsMajority && waitedMs < Self.majorityWaitMs
         if late.isEmpty, !mustWait {
-            guard promises.haveExpired(ask.without, at: now) || flaw == .leaseIgnored else {
+            guard promises.haveExpired(ownRequest.without, at: now) || flaw == .leaseIgnored else {
                 return
             }
-            return arrive(at: now, hasAll: source == nil, outlook, &outputs)
+            return beginAcquiring(
+                at: now, hasAll: source == nil, conditions: conditions, into: &outputs)
         }
-        if late.isEmpty, outlook.needsMajority, let source, now >= fetchDueMs {
-            fetchDueMs = now + (outlook.named == nil ? Self.patienceMs : Self.repeatMs)
+        if late.isEmpty, conditions.needsMajority, let source, now >= fetchDueMs {
+            fetchDueMs = now + (conditions.grantMarks == nil ? Self.timeoutMs : Self.repeatMs)
             outputs.append(.fetch(from: source))
         }
-        guard waitedMs >= Self.patienceMs else { return }
+        guard waitedMs >= Self.timeoutMs else { return }
         let rest = consulted.subtracting(late)
-        guard !late.isEmpty, !outlook.needsMajority || outlook.isMajority(with: rest) else {
+        guard !late.isEmpty, !conditions.needsMajority || conditions.isMajority(with: rest) else {
             block = .noMajority
             return
         }
-        for origin in late { passedOver[origin] = Mark(.max, .max) }
-        outputs += late.map(Output.passedOver)
+        for origin in late { skipped[origin] = Mark(.max, .max) }
+        outputs += late.map(Output.skipped)
     }
 
-    private mutating func arrive(
-        at now: Int64, hasAll: Bool, _ outlook: Outlook, _ outputs: inout [Output]
+    private mutating func beginAcquiring(
+        at now: Int64, hasAll: Bool, conditions: Conditions, into outputs: inout [Output]
     ) {
         invariant(consulted.allSatisfy { grants[$0] != nil }, "the lease came without a grant")
         invariant(
-            !outlook.needsMajority || outlook.isMajority(with: grants.keys),
+            !conditions.needsMajority || conditions.isMajority(with: grants.keys),
             "the lease came without a majority")
-        phase = .arriving
-        promises.bypass(ask.without)
-        let afterMs = grants.values.reduce(promises.lastStampMs(of: ask.without)) {
+        phase = .acquiring
+        promises.recordBypass(of: ownRequest.without)
+        let afterMs = grants.values.reduce(promises.latestPossibleStampMs(of: ownRequest.without)) {
             max($0, $1.afterMs)
         }
         floorMs = max(floorMs, afterMs)
-        holdLease(at: now, outlook, &outputs)
+        renewLease(at: now, conditions: conditions, into: &outputs)
         outputs.append(
-            .arrive(
-                hasMajority: hasAll && outlook.isMajority(with: grants.keys),
+            .acquire(
+                hasMajority: hasAll && conditions.isMajority(with: grants.keys),
                 afterMs: flaw == .formerStampsIgnored ? 0 : afterMs))
     }
 
-    private mutating func holdLease(at now: Int64, _ outlook: Outlook, _ outputs: inout [Output]) {
+    private mutating func renewLease(
+        at now: Int64, conditions: Conditions, into outputs: inout [Output]
+    ) {
         leaseEndMs = .max
-        guard outlook.needsMajority, outlook.quorum > 0 else { return }
-        grants = grants.filter { outlook.votes($0.key) }
-        let newest = grants.values.map(\.askedMs).sorted(by: >).dropFirst(outlook.quorum - 1)
+        guard conditions.needsMajority, conditions.quorum > 0 else { return }
+        grants = grants.filter { conditions.isVoter($0.key) }
+        let newest = grants.values.map(\.requestedMs).sorted(by: >).dropFirst(conditions.quorum - 1)
         leaseEndMs = newest.first.map { $0 + leaseMs } ?? now
         // A stamp from a faster clock can carry this node's stamps past those that it has announced.
         // The next leader would not go above them, so the lease ends as if that time had passed.
-        let stampMs = max(outlook.stampMs, floorMs)
+        let stampMs = max(conditions.stampMs, floorMs)
         if max(now, stampMs - stampOffsetMs) >= leaseEndMs { isDoubtful = true }
-        guard now >= ask.sentMs + leaseMs / 4, !isDoubtful else { return }
-        (ask.sentMs, ask.stampMs) = (now, now + stampOffsetMs)
-        outputs += grants.keys.sorted().map { .send(.renew(ask), to: $0) }
+        guard now >= ownRequest.sentMs + leaseMs / 4, !isDoubtful else { return }
+        (ownRequest.sentMs, ownRequest.stampMs) = (now, now + stampOffsetMs)
+        outputs += grants.keys.sorted().map { .send(.renew(ownRequest), to: $0) }
     }
 }

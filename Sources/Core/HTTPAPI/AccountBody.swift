@@ -104,7 +104,7 @@ public enum AccountBody {
         if let other = object?.names.first(where: { !["sub", "sid", "iss", "keep"].contains($0) }) {
             throw .bad(unknownMember(Array(other.utf8)))
         }
-        guard let object, let (user, session) = Revocation.target(of: object) else {
+        guard let object, let (user, session) = Revocation.parseTarget(of: object) else {
             throw .bad("The body must be JSON like {'sub':'alice'}. sub and sid must not be empty")
         }
         let keep = object["keep"]?.text ?? Array("30d".utf8)

@@ -53,7 +53,7 @@ public struct Delivery: Sendable {
             let body = WebPush.encrypt(message, for: receiver, sender: sender, salt: salt)
         else { return nil }
         // A push service replaces a waiting message by a later one of the same topic.
-        let topic = WebPush.topic(
+        let topic = WebPush.topicHeader(
             of: subject.text + (isEntry ? Array(" \(change)".utf8) : []), secret: hook.secret)
         // Four weeks is the most that the push services of browsers take.
         let lifeS =
@@ -68,7 +68,7 @@ public struct Delivery: Sendable {
     }
 
     private func code(of message: [UInt8], key: [UInt8]) -> [UInt8] {
-        WebPush.code(of: message, key: key)
+        WebPush.mac(of: message, key: key)
     }
 
     private static func base64(_ bytes: [UInt8]) -> String {

@@ -6,7 +6,7 @@ import Wire
 ///     {"id":"…","name":"alice","password":"$scrypt$…","state":"active","created_at":1795236826592}
 ///
 /// `password` is the encoded hash, which includes its cost parameters. An account created with an
-/// e-mail address also has the member `email`.
+/// e-mail address also has the field `email`.
 extension Account {
     /// The longest input of `init(encoded:)`: far more than any account needs.
     public static let encodedBytesMax = 1024
@@ -14,7 +14,7 @@ extension Account {
     public var encoded: [UInt8] {
         JSONText([
             "id": id.text, "name": name.text, "email": email.map { JSONText(string: $0.text) },
-            "password": JSONText(string: password.encoded), "state": state.word,
+            "password": JSONText(string: password.encoded), "state": state.text,
             "created_at": createdAtMs,
         ]).bytes
     }
@@ -34,21 +34,21 @@ extension Account {
             switch object.next() {
             case .malformed: return nil
             case .end: break walk
-            case .member(let member, .number(let number)):
-                guard encoded.extracting(member).equals("created_at") else { return nil }
+            case .field(let field, .number(let number)):
+                guard encoded.extracting(field).equals("created_at") else { return nil }
                 createdAtMs = number
-            case .member(let member, .text(let text)):
-                if encoded.extracting(member).equals("id") {
+            case .field(let field, .text(let text)):
+                if encoded.extracting(field).equals("id") {
                     id = Identifier(encoded, text)
-                } else if encoded.extracting(member).equals("name") {
+                } else if encoded.extracting(field).equals("name") {
                     name = UserName(encoded, text)
-                } else if encoded.extracting(member).equals("email") {
+                } else if encoded.extracting(field).equals("email") {
                     email = EMailAddress(text.map { encoded[$0] })
                     if email == nil { return nil }
-                } else if encoded.extracting(member).equals("password") {
+                } else if encoded.extracting(field).equals("password") {
                     password = PasswordHash(encoded: encoded.extracting(text))
-                } else if encoded.extracting(member).equals("state") {
-                    state = State.allCases.first { encoded.extracting(text).equals($0.word) }
+                } else if encoded.extracting(field).equals("state") {
+                    state = State.allCases.first { encoded.extracting(text).equals($0.text) }
                 } else {
                     return nil
                 }

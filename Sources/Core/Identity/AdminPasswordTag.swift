@@ -23,13 +23,13 @@ public struct AdminPasswordTag: Equatable, Sendable {
     ) throws(PasswordHash.Failure) {
         let purpose: StaticString = "the salt of ADMIN_PASSWORD"
         var salt: [UInt8] = []
-        HMACKey(signingKey.bytes).code(of: purpose.bytes).append(to: &salt)
+        HMACKey(signingKey.bytes).mac(of: purpose.bytes).append(to: &salt)
         salt.removeLast(salt.count - PasswordHash.saltBytes)
         let hash = try PasswordHash.derive(secret, salt: salt.bytes, cost: cost)
         self.init(key: hash.tag, password: hash.prefix)
     }
 
-    public func isOfAnotherPassword(than other: AdminPasswordTag) -> Bool {
+    public func hasSameKeyButOtherPassword(as other: AdminPasswordTag) -> Bool {
         key == other.key && password != other.password
     }
 }

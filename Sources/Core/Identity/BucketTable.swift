@@ -11,7 +11,7 @@ import Safety
 /// crowded table can only relax a limit. It never causes a refusal.
 struct BucketTable: ~Copyable {
     /// How fast a bucket fills and how much it holds.
-    struct Shape: Equatable, Sendable, BitwiseCopyable {
+    struct Rate: Equatable, Sendable, BitwiseCopyable {
         let intervalNs: UInt64
         let burst: UInt64
 
@@ -34,7 +34,7 @@ struct BucketTable: ~Copyable {
     private var fullAtNs: PagedArray<UInt64>
     private let setMask: Int
 
-    /// Room for at least `capacity` buckets, rounded up to a power of two; 16 bytes each.
+    /// Space for at least `capacity` buckets, rounded up to a power of two; 16 bytes each.
     init(capacity: Int) {
         var sets = 1
         while sets * Self.ways < capacity { sets *= 2 }
@@ -44,58 +44,60 @@ struct BucketTable: ~Copyable {
     }
 
     /// Spends a token, if one is available.
-    mutating func take(_ key: UInt64, _ shape: Shape, nowNs: UInt64) -> Level {
-        let isTaken = take(upTo: 1, key, shape, nowNs: nowNs) == 1
-        var after = look(key, shape, nowNs: nowNs)
-        after.allowed = isTaken
+    mutating func spend(key: UInt64, rate: Rate, nowNs: UInt64) -> Level {
+        let isSpent = spend(upTo: 1, key: key, rate: rate, nowNs: nowNs) == 1
+        var after = peek(key: key, rate: rate, nowNs: nowNs)
+        after.allowed = isSpent
         return after
     }
 
     /// Spends at most `count` tokens, and returns their number.
-    mutating func take(upTo count: UInt64, _ key: UInt64, _ shape: Shape, nowNs: UInt64) -> UInt64 {
-        let entry = find(key, nowNs: nowNs)
-        let owed = debt(entry, shape, nowNs)
-        let taken = min(count, level(owed, shape).remaining)
-        guard taken > 0 else { return 0 }
-        let place = entry ?? room(for: key, nowNs: nowNs)
-        keys[place] = key
-        fullAtNs[place] = nowNs + owed + taken * shape.intervalNs
-        return taken
+    mutating func spend(upTo count: UInt64, key: UInt64, rate: Rate, nowNs: UInt64) -> UInt64 {
+        let entry = findEntry(key: key, nowNs: nowNs)
+        let refillNs = timeUntilFullNs(entry: entry, rate: rate, nowNs: nowNs)
+        let spent = min(count, level(refillNs: refillNs, rate: rate).remaining)
+        guard spent > 0 else { return 0 }
+        let index = entry ?? indexToReplace(for: key, nowNs: nowNs)
+        keys[index] = key
+        fullAtNs[index] = nowNs + refillNs + spent * rate.intervalNs
+        return spent
     }
 
     /// Puts tokens back into the bucket.
-    mutating func refund(_ count: UInt64, _ key: UInt64, _ shape: Shape, nowNs: UInt64) {
-        guard let entry = find(key, nowNs: nowNs) else { return }
-        fullAtNs[entry] -= min(fullAtNs[entry], count * shape.intervalNs)
+    mutating func refund(_ count: UInt64, key: UInt64, rate: Rate, nowNs: UInt64) {
+        guard let entry = findEntry(key: key, nowNs: nowNs) else { return }
+        fullAtNs[entry] -= min(fullAtNs[entry], count * rate.intervalNs)
     }
 
     /// Returns the bucket's level without spending a token.
-    func look(_ key: UInt64, _ shape: Shape, nowNs: UInt64) -> Level {
-        level(debt(find(key, nowNs: nowNs), shape, nowNs), shape)
+    func peek(key: UInt64, rate: Rate, nowNs: UInt64) -> Level {
+        level(
+            refillNs: timeUntilFullNs(
+                entry: findEntry(key: key, nowNs: nowNs), rate: rate, nowNs: nowNs), rate: rate)
     }
 
     /// Fills the bucket.
-    mutating func fill(_ key: UInt64, nowNs: UInt64) {
-        if let entry = find(key, nowNs: nowNs) { fullAtNs[entry] = 0 }
+    mutating func refill(key: UInt64, nowNs: UInt64) {
+        if let entry = findEntry(key: key, nowNs: nowNs) { fullAtNs[entry] = 0 }
     }
 
-    private func level(_ owed: UInt64, _ shape: Shape) -> Level {
-        let left = shape.spanNs - owed
-        let remaining = left / shape.intervalNs
+    private func level(refillNs: UInt64, rate: Rate) -> Level {
+        let left = rate.spanNs - refillNs
+        let remaining = left / rate.intervalNs
         return Level(
-            allowed: remaining > 0, remaining: remaining, resetNs: owed,
-            retryNs: remaining > 0 ? 0 : shape.intervalNs - left)
+            allowed: remaining > 0, remaining: remaining, resetNs: refillNs,
+            retryNs: remaining > 0 ? 0 : rate.intervalNs - left)
     }
 
     /// The time until the bucket is full. It is capped at the refill time of an empty bucket, so
     /// that a clock that goes back locks nobody out.
-    private func debt(_ entry: Int?, _ shape: Shape, _ nowNs: UInt64) -> UInt64 {
+    private func timeUntilFullNs(entry: Int?, rate: Rate, nowNs: UInt64) -> UInt64 {
         guard let entry else { return 0 }
         let fullAt = fullAtNs[entry]
-        return fullAt > nowNs ? min(fullAt - nowNs, shape.spanNs) : 0
+        return fullAt > nowNs ? min(fullAt - nowNs, rate.spanNs) : 0
     }
 
-    private func find(_ key: UInt64, nowNs: UInt64) -> Int? {
+    private func findEntry(key: UInt64, nowNs: UInt64) -> Int? {
         let set = (Int(truncatingIfNeeded: key) & setMask) * Self.ways
         for way in 0..<Self.ways where keys[set + way] == key && fullAtNs[set + way] > nowNs {
             return set + way
@@ -103,7 +105,7 @@ struct BucketTable: ~Copyable {
         return nil
     }
 
-    private func room(for key: UInt64, nowNs: UInt64) -> Int {
+    private func indexToReplace(for key: UInt64, nowNs: UInt64) -> Int {
         let set = (Int(truncatingIfNeeded: key) & setMask) * Self.ways
         var chosen = 0
         for way in 1..<Self.ways where fullAtNs[set + way] < fullAtNs[set + chosen] {

@@ -16,7 +16,7 @@ public enum TokenUse: Sendable, BitwiseCopyable {
 /// The claims of our own tokens: exactly `iss`, `sub`, `name`, `exp`, `iat`, `jti`, `sid` and
 /// `typ`. `iss` is `needletail`. Any other token signed with our secret is an application's.
 ///
-/// A member we don't know might narrow what the token allows, so a token that has one is refused
+/// A field we don't know might narrow what the token allows, so a token that has one is refused
 /// rather than read in part. Times are whole seconds since 1970 (RFC 7519 section 2).
 public struct Claims: Equatable, Sendable, BitwiseCopyable {
     public var subject: Identifier
@@ -41,7 +41,7 @@ public struct Claims: Equatable, Sendable, BitwiseCopyable {
     }
 
     /// Reads a payload. Returns nil unless it has our exact format, apart from white space and
-    /// member order. A duplicate member is refused, as RFC 7519 section 4 allows.
+    /// field order. A duplicate field is refused, as RFC 7519 section 4 allows.
     init?(_ payload: RawSpan) {
         var isOurs = false
         var subject: Identifier?
@@ -56,31 +56,31 @@ public struct Claims: Equatable, Sendable, BitwiseCopyable {
             switch object.next() {
             case .malformed: return nil
             case .end: break walk
-            case .member(let member, .number(let number)):
-                if payload.extracting(member).equals("exp"), expiresAtS == nil {
+            case .field(let field, .number(let number)):
+                if payload.extracting(field).equals("exp"), expiresAtS == nil {
                     expiresAtS = number
-                } else if payload.extracting(member).equals("iat"), issuedAtS == nil {
+                } else if payload.extracting(field).equals("iat"), issuedAtS == nil {
                     issuedAtS = number
                 } else {
                     return nil
                 }
-            case .member(let member, .text(let text)):
-                if payload.extracting(member).equals("iss"), !isOurs {
+            case .field(let field, .text(let text)):
+                if payload.extracting(field).equals("iss"), !isOurs {
                     isOurs = payload.extracting(text).equals(Token.issuer)
                     if !isOurs { return nil }
-                } else if payload.extracting(member).equals("sub"), subject == nil {
+                } else if payload.extracting(field).equals("sub"), subject == nil {
                     subject = Identifier(payload, text)
                     if subject == nil { return nil }
-                } else if payload.extracting(member).equals("name"), name == nil {
+                } else if payload.extracting(field).equals("name"), name == nil {
                     name = UserName(payload, text)
                     if name == nil { return nil }
-                } else if payload.extracting(member).equals("jti"), token == nil {
+                } else if payload.extracting(field).equals("jti"), token == nil {
                     token = Identifier(payload, text)
                     if token == nil { return nil }
-                } else if payload.extracting(member).equals("sid"), login == nil {
+                } else if payload.extracting(field).equals("sid"), login == nil {
                     login = Identifier(payload, text)
                     if login == nil { return nil }
-                } else if payload.extracting(member).equals("typ"), use == nil {
+                } else if payload.extracting(field).equals("typ"), use == nil {
                     if payload.extracting(text).equals(TokenUse.access.text) {
                         use = .access
                     } else if payload.extracting(text).equals(TokenUse.refresh.text) {

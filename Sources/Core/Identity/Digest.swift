@@ -39,7 +39,7 @@ public struct Digest: Hashable, Sendable, BitwiseCopyable {
         unsafe withUnsafeBytes(of: bytes) { unsafe output += $0 }
     }
 
-    mutating func fill(_ write: (UnsafeMutablePointer<UInt8>) -> Void) {
+    mutating func withMutableBytePointer(_ write: (UnsafeMutablePointer<UInt8>) -> Void) {
         unsafe withUnsafeMutableBytes(of: &bytes) { bytes in
             unsafe write(bytes.baseAddress!.assumingMemoryBound(to: UInt8.self))
         }
@@ -61,7 +61,7 @@ extension SHA256_CTX {
 
     mutating func finish() -> Digest {
         var digest = Digest()
-        unsafe digest.fill { output in _ = unsafe SHA256_Final(output, &self) }
+        unsafe digest.withMutableBytePointer { output in _ = unsafe SHA256_Final(output, &self) }
         return digest
     }
 }

@@ -26,14 +26,14 @@ public struct EMailAddress: Hashable, Sendable {
             labels.count >= 2
             && labels.allSatisfy { label in
                 !label.isEmpty && label.first != UInt8(ascii: "-")
-                    && label.last != UInt8(ascii: "-") && label.allSatisfy(Self.isOfDomain)
+                    && label.last != UInt8(ascii: "-") && label.allSatisfy(Self.isDomainCharacter)
             }
         guard isPlain, isDomain else { return nil }
         self.text = text
         folded = text.map { $0 >= 0x41 && $0 <= 0x5a ? $0 | 0x20 : $0 }
     }
 
-    private static func isOfDomain(_ byte: UInt8) -> Bool {
+    private static func isDomainCharacter(_ byte: UInt8) -> Bool {
         switch byte {
         case UInt8(ascii: "a")...UInt8(ascii: "z"), UInt8(ascii: "A")...UInt8(ascii: "Z"),
             UInt8(ascii: "0")...UInt8(ascii: "9"), UInt8(ascii: "-"):

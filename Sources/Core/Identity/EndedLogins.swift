@@ -7,7 +7,7 @@ import Wire
 /// have expired. A revocation overrides everything older, in whatever order nodes receive it.
 ///
 /// The upper half of a login's id names the password that it was made with. So a login ends with
-/// its password, even if a node that had not heard of the change issued it later.
+/// its password, even if a node that had not learned of the change issued it later.
 public struct EndedLogins: ~Copyable {
     /// The most entries of one user, which take about 150 kB in the store. The admin has no limit.
     public static let ofUserMax = 1024
@@ -77,7 +77,7 @@ public struct EndedLogins: ~Copyable {
     }
 
     /// The id of a new login with the user's present password.
-    public func newLogin(of user: Identifier, random: Identifier) -> Identifier {
+    public func makeLoginID(of user: Identifier, random: Identifier) -> Identifier {
         guard let tag = user == .admin ? adminTags.first : passwordTags[user] else { return random }
         return Identifier(high: Self.tagMarker << 32 | UInt64(tag), low: random.low)
     }
@@ -104,13 +104,14 @@ public struct EndedLogins: ~Copyable {
     // MARK: Deciding
 
     /// The revocation of a login, or of all logins of a user. `lifetimeS` is the longest lifetime
-    /// of the login's tokens. A user who has no room for another entry loses all logins.
-    public func end(login: Identifier?, of user: Identifier, nowS: UInt64, lifetimeS: UInt64) -> End
-    {
-        guard let login, hasRoom(for: login, of: user, nowS: nowS) else {
+    /// of the login's tokens. A user who has no capacity for another entry loses all logins.
+    public func makeRevocation(
+        login: Identifier?, of user: Identifier, nowS: UInt64, lifetimeS: UInt64
+    ) -> End {
+        guard let login, hasCapacity(for: login, of: user, nowS: nowS) else {
             return .all(user: user, issuedUpToS: issueTimeS(for: user, nowS: nowS))
         }
-        return .one(self.login(login, of: user, nowS: nowS, lifetimeS: lifetimeS))
+        return .one(self.makeLogin(login, of: user, nowS: nowS, lifetimeS: lifetimeS))
     }
 
     public enum Renewal: Equatable, Sendable {
@@ -119,15 +120,15 @@ public struct EndedLogins: ~Copyable {
         /// The token was used before. Somebody else has a copy of it, so its login must end.
         case reused
         case ended
-        /// The user has no room for another entry.
+        /// The user has no capacity for another entry.
         case tooMany
     }
 
-    /// Judges a verified refresh token, which can be exchanged for new tokens only once.
+    /// Decides about a verified refresh token, which can be exchanged for new tokens only once.
     ///
     /// The `jti` of a login's first refresh token is random. Each later one is the upper half of
     /// the `sid` and the number of renewals. So one counter detects every token that was used.
-    public func renew(_ claims: Claims, nowS: UInt64, lifetimeS: UInt64) -> Renewal {
+    public func decideRenewal(_ claims: Claims, nowS: UInt64, lifetimeS: UInt64) -> Renewal {
         guard isInForce(claims) else { return .ended }
         let id = claims.login
         let user = claims.subject
@@ -135,20 +136,20 @@ public struct EndedLogins: ~Copyable {
         guard number >= entries[user]?[id.counterKey]?.renewals ?? 0,
             entries[nil]?[claims.token] == nil
         else { return .reused }
-        guard hasRoom(for: id, of: user, nowS: nowS) else { return .tooMany }
+        guard hasCapacity(for: id, of: user, nowS: nowS) else { return .tooMany }
         return .renewed(
-            .renewed(login(id, of: user, nowS: nowS, lifetimeS: lifetimeS), count: number &+ 1),
+            .renewed(makeLogin(id, of: user, nowS: nowS, lifetimeS: lifetimeS), count: number &+ 1),
             next: Identifier(high: id.high, low: number &+ 1))
     }
 
-    private func hasRoom(for login: Identifier, of user: Identifier, nowS: UInt64) -> Bool {
+    private func hasCapacity(for login: Identifier, of user: Identifier, nowS: UInt64) -> Bool {
         guard user != .admin, let own = entries[user], own[login.counterKey] == nil,
             own.count >= Self.ofUserMax
         else { return true }
         return own.values.count(where: { $0.untilS > nowS }) < Self.ofUserMax
     }
 
-    private func login(_ id: Identifier, of user: Identifier, nowS: UInt64, lifetimeS: UInt64)
+    private func makeLogin(_ id: Identifier, of user: Identifier, nowS: UInt64, lifetimeS: UInt64)
         -> Login
     {
         let atS = issueTimeS(for: user, nowS: nowS)
@@ -157,13 +158,13 @@ public struct EndedLogins: ~Copyable {
 
     // MARK: Applying
 
-    /// Takes note of an account's present password. True: the logins with another one have ended.
-    public mutating func adopt(_ account: Account) -> Bool {
+    /// Records an account's present password. True: the logins with another one have ended.
+    public mutating func updatePassword(of account: Account) -> Bool {
         let tag = account.password.tag
         return passwordTags.updateValue(tag, forKey: account.id).map { $0 != tag } ?? false
     }
 
-    public mutating func adopt(adminTags tags: [AdminPasswordTag]) {
+    public mutating func setAdminTags(_ tags: [AdminPasswordTag]) {
         adminTags = tags.map(\.password)
     }
 
@@ -172,10 +173,10 @@ public struct EndedLogins: ~Copyable {
     public mutating func apply(_ end: End, nowS: UInt64) -> [Identifier] {
         switch end {
         case .renewed(let login, let count):
-            write(login, at: end.identifier, renewals: count, nowS: nowS)
+            updateEntry(login, at: end.identifier, renewals: count, nowS: nowS)
             return []
         case .one(let login):
-            write(login, at: end.identifier, renewals: 0, nowS: nowS)
+            updateEntry(login, at: end.identifier, renewals: 0, nowS: nowS)
             let counter = login.id.counterKey
             return entries[login.user]?.removeValue(forKey: counter) == nil ? [] : [counter]
         case .all(let user, let lastS):
@@ -188,8 +189,9 @@ public struct EndedLogins: ~Copyable {
         }
     }
 
-    private mutating func write(_ login: Login, at key: Identifier, renewals: UInt64, nowS: UInt64)
-    {
+    private mutating func updateEntry(
+        _ login: Login, at key: Identifier, renewals: UInt64, nowS: UInt64
+    ) {
         let old = entries[login.user]?[key] ?? Entry()
         entries[login.user, default: [:]][key] = Entry(
             atS: max(old.atS, login.atS), untilS: max(old.untilS, login.untilS),
@@ -223,15 +225,15 @@ extension EndedLogins.End {
     }
 
     public var encoded: [UInt8] {
-        func text(_ login: EndedLogins.Login, renewals: (any JSONWritable)?) -> JSONText {
+        func json(for login: EndedLogins.Login, renewals: (any JSONWritable)?) -> JSONText {
             JSONText([
                 "until": login.untilS, "at": login.user == nil ? nil : login.atS,
                 "user": login.user?.text, "renewals": renewals,
             ])
         }
         return switch self {
-        case .one(let login): text(login, renewals: nil).bytes
-        case .renewed(let login, let count): text(login, renewals: count).bytes
+        case .one(let login): json(for: login, renewals: nil).bytes
+        case .renewed(let login, let count): json(for: login, renewals: count).bytes
         case .all(_, let lastS): JSONText(["issued_up_to": lastS]).bytes
         case .application(let revocation):
             JSONText([

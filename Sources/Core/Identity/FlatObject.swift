@@ -12,7 +12,7 @@ struct FlatObject: ~Escapable {
     }
 
     enum Step: Equatable {
-        case member(name: Range<Int>, Value)
+        case field(name: Range<Int>, Value)
         case end
         case malformed
     }
@@ -27,34 +27,34 @@ struct FlatObject: ~Escapable {
     @_lifetime(copy bytes)
     init(_ bytes: RawSpan) { self.bytes = bytes }
 
-    /// The next member. Do not call it again after `end` or `malformed`.
+    /// The next field. Do not call it again after the end, or after malformed input.
     mutating func next() -> Step {
         skipSpace()
         if !begun {
-            guard take(UInt8(ascii: "{")) else { return .malformed }
+            guard consume(UInt8(ascii: "{")) else { return .malformed }
             begun = true
             skipSpace()
-            if take(UInt8(ascii: "}")) { return end() }
+            if consume(UInt8(ascii: "}")) { return finishObject() }
         } else {
-            if take(UInt8(ascii: "}")) { return end() }
-            guard take(UInt8(ascii: ",")) else { return .malformed }
+            if consume(UInt8(ascii: "}")) { return finishObject() }
+            guard consume(UInt8(ascii: ",")) else { return .malformed }
             skipSpace()
         }
-        guard let name = string() else { return .malformed }
+        guard let name = readString() else { return .malformed }
         skipSpace()
-        guard take(UInt8(ascii: ":")) else { return .malformed }
+        guard consume(UInt8(ascii: ":")) else { return .malformed }
         skipSpace()
-        if let text = string() { return .member(name: name, .text(text)) }
-        if let number = number() { return .member(name: name, .number(number)) }
+        if let text = readString() { return .field(name: name, .text(text)) }
+        if let number = readNumber() { return .field(name: name, .number(number)) }
         return .malformed
     }
 
-    private mutating func end() -> Step {
+    private mutating func finishObject() -> Step {
         skipSpace()
         return at == bytes.byteCount ? .end : .malformed
     }
 
-    private mutating func take(_ byte: UInt8) -> Bool {
+    private mutating func consume(_ byte: UInt8) -> Bool {
         guard at < bytes.byteCount, bytes[at] == byte else { return false }
         at += 1
         return true
@@ -69,7 +69,7 @@ struct FlatObject: ~Escapable {
         }
     }
 
-    private mutating func string() -> Range<Int>? {
+    private mutating func readString() -> Range<Int>? {
         guard at < bytes.byteCount, bytes[at] == UInt8(ascii: "\"") else { return nil }
         let start = at + 1
         var end = start
@@ -85,7 +85,7 @@ struct FlatObject: ~Escapable {
         return nil
     }
 
-    private mutating func number() -> UInt64? {
+    private mutating func readNumber() -> UInt64? {
         let start = at
         var value: UInt64 = 0
         while at < bytes.byteCount, at - start <= Self.digitsMax {

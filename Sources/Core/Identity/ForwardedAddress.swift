@@ -36,7 +36,7 @@ public struct ForwardedAddress: ~Copyable {
         var address: IPAddress
         var isOpen: Bool
         var hops = 0
-        var heard = false
+        var isPresent = false
     }
 
     private let peer: IPAddress
@@ -53,39 +53,44 @@ public struct ForwardedAddress: ~Copyable {
 
     /// One `X-Forwarded-For` line. A request's lines are read from the last to the first.
     public mutating func read(xForwardedFor value: RawSpan, trusted: borrowing TrustedProxies) {
-        plain.heard = true
+        plain.isPresent = true
         var end = value.byteCount
         while plain.isOpen, end >= 0 {
             var start = end
             while start > 0, value[start - 1] != UInt8(ascii: ",") { start -= 1 }
-            Self.step(&plain, Self.node(value, trim(value, start..<end)), trusted)
+            Self.advance(
+                &plain, to: Self.parseAddress(value, in: trimWhitespace(value, in: start..<end)),
+                trusted: trusted)
             end = start - 1
         }
     }
 
     /// Reads one `Forwarded` line. A request's lines are read from the last to the first.
     public mutating func read(forwarded value: RawSpan, trusted: borrowing TrustedProxies) {
-        forwarded.heard = true
+        forwarded.isPresent = true
         var end = value.byteCount
         while forwarded.isOpen, end >= 0 {
             guard let start = elementStart(value, before: end) else {
                 forwarded.isOpen = false
                 return
             }
-            Self.step(&forwarded, node(inElement: trim(value, start..<end), of: value), trusted)
+            Self.advance(
+                &forwarded,
+                to: forAddress(inElement: trimWhitespace(value, in: start..<end), of: value),
+                trusted: trusted)
             end = start - 1
         }
     }
 
     public var client: IPAddress {
-        if plain.heard && forwarded.heard {
+        if plain.isPresent && forwarded.isPresent {
             return plain.address == forwarded.address ? plain.address : peer
         }
-        return plain.heard ? plain.address : forwarded.address
+        return plain.isPresent ? plain.address : forwarded.address
     }
 
-    private static func step(
-        _ walk: inout Walk, _ node: IPAddress?, _ trusted: borrowing TrustedProxies
+    private static func advance(
+        _ walk: inout Walk, to node: IPAddress?, trusted: borrowing TrustedProxies
     ) {
         walk.hops += 1
         guard let node, walk.hops <= hopsMax else {
@@ -113,7 +118,7 @@ public struct ForwardedAddress: ~Copyable {
     }
 
     /// The address of the one `for=` in an element.
-    private func node(inElement element: Range<Int>, of value: RawSpan) -> IPAddress? {
+    private func forAddress(inElement element: Range<Int>, of value: RawSpan) -> IPAddress? {
         var found: IPAddress?
         var start = element.lowerBound
         while start < element.upperBound {
@@ -123,7 +128,7 @@ public struct ForwardedAddress: ~Copyable {
                 if value[end] == UInt8(ascii: "\"") { quoted.toggle() }
                 end += 1
             }
-            let pair = trim(value, start..<end)
+            let pair = trimWhitespace(value, in: start..<end)
             if pair.count >= 4,
                 value.extracting(pair.lowerBound..<pair.lowerBound + 4).equalsIgnoringCase("for=")
             {
@@ -133,7 +138,9 @@ public struct ForwardedAddress: ~Copyable {
                 {
                     name = name.lowerBound + 1..<name.upperBound - 1
                 }
-                guard found == nil, let address = Self.node(value, name) else { return nil }
+                guard found == nil, let address = Self.parseAddress(value, in: name) else {
+                    return nil
+                }
                 found = address
             }
             start = end + 1
@@ -142,13 +149,13 @@ public struct ForwardedAddress: ~Copyable {
     }
 
     /// `1.2.3.4`, `1.2.3.4:5`, `2001:db8::1`, `[2001:db8::1]`, `[2001:db8::1]:5`.
-    private static func node(_ value: RawSpan, _ range: Range<Int>) -> IPAddress? {
+    private static func parseAddress(_ value: RawSpan, in range: Range<Int>) -> IPAddress? {
         guard let first = range.first else { return nil }
         if value[first] == UInt8(ascii: "[") {
             guard let close = range.first(where: { value[$0] == UInt8(ascii: "]") }) else {
                 return nil
             }
-            guard isPort(value, close + 1..<range.upperBound),
+            guard isEmptyOrPort(value, in: close + 1..<range.upperBound),
                 let address = IPAddress(value, first + 1..<close)
             else { return nil }
             // Only IPv6 addresses, which contain a colon, may have brackets.
@@ -156,13 +163,13 @@ public struct ForwardedAddress: ~Copyable {
         }
         if let address = IPAddress(value, range) { return address }
         guard let colon = range.first(where: { value[$0] == UInt8(ascii: ":") }),
-            isPort(value, colon..<range.upperBound)
+            isEmptyOrPort(value, in: colon..<range.upperBound)
         else { return nil }
         return IPAddress(value, first..<colon)
     }
 
     /// Nothing, or a colon and up to five digits.
-    private static func isPort(_ value: RawSpan, _ range: Range<Int>) -> Bool {
+    private static func isEmptyOrPort(_ value: RawSpan, in range: Range<Int>) -> Bool {
         guard let first = range.first else { return true }
         guard value[first] == UInt8(ascii: ":"), (2...6).contains(range.count) else {
             return false
@@ -172,7 +179,7 @@ public struct ForwardedAddress: ~Copyable {
 }
 
 /// `range` without spaces and tabs at its ends.
-private func trim(_ value: RawSpan, _ range: Range<Int>) -> Range<Int> {
+private func trimWhitespace(_ value: RawSpan, in range: Range<Int>) -> Range<Int> {
     var start = range.lowerBound
     var end = range.upperBound
     while start < end, value[start] == 0x20 || value[start] == 0x09 { start += 1 }

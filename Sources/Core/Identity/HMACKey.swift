@@ -31,17 +31,17 @@ import Safety
             unsafe SHA256_Init(states + position)
             unsafe states[position].update(block.span.bytes)
         }
-        unsafe withUnsafeMutableBytes(of: &block) { unsafe wipe($0.baseAddress!, $0.count) }
+        unsafe withUnsafeMutableBytes(of: &block) { unsafe wipe($0.baseAddress!, count: $0.count) }
     }
 
     deinit {
-        unsafe wipe(states, 2 * MemoryLayout<SHA256_CTX>.stride)
+        unsafe wipe(states, count: 2 * MemoryLayout<SHA256_CTX>.stride)
         unsafe states.deallocate()
     }
 
-    func code(of secret: borrowing Secret) -> Digest { code(of: secret.bytes) }
+    func mac(of secret: borrowing Secret) -> Digest { mac(of: secret.bytes) }
 
-    func code(of message: RawSpan) -> Digest {
+    func mac(of message: RawSpan) -> Digest {
         var state = unsafe states[0]
         state.update(message)
         let hashed = state.finish()

@@ -72,7 +72,7 @@ public struct IPAddress: Hashable, Sendable, BitwiseCopyable {
     }
 
     /// The addresses of one ISP customer: one IPv4 address, or an IPv6 /64.
-    public var subscriber: IPAddress { isV4 ? self : IPAddress(high: high, low: 0) }
+    public var customerBlock: IPAddress { isV4 ? self : IPAddress(high: high, low: 0) }
 }
 
 /// A block of addresses: `10.0.0.0/8`, `fd00::/8`, or one address without a slash.

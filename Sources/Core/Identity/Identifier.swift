@@ -24,7 +24,7 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
         var high: UInt64 = 0
         var low: UInt64 = 0
         for index in range {
-            guard let value = Self.value(text[index]), high >> 59 == 0 else { return nil }
+            guard let value = Self.base32Value(of: text[index]), high >> 59 == 0 else { return nil }
             high = high << 5 | low >> 59
             low = low << 5 | UInt64(value)
         }
@@ -39,7 +39,7 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
             let shift = UInt64(125 - 5 * index)
             var value = shift >= 64 ? high >> (shift - 64) : low >> shift
             if shift < 64 && shift > 59 { value |= high << (64 - shift) }
-            output.append(Self.character(UInt8(value & 31)))
+            output.append(Self.base32Character(for: UInt8(value & 31)))
         }
     }
 
@@ -59,11 +59,11 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
     public var forLocalAdmin: Identifier { Identifier(high: 0, low: low) }
     public var isForLocalAdmin: Bool { high == 0 }
 
-    private static func character(_ value: UInt8) -> UInt8 {
+    private static func base32Character(for value: UInt8) -> UInt8 {
         ("0123456789abcdefghjkmnpqrstvwxyz" as StaticString).bytes[Int(value)]
     }
 
-    private static func value(_ character: UInt8) -> UInt8? {
+    private static func base32Value(of character: UInt8) -> UInt8? {
         switch character {
         case UInt8(ascii: "0")...UInt8(ascii: "9"): character - UInt8(ascii: "0")
         case UInt8(ascii: "a")...UInt8(ascii: "h"): character - UInt8(ascii: "a") + 10

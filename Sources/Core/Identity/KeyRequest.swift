@@ -5,7 +5,7 @@ internal import Wire
 public struct KeyRequest: Equatable, Sendable {
     public enum Fault: Error, Equatable, Sendable {
         case notAnObject
-        /// The request has an unknown member with this name.
+        /// The request has an unknown field with this name.
         case unknown([UInt8])
         case name, scopes, expiry, topics
     }
@@ -31,33 +31,34 @@ public struct KeyRequest: Equatable, Sendable {
             name.allSatisfy({ $0 >= 0x20 && $0 != 0x7f })
         else { throw .name }
         self.name = name
-        if let list = Self.given("scopes", object) {
+        if let list = Self.nonNullField("scopes", in: object) {
             guard let scopes = Scopes(list: list), !scopes.isEmpty else { throw .scopes }
             self.scopes = scopes
         } else {
             scopes = [.read, .write]
         }
-        if Self.given("expires_in_days", object) != nil {
+        if Self.nonNullField("expires_in_days", in: object) != nil {
             guard let days = object.seconds("expires_in_days"), (1...Self.daysMax).contains(days)
             else { throw .expiry }
             expiresInDays = days
         } else {
             expiresInDays = nil
         }
-        read = try Self.topics("read", object)
-        write = try Self.topics("write", object)
+        read = try Self.parseTopics("read", in: object)
+        write = try Self.parseTopics("write", in: object)
         guard (read?.byteCount ?? 0) + (write?.byteCount ?? 0) <= StoredKey.topicBytesMax else {
             throw .topics
         }
     }
 
-    /// A member's value; nil where it is absent or null.
-    private static func given(_ name: String, _ object: JSONText) -> [UInt8]? {
+    /// A field's value; nil where it is absent or null.
+    private static func nonNullField(_ name: String, in object: JSONText) -> [UInt8]? {
         object[name].flatMap { $0 == .null ? nil : $0.bytes }
     }
 
-    private static func topics(_ name: String, _ object: JSONText) throws(Fault) -> TopicList? {
-        guard let value = given(name, object) else { return nil }
+    private static func parseTopics(_ name: String, in object: JSONText) throws(Fault) -> TopicList?
+    {
+        guard let value = nonNullField(name, in: object) else { return nil }
         guard let list = TopicList(array: value) else { throw .topics }
         return list
     }

@@ -26,8 +26,8 @@ public struct LoginThrottle: ~Copyable {
                 self.intervalS = max(1, intervalS)
             }
 
-            fileprivate var shape: BucketTable.Shape {
-                BucketTable.Shape(intervalNs: intervalS * 1_000_000_000, burst: burst)
+            fileprivate var rate: BucketTable.Rate {
+                BucketTable.Rate(intervalNs: intervalS * 1_000_000_000, burst: burst)
             }
         }
 
@@ -48,10 +48,10 @@ public struct LoginThrottle: ~Copyable {
     public static let knownLifetimeS: UInt64 = 30 * 86_400
 
     private let seed: SipKey
-    private let pairShape: BucketTable.Shape
-    private let addressShape: BucketTable.Shape
-    private let userShape: BucketTable.Shape
-    private let creationShape: BucketTable.Shape
+    private let pairRate: BucketTable.Rate
+    private let addressRate: BucketTable.Rate
+    private let userRate: BucketTable.Rate
+    private let creationRate: BucketTable.Rate
     private var pairs: BucketTable
     private var addresses: BucketTable
     private var users: BucketTable
@@ -59,7 +59,7 @@ public struct LoginThrottle: ~Copyable {
     /// Users and the addresses they logged in from. A pair is known until its bucket refills, so a
     /// full set of eight evicts the least recently seen pair.
     private var known: BucketTable
-    private static let knownShape = BucketTable.Shape(
+    private static let knownRate = BucketTable.Rate(
         intervalNs: knownLifetimeS * 1_000_000_000, burst: 1)
     /// Evicting a known pair takes this many successful logins, and each costs a hash.
     private static let knownPerBucket = 8
@@ -68,10 +68,10 @@ public struct LoginThrottle: ~Copyable {
     /// random, so that an attacker cannot choose names that collide.
     public init(_ policy: Policy = .standard, capacity: Int = 8192, seed: SipKey) {
         self.seed = seed
-        pairShape = policy.userFromAddress.shape
-        addressShape = policy.address.shape
-        userShape = policy.user.shape
-        creationShape = policy.creation.shape
+        pairRate = policy.userFromAddress.rate
+        addressRate = policy.address.rate
+        userRate = policy.user.rate
+        creationRate = policy.creation.rate
         pairs = BucketTable(capacity: capacity)
         addresses = BucketTable(capacity: capacity)
         users = BucketTable(capacity: capacity)
@@ -88,64 +88,65 @@ public struct LoginThrottle: ~Copyable {
 
     /// The seconds to wait before `address` may try `user`; nil if it may try now. The check spends
     /// no allowance. `nowNs` is monotonic.
-    public func waitS(_ user: UserName, from address: IPAddress, nowNs: UInt64) -> UInt64? {
-        let keys = keys(user, address)
-        var waitNs = pairs.look(keys.pair, pairShape, nowNs: nowNs).retryNs
-        if !isKnown(keys, nowNs: nowNs) {
-            waitNs = max(waitNs, addresses.look(keys.address, addressShape, nowNs: nowNs).retryNs)
-            waitNs = max(waitNs, users.look(keys.user, userShape, nowNs: nowNs).retryNs)
+    public func retryAfterS(for user: UserName, from address: IPAddress, nowNs: UInt64) -> UInt64? {
+        let keys = keys(for: user, from: address)
+        var waitNs = pairs.peek(key: keys.pair, rate: pairRate, nowNs: nowNs).retryNs
+        if !hasLoggedIn(keys, nowNs: nowNs) {
+            waitNs = max(
+                waitNs, addresses.peek(key: keys.address, rate: addressRate, nowNs: nowNs).retryNs)
+            waitNs = max(waitNs, users.peek(key: keys.user, rate: userRate, nowNs: nowNs).retryNs)
         }
-        return waitNs == 0 ? nil : wholeSeconds(waitNs)
+        return waitNs == 0 ? nil : secondsRoundedUp(fromNs: waitNs)
     }
 
     /// Records a login with a wrong secret.
-    public mutating func failed(_ user: UserName, from address: IPAddress, nowNs: UInt64) {
-        let keys = keys(user, address)
-        _ = pairs.take(keys.pair, pairShape, nowNs: nowNs)
-        _ = addresses.take(keys.address, addressShape, nowNs: nowNs)
-        _ = users.take(keys.user, userShape, nowNs: nowNs)
+    public mutating func recordFailure(_ user: UserName, from address: IPAddress, nowNs: UInt64) {
+        let keys = keys(for: user, from: address)
+        _ = pairs.spend(key: keys.pair, rate: pairRate, nowNs: nowNs)
+        _ = addresses.spend(key: keys.address, rate: addressRate, nowNs: nowNs)
+        _ = users.spend(key: keys.user, rate: userRate, nowNs: nowNs)
     }
 
     /// Records a successful login. Failures are not reset. Otherwise a client's own logins, or
     /// those of a busy pool at the same address, would earn more guesses.
-    public mutating func succeeded(_ user: UserName, from address: IPAddress, nowNs: UInt64) {
-        let keys = keys(user, address)
-        known.fill(keys.pair, nowNs: nowNs)
-        _ = known.take(keys.pair, Self.knownShape, nowNs: nowNs)
+    public mutating func recordSuccess(_ user: UserName, from address: IPAddress, nowNs: UInt64) {
+        let keys = keys(for: user, from: address)
+        known.refill(key: keys.pair, nowNs: nowNs)
+        _ = known.spend(key: keys.pair, rate: Self.knownRate, nowNs: nowNs)
     }
 
     /// Whether `user` has logged in from `address` before.
-    func knows(_ user: UserName, from address: IPAddress, nowNs: UInt64) -> Bool {
-        isKnown(keys(user, address), nowNs: nowNs)
+    func hasLoggedIn(_ user: UserName, from address: IPAddress, nowNs: UInt64) -> Bool {
+        hasLoggedIn(keys(for: user, from: address), nowNs: nowNs)
     }
 
-    private func isKnown(_ keys: Keys, nowNs: UInt64) -> Bool {
-        known.look(keys.pair, Self.knownShape, nowNs: nowNs).resetNs > 0
+    private func hasLoggedIn(_ keys: Keys, nowNs: UInt64) -> Bool {
+        known.peek(key: keys.pair, rate: Self.knownRate, nowNs: nowNs).resetNs > 0
     }
 
     /// The seconds to wait before `address` may create an account; nil if it may do so now.
-    func creationWaitS(from address: IPAddress, nowNs: UInt64) -> UInt64? {
-        let waitNs = creators.look(key(address), creationShape, nowNs: nowNs).retryNs
-        return waitNs == 0 ? nil : wholeSeconds(waitNs)
+    func creationRetryAfterS(from address: IPAddress, nowNs: UInt64) -> UInt64? {
+        let waitNs = creators.peek(key: key(for: address), rate: creationRate, nowNs: nowNs).retryNs
+        return waitNs == 0 ? nil : secondsRoundedUp(fromNs: waitNs)
     }
 
     /// Counts an account creation against the address.
-    mutating func creates(from address: IPAddress, nowNs: UInt64) {
-        _ = creators.take(key(address), creationShape, nowNs: nowNs)
+    mutating func recordCreation(from address: IPAddress, nowNs: UInt64) {
+        _ = creators.spend(key: key(for: address), rate: creationRate, nowNs: nowNs)
     }
 
-    private func key(_ address: IPAddress) -> UInt64 {
-        hashed(address.subscriber.high, address.subscriber.low, 1 << 62)
+    private func key(for address: IPAddress) -> UInt64 {
+        hashed(address.customerBlock.high, address.customerBlock.low, kind: 1 << 62)
     }
 
-    private func keys(_ user: UserName, _ address: IPAddress) -> Keys {
+    private func keys(for user: UserName, from address: IPAddress) -> Keys {
         let userKey = user.hashed(with: seed)
-        let addressKey = key(address)
+        let addressKey = key(for: address)
         return Keys(
-            user: userKey, address: addressKey, pair: hashed(userKey, addressKey, 1 << 63))
+            user: userKey, address: addressKey, pair: hashed(userKey, addressKey, kind: 1 << 63))
     }
 
-    private func hashed(_ first: UInt64, _ second: UInt64, _ kind: UInt64) -> UInt64 {
+    private func hashed(_ first: UInt64, _ second: UInt64, kind: UInt64) -> UInt64 {
         var hasher = SipHash(seed)
         hasher.mix(first)
         hasher.mix(second)

@@ -2,8 +2,8 @@ import Safety
 
 /// Decides the outcome of logins, for `POST /auth/{user}` and `AUTH`.
 ///
-/// A state machine without clock, randomness or threads. `ask` returns the verdict at once if no
-/// password hash is needed: the client is throttled, or the secret was confirmed recently.
+/// A state machine without clock, randomness or threads. `beginLogin` returns the verdict at once
+/// if no password hash is needed: the client is throttled, or the secret was confirmed recently.
 /// Otherwise the login becomes an *attempt*. Logins with the same name, secret and address share a
 /// pending attempt. So a pool that connects all at once costs one hash and at most one failure.
 ///
@@ -14,8 +14,8 @@ import Safety
 /// Addresses take turns: an address that needs a hundred hashes delays others by at most one. Every
 /// second hash goes to known users, first to those who logged in from the same address before. When
 /// the queue is full, a new attempt may displace one that has a lower priority or comes from an
-/// address with more attempts (`makeRoom`). The first login under a new name creates the account.
-/// Other logins under that name wait, and are then checked against it.
+/// address with more attempts (`reserveSlot`). The first login under a new name creates the
+/// account. Other logins under that name wait, and are then checked against it.
 ///
 /// Changing a secret starts as a login with the current one. Once the first hash confirms it, the
 /// attempt hashes its `newSecret` and stores the account.
@@ -65,11 +65,11 @@ public struct Logins: ~Copyable {
     }
 
     /// A password hash for a worker to compute. Report the result with the attempt's number.
-    public struct Hashing: Sendable {
+    public struct HashJob: Sendable {
         public enum Work: Sendable {
-            /// Report the result with `compared`.
+            /// Report the result with `didComparePassword`.
             case compare(with: PasswordHash)
-            /// Report the result with `derived`.
+            /// Report the result with `didHashNewPassword`.
             case derive(PasswordHash.Cost)
         }
 
@@ -81,7 +81,7 @@ public struct Logins: ~Copyable {
     /// The priority of an attempt, highest first.
     private enum Rank: Int, Comparable {
         /// The user has logged in from this address before.
-        case atHome
+        case knownAddress
         case knownUser
         case newName
 
@@ -89,7 +89,7 @@ public struct Logins: ~Copyable {
     }
 
     /// A sign-up. The account must not exist yet.
-    public struct Newcomer: Equatable, Sendable {
+    public struct Signup: Equatable, Sendable {
         public let email: EMailAddress
 
         public init(email: EMailAddress) { self.email = email }
@@ -116,7 +116,7 @@ public struct Logins: ~Copyable {
         /// The account's new secret, if this attempt changes it.
         let newSecret: SharedSecret?
         /// nil: the first login under a name creates the account, and later ones must match it.
-        let newcomer: Newcomer?
+        let signup: Signup?
         /// When the secret is being changed: the account, once its current secret is confirmed.
         var confirmed: Account?
         /// The attempt with the lowest turn runs first.
@@ -135,15 +135,15 @@ public struct Logins: ~Copyable {
         }
 
         func isSame(as other: Attempt) -> Bool {
-            newSecret == nil && other.newSecret == nil && newcomer == nil && other.newcomer == nil
+            newSecret == nil && other.newSecret == nil && signup == nil && other.signup == nil
                 && name == other.name && digest == other.digest && onlyKnown == other.onlyKnown
-                && address.subscriber == other.address.subscriber
+                && address.customerBlock == other.address.customerBlock
         }
     }
 
-    private enum Judgement {
+    private enum Decision {
         case verdict(Verdict)
-        case hash(Hashing.Work, Attempt.Stage)
+        case hash(HashJob.Work, Attempt.Stage)
         /// Another attempt is creating the account.
         case wait
     }
@@ -155,7 +155,7 @@ public struct Logins: ~Copyable {
     /// throttle limits guesses.
     private let admin: Digest?
     /// The dummy hash that logins under unknown names are compared with.
-    private let nobody: PasswordHash
+    private let dummyHash: PasswordHash
     private var users: Users
     private var throttle: LoginThrottle
     private var verified: VerifiedSecrets
@@ -169,11 +169,11 @@ public struct Logins: ~Copyable {
     /// Whether the next hash is chosen by rank first, rather than by turn. The two orders
     /// alternate, so that no attempt starves.
     private var ranksFirst = true
-    private var toHash: Hashing?
+    private var toHash: HashJob?
     private var toStore: [(attempt: UInt64, account: Account)] = []
     /// Accounts whose state the admin has changed, while that change is not yet stored.
     private var changing: Set<UserName> = []
-    private var answers: [LoginResult] = []
+    private var results: [LoginResult] = []
 
     /// 128 random bytes: three keys, and a hash that nothing matches.
     public static let randomBytes = 128
@@ -182,14 +182,15 @@ public struct Logins: ~Copyable {
     public init(_ settings: Settings = Settings(), admin: SharedSecret?, random: RawSpan) {
         invariant(random.byteCount == Self.randomBytes, "logins want their random bytes")
         self.settings = settings
-        func part(_ number: Int) -> Range<Int> { number * 32..<(number + 1) * 32 }
-        key = HMACKey(random.extracting(part(0)))
-        if let admin { self.admin = key.code(of: admin.secret) } else { self.admin = nil }
+        func byteRange(ofPart index: Int) -> Range<Int> { index * 32..<(index + 1) * 32 }
+        key = HMACKey(random.extracting(byteRange(ofPart: 0)))
+        if let admin { self.admin = key.mac(of: admin.secret) } else { self.admin = nil }
         verified = VerifiedSecrets(
-            capacity: settings.verifiedMax, random: random.extracting(part(1)))
-        nobody = PasswordHash(unmatchable: random.extracting(part(2)), cost: settings.cost)
+            capacity: settings.verifiedMax, random: random.extracting(byteRange(ofPart: 1)))
+        dummyHash = PasswordHash(
+            unmatchable: random.extracting(byteRange(ofPart: 2)), cost: settings.cost)
         users = Users(accountsMax: settings.accountsMax)
-        let seed = random.extracting(part(3))
+        let seed = random.extracting(byteRange(ofPart: 3))
         throttle = LoginThrottle(
             settings.throttle,
             seed: SipKey(
@@ -202,21 +203,21 @@ public struct Logins: ~Copyable {
     public var waitingCount: Int { attemptOfCaller.count }
 
     /// Loads an account from the store, at start or after a change elsewhere.
-    public mutating func adopt(_ account: Account) {
+    public mutating func addStoredAccount(_ account: Account) {
         // A verdict on the former secret must not become a login with the new one.
         if users.account(named: account.name)?.password != account.password {
-            for (index, old) in answers.enumerated()
+            for (index, old) in results.enumerated()
             where old.verdict == .accepted(account.id, account.name) {
-                answers[index] = LoginResult(
+                results[index] = LoginResult(
                     caller: old.caller, verdict: .busy, name: old.name, address: old.address)
             }
         }
-        users.adopt(account)
+        users.addOrUpdate(account)
     }
 
-    /// Up to `limit` accounts from index `place` on, for the admin.
-    public func accounts(from place: Int, limit: Int) -> ArraySlice<Account> {
-        users.page(from: place, limit: limit)
+    /// Up to `limit` accounts from index `start` on, for the admin.
+    public func accounts(from start: Int, limit: Int) -> ArraySlice<Account> {
+        users.accounts(from: start, limit: limit)
     }
 
     public func account(named name: UserName) -> Account? { users.account(named: name) }
@@ -228,10 +229,10 @@ public struct Logins: ~Copyable {
     }
 
     /// Begins a state change by the admin, and returns the account to store. The change applies
-    /// once it is stored and `adopt` is called. Call `changeEnded` after that, or if the store
+    /// once it is stored and `adopt` is called. Call `endChange` after that, or if the store
     /// refuses. nil: another change is in progress, so the admin must retry. A deleted account
     /// stays deleted, and its secret is erased.
-    public mutating func account(_ account: Account, becoming state: Account.State) -> Account? {
+    public mutating func beginChange(of account: Account, to state: Account.State) -> Account? {
         guard !changing.contains(account.name) else { return nil }
         for attempt in attempts where attempt.name == account.name {
             if case .storing = attempt.stage { return nil }
@@ -240,7 +241,7 @@ public struct Logins: ~Copyable {
         guard account.state != .deleted else { return account }
         changed.state = state
         if state == .deleted {
-            changed.password = nobody
+            changed.password = dummyHash
             changed.email = nil
         }
         if changed != account { changing.insert(account.name) }
@@ -248,89 +249,92 @@ public struct Logins: ~Copyable {
     }
 
     /// Reports that the store has saved or refused the admin's change to this account.
-    public mutating func changeEnded(_ name: UserName) { changing.remove(name) }
+    public mutating func endChange(of name: UserName) { changing.remove(name) }
 
     // MARK: Starting a login
 
-    /// Starts a login. If it returns nil, `nextAnswer` delivers the verdict later, unless `forget`
+    /// Starts a login. If it returns nil, `nextResult` delivers the verdict later, unless `cancel`
     /// is called first.
     /// - `caller` is the caller's number for the client, which has one login at a time.
     /// - `onlyKnown` refuses a new name with the same verdict and delay as a wrong secret.
     /// - `isLocal`: the client is on this machine and is not a proxy. It may create any number of
     ///   accounts.
     /// - `newSecret` replaces the account's secret, if `secret` is right.
-    /// - `newcomer` asks for a new account, never an existing one.
-    public mutating func ask(
+    /// - `signup` asks for a new account, never an existing one.
+    public mutating func beginLogin(
         _ name: UserName, _ secret: consuming Secret, from address: IPAddress, caller: UInt64,
         onlyKnown: Bool = false, isLocal: Bool = false, newSecret: SharedSecret? = nil,
-        newcomer: Newcomer? = nil, nowNs: UInt64
+        signup: Signup? = nil, nowNs: UInt64
     ) -> Verdict? {
         invariant(attemptOfCaller[caller] == nil, "an asker logs in twice at once")
-        let digest = key.code(of: secret)
+        let digest = key.mac(of: secret)
         attemptCount += 1
         var attempt = Attempt(
             number: attemptCount, name: name, address: address,
             onlyKnown: onlyKnown || newSecret != nil,
-            isLocal: isLocal, rank: rank(of: name, from: address, nowNs: nowNs),
-            secret: SharedSecret(secret), digest: digest, newSecret: newSecret, newcomer: newcomer)
-        if case .verdict(let verdict) = judge(&attempt, nowNs: nowNs) { return verdict }
+            isLocal: isLocal, rank: priority(of: name, from: address, nowNs: nowNs),
+            secret: SharedSecret(secret), digest: digest, newSecret: newSecret, signup: signup)
+        if case .verdict(let verdict) = decideNextStep(for: &attempt, nowNs: nowNs) {
+            return verdict
+        }
         guard attemptOfCaller.count < settings.callersMax else { return .busy }
         if let index = attempts.firstIndex(where: { $0.isSame(as: attempt) }) {
             attempts[index].callers.insert(caller)
             attemptOfCaller[caller] = attempts[index].number
             return nil
         }
-        let neighbours = attempts.filter { $0.address.subscriber == address.subscriber }
-        guard makeRoom(for: attempt, beside: neighbours.count) else { return .busy }
+        let neighbours = attempts.filter { $0.address.customerBlock == address.customerBlock }
+        guard reserveSlot(for: attempt, beside: neighbours.count) else { return .busy }
         attempt.turn = max(turn, (neighbours.map(\.turn).max() ?? 0) + 1)
         attempt.callers = [caller]
         attemptOfCaller[caller] = attempt.number
         attempts.append(attempt)
-        if !isHashing { review(nowNs: nowNs) }
+        if !isHashing { advanceAttempts(nowNs: nowNs) }
         return nil
     }
 
-    private func rank(of name: UserName, from address: IPAddress, nowNs: UInt64) -> Rank {
+    private func priority(of name: UserName, from address: IPAddress, nowNs: UInt64) -> Rank {
         guard users.account(named: name) != nil else { return .newName }
-        return throttle.knows(name, from: address, nowNs: nowNs) ? .atHome : .knownUser
+        return throttle.hasLoggedIn(name, from: address, nowNs: nowNs) ? .knownAddress : .knownUser
     }
 
-    /// Makes room for an attempt whose address already has `own` attempts. If the queue is full, it
-    /// displaces an attempt of lower priority. Failing that, an address with fewer attempts
+    /// Frees a slot for an attempt whose address already has `own` attempts. If the queue is full,
+    /// it displaces an attempt of lower priority. Failing that, an address with fewer attempts
     /// displaces the newest attempt of the address that has the most.
-    private mutating func makeRoom(for attempt: Attempt, beside own: Int) -> Bool {
+    private mutating func reserveSlot(for attempt: Attempt, beside own: Int) -> Bool {
         let isOwnFull = own >= settings.attemptsOfAddressMax
         guard isOwnFull || attempts.count >= settings.attemptsMax else { return true }
         var counts: [IPAddress: Int] = [:]
-        for other in attempts { counts[other.address.subscriber, default: 0] += 1 }
-        func count(_ other: Attempt) -> Int { counts[other.address.subscriber] ?? 0 }
+        for other in attempts { counts[other.address.customerBlock, default: 0] += 1 }
+        func count(_ other: Attempt) -> Int { counts[other.address.customerBlock] ?? 0 }
         let waiting = attempts.filter {
-            $0.isWaiting && (!isOwnFull || $0.address.subscriber == attempt.address.subscriber)
+            $0.isWaiting
+                && (!isOwnFull || $0.address.customerBlock == attempt.address.customerBlock)
         }
-        let least = waiting.max {
+        let lowest = waiting.max {
             ($0.rank, count($0), $0.number) < ($1.rank, count($1), $1.number)
         }
         let greediest = waiting.max {
             (count($0), $0.rank, $0.number) < (count($1), $1.rank, $1.number)
         }
-        guard let least, let greediest else { return false }
+        guard let lowest, let greediest else { return false }
         let displaced: Attempt
-        if least.rank > attempt.rank {
-            displaced = least
+        if lowest.rank > attempt.rank {
+            displaced = lowest
         } else if count(greediest) > own + 1 {
             displaced = greediest
         } else {
             return false
         }
         guard let index = index(of: displaced.number) else { return false }
-        settle(index, .busy)
+        finishAttempt(at: index, with: .busy)
         return true
     }
 
-    /// Cancels a client's login. No answer follows, and its number may be reused at once.
-    public mutating func forget(caller: UInt64) {
+    /// Cancels a client's login. No result follows, and its number may be reused at once.
+    public mutating func cancel(caller: UInt64) {
         guard let number = attemptOfCaller.removeValue(forKey: caller) else {
-            answers.removeAll { $0.caller == caller }
+            results.removeAll { $0.caller == caller }
             return
         }
         guard let index = index(of: number) else { return }
@@ -344,33 +348,33 @@ public struct Logins: ~Copyable {
     // MARK: Work for the caller
 
     /// The next password hash to compute. Only one runs at a time.
-    public mutating func nextToHash() -> Hashing? { toHash.take() }
+    public mutating func takeNextHashJob() -> HashJob? { toHash.take() }
 
-    /// The next account to store; call `stored` afterwards. A new account must not overwrite an
+    /// The next account to store; call `didStore` afterwards. A new account must not overwrite an
     /// existing one of the same name.
-    public mutating func nextToStore() -> (attempt: UInt64, account: Account)? {
+    public mutating func takeNextAccountToStore() -> (attempt: UInt64, account: Account)? {
         toStore.popLast()
     }
 
-    public var hasAnswers: Bool { !answers.isEmpty }
+    public var hasResults: Bool { !results.isEmpty }
 
     /// The next verdict for a waiting client.
-    public mutating func nextAnswer() -> LoginResult? { answers.popLast() }
+    public mutating func nextResult() -> LoginResult? { results.popLast() }
 
     // MARK: Results from the caller
 
     /// Reports the result of a comparison. `matches` is nil if hashing failed.
-    public mutating func compared(_ number: UInt64, matches: Bool?, nowNs: UInt64) {
-        hashEnded(number, nowNs: nowNs) { logins, attempt in
+    public mutating func didComparePassword(attempt number: UInt64, matches: Bool?, nowNs: UInt64) {
+        finishHash(attempt: number, nowNs: nowNs) { logins, attempt in
             guard case .comparing(let account) = attempt.stage, let matches else { return .busy }
             // The account changed during the hash: it has a new secret, or was locked.
             guard logins.users.account(named: attempt.name) == account else { return nil }
             guard matches, let account else {
-                logins.throttle.failed(attempt.name, from: attempt.address, nowNs: nowNs)
+                logins.throttle.recordFailure(attempt.name, from: attempt.address, nowNs: nowNs)
                 return .wrongSecret
             }
             logins.verified.remember(attempt.digest, of: account, nowNs: nowNs)
-            let verdict = logins.succeeded(attempt, account, nowNs: nowNs)
+            let verdict = logins.recordSuccess(of: attempt, for: account, nowNs: nowNs)
             guard attempt.newSecret != nil, account.state == .active else { return verdict }
             attempt.confirmed = account
             return nil
@@ -379,10 +383,11 @@ public struct Logins: ~Copyable {
 
     /// Reports the hash of a new account's secret; nil if hashing failed. `id` is random and
     /// becomes the user's permanent identifier.
-    public mutating func derived(
-        _ number: UInt64, _ password: PasswordHash?, id: Identifier, nowMs: UInt64, nowNs: UInt64
+    public mutating func didHashNewPassword(
+        attempt number: UInt64, password: PasswordHash?, id: Identifier, nowMs: UInt64,
+        nowNs: UInt64
     ) {
-        hashEnded(number, nowNs: nowNs) { logins, attempt in
+        finishHash(attempt: number, nowNs: nowNs) { logins, attempt in
             // Without a waiting client, the account would have no owner.
             guard let password, !attempt.callers.isEmpty else { return .busy }
             if var account = attempt.confirmed {
@@ -396,11 +401,11 @@ public struct Logins: ~Copyable {
                 return nil
             }
             guard logins.users.account(named: attempt.name) == nil else { return nil }
-            if let email = attempt.newcomer?.email, logins.users.account(of: email) != nil {
+            if let email = attempt.signup?.email, logins.users.account(of: email) != nil {
                 return nil
             }
             let account = Account(
-                id: id, name: attempt.name, email: attempt.newcomer?.email, password: password,
+                id: id, name: attempt.name, email: attempt.signup?.email, password: password,
                 createdAtMs: nowMs)
             attempt.stage = .storing(account)
             logins.toStore.insert((attempt.number, account), at: 0)
@@ -408,21 +413,22 @@ public struct Logins: ~Copyable {
         }
     }
 
-    /// Reports whether an account from `nextToStore` is now durable or was refused. Returns the
-    /// account if it is stored.
+    /// Reports whether an account from `takeNextAccountToStore` is now durable or was refused.
+    /// Returns the account if it is stored.
     @discardableResult
-    public mutating func stored(_ number: UInt64, isStored: Bool, nowNs: UInt64) -> Account? {
+    public mutating func didStore(attempt number: UInt64, isStored: Bool, nowNs: UInt64) -> Account?
+    {
         guard let index = index(of: number), case .storing(let account) = attempts[index].stage
         else { return nil }
         if isStored {
             let newSecret = attempts[index].newSecret
-            adopt(account)
-            let digest = newSecret.map { key.code(of: $0.secret) } ?? attempts[index].digest
+            addStoredAccount(account)
+            let digest = newSecret.map { key.mac(of: $0.secret) } ?? attempts[index].digest
             verified.remember(digest, of: account, nowNs: nowNs)
-            _ = succeeded(attempts[index], account, nowNs: nowNs)
-            settle(
-                index,
-                newSecret == nil
+            _ = recordSuccess(of: attempts[index], for: account, nowNs: nowNs)
+            finishAttempt(
+                at: index,
+                with: newSecret == nil
                     ? .created(account.id, account.name) : .changed(account.id, account.name))
         } else if attempts[index].newSecret == nil,
             users.account(named: account.name) != nil
@@ -430,35 +436,35 @@ public struct Logins: ~Copyable {
         {
             attempts[index].stage = .waiting
         } else {
-            settle(index, .busy)
+            finishAttempt(at: index, with: .busy)
         }
-        review(nowNs: nowNs)
+        advanceAttempts(nowNs: nowNs)
         return isStored ? account : nil
     }
 
     // MARK: Decisions
 
     /// Decides an attempt's next step. The throttle is checked before any comparison.
-    private mutating func judge(_ attempt: inout Attempt, nowNs: UInt64) -> Judgement {
+    private mutating func decideNextStep(for attempt: inout Attempt, nowNs: UInt64) -> Decision {
         let name = attempt.name
         let address = attempt.address
-        if let seconds = throttle.waitS(name, from: address, nowNs: nowNs) {
+        if let seconds = throttle.retryAfterS(for: name, from: address, nowNs: nowNs) {
             return .verdict(.throttled(retryAfterS: seconds))
         }
-        if let newcomer = attempt.newcomer {
+        if let signup = attempt.signup {
             if name == .admin || name == .default || users.account(named: name) != nil {
                 return .verdict(.nameTaken)
             }
-            if users.account(of: newcomer.email) != nil { return .verdict(.emailTaken) }
+            if users.account(of: signup.email) != nil { return .verdict(.emailTaken) }
         }
         if name == .admin || name == .default {
             // The secrets of built-in users are not in the store.
             if attempt.newSecret != nil { return .verdict(.notAllowed) }
             guard name == .admin, let admin, attempt.digest == admin else {
-                throttle.failed(name, from: address, nowNs: nowNs)
+                throttle.recordFailure(name, from: address, nowNs: nowNs)
                 return .verdict(name == .admin && admin != nil ? .wrongSecret : .notAllowed)
             }
-            throttle.succeeded(name, from: address, nowNs: nowNs)
+            throttle.recordSuccess(name, from: address, nowNs: nowNs)
             return .verdict(.accepted(.admin, .admin))
         }
         if let account = users.account(named: name) {
@@ -466,7 +472,7 @@ public struct Logins: ~Copyable {
             guard verified.isVerified(attempt.digest, of: account, nowNs: nowNs) else {
                 return .hash(.compare(with: account.password), .comparing(account))
             }
-            let verdict = succeeded(attempt, account, nowNs: nowNs)
+            let verdict = recordSuccess(of: attempt, for: account, nowNs: nowNs)
             guard attempt.newSecret != nil, account.state == .active else {
                 return .verdict(verdict)
             }
@@ -475,28 +481,29 @@ public struct Logins: ~Copyable {
         }
         let creations = attempts.filter(\.creates)
         if creations.contains(where: {
-            $0.name == name || ($0.newcomer != nil && $0.newcomer == attempt.newcomer)
+            $0.name == name || ($0.signup != nil && $0.signup == attempt.signup)
         }) {
             return .wait
         }
-        if attempt.onlyKnown { return .hash(.compare(with: nobody), .comparing(nil)) }
-        guard users.hasRoom(beside: creations.count) else { return .verdict(.full) }
-        if !attempt.isLocal, let seconds = throttle.creationWaitS(from: address, nowNs: nowNs) {
+        if attempt.onlyKnown { return .hash(.compare(with: dummyHash), .comparing(nil)) }
+        guard users.hasCapacity(beside: creations.count) else { return .verdict(.full) }
+        if !attempt.isLocal, let seconds = throttle.creationRetryAfterS(from: address, nowNs: nowNs)
+        {
             return .verdict(.throttled(retryAfterS: seconds))
         }
         return .hash(.derive(settings.cost), .deriving)
     }
 
     /// Handles an attempt whose secret is correct.
-    private mutating func succeeded(
-        _ attempt: Attempt, _ account: Account, nowNs: UInt64
+    private mutating func recordSuccess(
+        of attempt: Attempt, for account: Account, nowNs: UInt64
     ) -> Verdict {
-        throttle.succeeded(attempt.name, from: attempt.address, nowNs: nowNs)
+        throttle.recordSuccess(attempt.name, from: attempt.address, nowNs: nowNs)
         return account.state == .active ? .accepted(account.id, account.name) : .notAllowed
     }
 
-    /// Settles the attempts whose verdict has become known, and begins the next hash.
-    private mutating func review(nowNs: UInt64) {
+    /// Finishes the attempts whose verdict has become known, and begins the next hash.
+    private mutating func advanceAttempts(nowNs: UInt64) {
         let byRank = ranksFirst
         let waiting = attempts.filter(\.isWaiting).sorted {
             if byRank, $0.rank != $1.rank { return $0.rank < $1.rank }
@@ -505,8 +512,8 @@ public struct Logins: ~Copyable {
         for attempt in waiting {
             guard let index = index(of: attempt.number) else { continue }
             var attempt = attempt
-            switch judge(&attempt, nowNs: nowNs) {
-            case .verdict(let verdict): settle(index, verdict)
+            switch decideNextStep(for: &attempt, nowNs: nowNs) {
+            case .verdict(let verdict): finishAttempt(at: index, with: verdict)
             case .hash(let work, let stage) where !isHashing:
                 isHashing = true
                 // A hash chosen by rank does not advance the turn, so waiting attempts keep theirs.
@@ -517,20 +524,20 @@ public struct Logins: ~Copyable {
                     if let newSecret = attempt.newSecret {
                         secret = newSecret
                     } else if !attempt.isLocal {
-                        throttle.creates(from: attempt.address, nowNs: nowNs)
+                        throttle.recordCreation(from: attempt.address, nowNs: nowNs)
                     }
                 }
                 attempt.stage = stage
                 attempts[index] = attempt
-                toHash = Hashing(attempt: attempt.number, secret: secret, work: work)
+                toHash = HashJob(attempt: attempt.number, secret: secret, work: work)
             case .hash, .wait: break
             }
         }
     }
 
     /// Handles a finished hash. `decide` returns the verdict, or nil if the attempt continues.
-    private mutating func hashEnded(
-        _ number: UInt64, nowNs: UInt64,
+    private mutating func finishHash(
+        attempt number: UInt64, nowNs: UInt64,
         _ decide: (inout Logins, inout Attempt) -> Verdict?
     ) {
         isHashing = false
@@ -540,21 +547,21 @@ public struct Logins: ~Copyable {
             if case .storing = attempt.stage {} else { attempt.stage = .waiting }
             attempts[index] = attempt
             if let verdict {
-                settle(index, verdict)
+                finishAttempt(at: index, with: verdict)
             } else if attempt.callers.isEmpty {
                 attempts.remove(at: index)
             }
         }
-        review(nowNs: nowNs)
+        advanceAttempts(nowNs: nowNs)
     }
 
     /// Gives the verdict to all clients of the attempt. Only one counts as an account's creator.
-    private mutating func settle(_ index: Int, _ verdict: Verdict) {
+    private mutating func finishAttempt(at index: Int, with verdict: Verdict) {
         let attempt = attempts.remove(at: index)
         var verdict = verdict
         for caller in attempt.callers {
             attemptOfCaller[caller] = nil
-            answers.append(
+            results.append(
                 LoginResult(
                     caller: caller, verdict: verdict, name: attempt.name, address: attempt.address))
             if case .created(let id, let name) = verdict { verdict = .accepted(id, name) }

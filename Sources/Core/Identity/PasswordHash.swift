@@ -67,12 +67,12 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         var kept = InlineArray<16, UInt8>(repeating: 0)
         for index in 0..<saltBytes { kept[index] = salt[index] }
         return PasswordHash(
-            cost: cost, salt: kept, derived: try scrypt(secret.bytes, salt, cost))
+            cost: cost, salt: kept, derived: try scrypt(secret.bytes, salt: salt, cost: cost))
     }
 
     /// Whether this is the hash of `secret`; blocks. Compared in constant time.
     public func matches(_ secret: borrowing Secret) throws(Failure) -> Bool {
-        var derived = try Self.scrypt(secret.bytes, unsafe salt.span.bytes, cost)
+        var derived = try Self.scrypt(secret.bytes, salt: unsafe salt.span.bytes, cost: cost)
         defer { derived.wipe() }
         return derived == self.derived
     }
@@ -95,7 +95,7 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
             count += 1
         }
         guard count == 4, dollars[0] == 0, encoded.extracting(1..<dollars[1]).equals("scrypt"),
-            let cost = Self.cost(encoded, dollars[1] + 1..<dollars[2])
+            let cost = Self.parseCost(encoded, in: dollars[1] + 1..<dollars[2])
         else { return nil }
         var salt = InlineArray<16, UInt8>(repeating: 0)
         var saltSpan = salt.mutableSpan
@@ -144,11 +144,11 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
     }
 
     private static func scrypt(
-        _ secret: RawSpan, _ salt: RawSpan, _ cost: Cost
+        _ secret: RawSpan, salt: RawSpan, cost: Cost
     ) throws(Failure) -> Digest {
         var derived = Digest()
         var done = false
-        unsafe derived.fill { output in
+        unsafe derived.withMutableBytePointer { output in
             unsafe done = scrypt(
                 secret, salt, n: 1 << UInt64(cost.logN), r: UInt64(cost.r), p: UInt64(cost.p),
                 into: output, count: Digest.byteCount)
@@ -180,7 +180,7 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
     }
 
     /// `ln=15,r=8,p=1`, in this order, each of one or two digits without a leading zero.
-    private static func cost(_ text: RawSpan, _ range: Range<Int>) -> Cost? {
+    private static func parseCost(_ text: RawSpan, in range: Range<Int>) -> Cost? {
         var at = range.lowerBound
         func value(_ name: StaticString) -> UInt8? {
             let count = name.utf8CodeUnitCount

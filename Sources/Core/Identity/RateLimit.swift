@@ -22,8 +22,8 @@ public struct RateLimit: Equatable, Sendable, BitwiseCopyable {
         self.burst = burst
     }
 
-    var shape: BucketTable.Shape {
-        BucketTable.Shape(intervalNs: periodS * 1_000_000_000 / count, burst: burst)
+    var rate: BucketTable.Rate {
+        BucketTable.Rate(intervalNs: periodS * 1_000_000_000 / count, burst: burst)
     }
 }
 
@@ -51,43 +51,44 @@ public struct RateVerdict: Equatable, Sendable, BitwiseCopyable {
 public struct RateBuckets: ~Copyable {
     private var table: BucketTable
     private let seed: SipKey
-    private let shape: BucketTable.Shape
+    private let rate: BucketTable.Rate
 
     /// `capacity` buckets of 16 bytes; `seed` is random. A full table evicts the bucket that would
     /// refill first.
     public init(_ limit: RateLimit, capacity: Int, seed: SipKey) {
         table = BucketTable(capacity: capacity)
         self.seed = seed
-        shape = limit.shape
+        rate = limit.rate
     }
 
     /// Counts one request. `nowNs` is monotonic.
-    public mutating func take(_ subject: RateSubject, nowNs: UInt64) -> RateVerdict {
-        let level = table.take(key(of: subject), shape, nowNs: nowNs)
+    public mutating func spend(for subject: RateSubject, nowNs: UInt64) -> RateVerdict {
+        let level = table.spend(key: key(of: subject), rate: rate, nowNs: nowNs)
         return RateVerdict(
-            allowed: level.allowed, limit: shape.burst, remaining: level.remaining,
-            resetS: wholeSeconds(level.resetNs),
-            retryAfterS: level.allowed ? 0 : wholeSeconds(level.retryNs))
+            allowed: level.allowed, limit: rate.burst, remaining: level.remaining,
+            resetS: secondsRoundedUp(fromNs: level.resetNs),
+            retryAfterS: level.allowed ? 0 : secondsRoundedUp(fromNs: level.retryNs))
     }
 
     /// Counts as many of `count` requests as the bucket allows, and returns their number.
-    public mutating func take(upTo count: Int, _ subject: RateSubject, nowNs: UInt64) -> Int {
-        Int(table.take(upTo: UInt64(count), key(of: subject), shape, nowNs: nowNs))
+    public mutating func spend(upTo count: Int, for subject: RateSubject, nowNs: UInt64) -> Int {
+        Int(table.spend(upTo: UInt64(count), key: key(of: subject), rate: rate, nowNs: nowNs))
     }
 
     /// Refunds requests that were counted but not served.
-    public mutating func refund(_ count: Int, _ subject: RateSubject, nowNs: UInt64) {
-        table.refund(UInt64(count), key(of: subject), shape, nowNs: nowNs)
+    public mutating func refund(_ count: Int, for subject: RateSubject, nowNs: UInt64) {
+        table.refund(UInt64(count), key: key(of: subject), rate: rate, nowNs: nowNs)
     }
 
     private func key(of subject: RateSubject) -> UInt64 {
         switch subject {
-        case .user(let user): hashed(user.high, user.low, 1)
-        case .address(let address): hashed(address.subscriber.high, address.subscriber.low, 2)
+        case .user(let user): hashed(user.high, user.low, kind: 1)
+        case .address(let address):
+            hashed(address.customerBlock.high, address.customerBlock.low, kind: 2)
         }
     }
 
-    private func hashed(_ first: UInt64, _ second: UInt64, _ kind: UInt64) -> UInt64 {
+    private func hashed(_ first: UInt64, _ second: UInt64, kind: UInt64) -> UInt64 {
         var hasher = SipHash(seed)
         hasher.mix(first)
         hasher.mix(second)
@@ -96,4 +97,4 @@ public struct RateBuckets: ~Copyable {
 }
 
 /// Rounds up, so that a client that waits this long is admitted.
-func wholeSeconds(_ ns: UInt64) -> UInt64 { (ns + 999_999_999) / 1_000_000_000 }
+func secondsRoundedUp(fromNs ns: UInt64) -> UInt64 { (ns + 999_999_999) / 1_000_000_000 }

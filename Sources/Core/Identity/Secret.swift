@@ -1,7 +1,7 @@
 internal import COpenSSL
 
 /// Overwrites memory that held a secret, in a way the compiler can't leave out.
-@unsafe public func wipe(_ memory: UnsafeMutableRawPointer, _ count: Int) {
+@unsafe public func wipe(_ memory: UnsafeMutableRawPointer, count: Int) {
     unsafe OPENSSL_cleanse(memory, count)
 }
 
@@ -26,7 +26,7 @@ internal import COpenSSL
     }
 
     deinit {
-        unsafe wipe(memory, count)
+        unsafe wipe(memory, count: count)
         unsafe memory.deallocate()
     }
 

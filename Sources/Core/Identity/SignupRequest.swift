@@ -18,7 +18,7 @@ public struct SignupRequest: Sendable {
 
     /// `{"email":…,"username":…,"password":…}`
     public init(signingUp body: [UInt8]) throws(Fault) {
-        let object = try Self.object(body)
+        let object = try Self.parseObject(body)
         guard let email = object.string(forField: "email").flatMap({ EMailAddress($0) }) else {
             throw .email
         }
@@ -35,7 +35,7 @@ public struct SignupRequest: Sendable {
 
     /// `{"email":…,"password":…}`. An account without an address uses `username` instead.
     public init(loggingIn body: [UInt8]) throws(Fault) {
-        let object = try Self.object(body)
+        let object = try Self.parseObject(body)
         if object.hasField("email") {
             guard !object.hasField("username"),
                 let email = object.string(forField: "email").flatMap({ EMailAddress($0) })
@@ -55,7 +55,7 @@ public struct SignupRequest: Sendable {
         self.password = password
     }
 
-    private static func object(_ body: [UInt8]) throws(Fault) -> JSONText {
+    private static func parseObject(_ body: [UInt8]) throws(Fault) -> JSONText {
         guard let object = JSONText(object: body, membersMax: 8) else { throw .notAnObject }
         let known = ["email", "username", "password"]
         if let other = object.names.first(where: { !known.contains($0) }) {

@@ -71,7 +71,7 @@ public struct StoredKey: Equatable, Sendable {
     }
 
     /// The JSON shown to the key's user. `secret` adds the key itself, which is shown only once.
-    public func shown(secret: [UInt8]? = nil) -> [UInt8] {
+    public func publicJSON(secret: [UInt8]? = nil) -> [UInt8] {
         let head = JSONText([
             "id": id.text, "key": secret.map { JSONText(string: $0) }, "is_active": true,
         ])
@@ -79,9 +79,9 @@ public struct StoredKey: Equatable, Sendable {
     }
 
     private func commonFields(time: (UInt64) -> any JSONWritable) -> JSONText {
-        let words = Self.scopeWords.filter { scopes.contains($0.0) }.map(\.1)
+        let names = Self.scopeNames.filter { scopes.contains($0.0) }.map(\.1)
         return JSONText([
-            "name": JSONText(string: name), "key_prefix": JSONText(string: prefix), "scopes": words,
+            "name": JSONText(string: name), "key_prefix": JSONText(string: prefix), "scopes": names,
             "read": read?.topics.map { JSONText(string: $0) },
             "write": write?.topics.map { JSONText(string: $0) },
             "expires_at": expiresAtMs == 0 ? JSONText.null : time(expiresAtMs),
@@ -90,12 +90,12 @@ public struct StoredKey: Equatable, Sendable {
         ])
     }
 
-    private static let scopeWords: [(Scopes, StaticString)] = [
+    private static let scopeNames: [(Scopes, StaticString)] = [
         (.read, "read"), (.write, "write"), (.admin, "admin"), (.backend, "backend"),
     ]
 
-    /// Reads a key. Returns nil if it is incomplete or has a member unknown to this version,
-    /// because that member might restrict the key.
+    /// Reads a key. Returns nil if it is incomplete or has a field unknown to this version,
+    /// because that field might restrict the key.
     public init?(encoded: [UInt8]) {
         let known = [
             "id", "user", "owner", "hash", "name", "key_prefix", "scopes", "read", "write",
@@ -107,7 +107,7 @@ public struct StoredKey: Equatable, Sendable {
             let id = object.string(forField: "id").flatMap({ Identifier($0.bytes) }),
             let user = object.string(forField: "user").flatMap({ Identifier($0.bytes) }),
             let owner = object.string(forField: "owner").flatMap({ UserName($0.bytes) }),
-            let digest = object.number("hash").flatMap({ Digest($0.bytes) }),
+            let digest = object.base64URLDecoded("hash").flatMap({ Digest($0.bytes) }),
             let name = object.string(forField: "name"),
             let prefix = object.string(forField: "key_prefix"),
             let scopes = object["scopes"].flatMap({ Scopes(list: $0.bytes) }),
@@ -135,10 +135,10 @@ public struct StoredKey: Equatable, Sendable {
 extension Scopes {
     /// Reads a JSON array of scope names; nil for any other value or an unknown scope.
     public init?(list: [UInt8]) {
-        guard let words = JSONText(unchecked: list).elements else { return nil }
+        guard let elements = JSONText(unchecked: list).elements else { return nil }
         self = []
-        for word in words {
-            guard let name = word.string, let one = Scopes(name: name.bytes) else { return nil }
+        for element in elements {
+            guard let name = element.string, let one = Scopes(name: name.bytes) else { return nil }
             insert(one)
         }
     }
@@ -147,10 +147,10 @@ extension Scopes {
 extension TopicList {
     /// A JSON array of topics; nil for any other value, or if it has too many.
     public init?(array: [UInt8]) {
-        guard let words = JSONText(unchecked: array).elements else { return nil }
+        guard let elements = JSONText(unchecked: array).elements else { return nil }
         self.init()
-        for word in words {
-            guard let topic = word.string, add(topic.bytes) else {
+        for element in elements {
+            guard let topic = element.string, add(topic.bytes) else {
                 return nil
             }
         }

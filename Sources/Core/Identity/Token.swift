@@ -23,7 +23,7 @@ public enum Token {
     static let header: StaticString = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9"
 }
 
-/// Why a token was not accepted. Claims are judged only after the signature has held.
+/// Why a token was not accepted. Claims are checked only after the signature is verified.
 public enum TokenRefusal: Error, Equatable, Sendable {
     public enum Claim: Sendable { case sub, exp, nbf, iss, aud, read, write, authorizationDetails }
 
@@ -54,7 +54,7 @@ public struct TokenSigner: ~Copyable {
     }
 
     /// Signs an application token, as a backend would.
-    public func sign(_ claims: ApplicationClaims.Made) -> [UInt8] { sign(claims.payload) }
+    public func sign(_ claims: ApplicationClaims.Unsigned) -> [UInt8] { sign(claims.payload) }
 
     private func sign(_ payload: [UInt8]) -> [UInt8] {
         var token: [UInt8] = []
@@ -63,7 +63,7 @@ public struct TokenSigner: ~Copyable {
         token.append(UInt8(ascii: "."))
         Base64.append(payload.bytes, .urlSafe, to: &token)
         var signature: [UInt8] = []
-        key.code(of: token.bytes).append(to: &signature)
+        key.mac(of: token.bytes).append(to: &signature)
         token.append(UInt8(ascii: "."))
         Base64.append(signature.bytes, .urlSafe, to: &token)
         return token
@@ -93,7 +93,7 @@ public struct TokenVerifier: ~Copyable {
     }
 
     public func verify(_ token: RawSpan, for use: TokenUse, nowS: UInt64) -> TokenVerdict {
-        let verdict = signedClaims(of: token)
+        let verdict = verifySignatureAndParseClaims(of: token)
         guard case .valid(let claims) = verdict else { return verdict }
         guard claims.use == use else { return .refused(.wrongUse) }
         guard claims.issuedAtS < claims.expiresAtS,
@@ -107,16 +107,16 @@ public struct TokenVerifier: ~Copyable {
     }
 
     /// The user of a token with a good signature, though it may have expired. It gives no rights.
-    public func uncheckedName(in token: RawSpan) -> UserName? {
-        guard case .valid(let claims) = signedClaims(of: token) else { return nil }
+    public func userNameForDiagnostics(in token: RawSpan) -> UserName? {
+        guard case .valid(let claims) = verifySignatureAndParseClaims(of: token) else { return nil }
         return claims.name
     }
 
-    private func signedClaims(of token: RawSpan) -> TokenVerdict {
+    private func verifySignatureAndParseClaims(of token: RawSpan) -> TokenVerdict {
         guard token.byteCount <= Token.bytesMax else { return .refused(.tooLong) }
         guard let parts = Parts(token) else { return .refused(.malformed) }
-        guard Self.isHS256(token, parts.header) else { return .refused(.unsupportedHeader) }
-        guard signatureHolds(token, parts) else { return .refused(.wrongSignature) }
+        guard Self.isHS256(token, header: parts.header) else { return .refused(.unsupportedHeader) }
+        guard hasValidSignature(token, parts: parts) else { return .refused(.wrongSignature) }
         var scratch = InlineArray<1536, UInt8>(repeating: 0)
         var output = scratch.mutableSpan
         var raw = unsafe output.mutableBytes
@@ -154,7 +154,7 @@ public struct TokenVerifier: ~Copyable {
         }
     }
 
-    func signatureHolds(_ token: RawSpan, _ parts: Parts) -> Bool {
+    func hasValidSignature(_ token: RawSpan, parts: Parts) -> Bool {
         var given = InlineArray<32, UInt8>(repeating: 0)
         var span = given.mutableSpan
         var raw = unsafe span.mutableBytes
@@ -163,16 +163,16 @@ public struct TokenVerifier: ~Copyable {
             let signature = Digest(raw.bytes)
         else { return false }
         let message = token.extracting(0..<parts.payload.upperBound)
-        if key.code(of: message) == signature { return true }
+        if key.mac(of: message) == signature { return true }
         switch formerKey {
-        case .some(let former): return former.code(of: message) == signature
+        case .some(let former): return former.mac(of: message) == signature
         case .none: return false
         }
     }
 
     /// Whether the header names HS256 and nothing that would change how the token is read: `typ`
-    /// is absent or `JWT`, and any other member (`crit`, `kid`, `jwk`, `zip`…) refuses the token.
-    static func isHS256(_ token: RawSpan, _ range: Range<Int>) -> Bool {
+    /// is absent or `JWT`, and any other field (`crit`, `kid`, `jwk`, `zip`…) refuses the token.
+    static func isHS256(_ token: RawSpan, header range: Range<Int>) -> Bool {
         if token.extracting(range).equals(Token.header) { return true }
         var scratch = InlineArray<192, UInt8>(repeating: 0)
         var span = scratch.mutableSpan
@@ -187,15 +187,15 @@ public struct TokenVerifier: ~Copyable {
         while true {
             switch object.next() {
             case .end: return algorithmSeen
-            case .member(let name, .text(let value))
+            case .field(let name, .text(let value))
             where header.extracting(name).equals("alg") && !algorithmSeen:
                 guard header.extracting(value).equals("HS256") else { return false }
                 algorithmSeen = true
-            case .member(let name, .text(let value))
+            case .field(let name, .text(let value))
             where header.extracting(name).equals("typ") && !typeSeen:
                 guard header.extracting(value).equalsIgnoringCase("jwt") else { return false }
                 typeSeen = true
-            case .member, .malformed: return false
+            case .field, .malformed: return false
             }
         }
     }

@@ -81,7 +81,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
 
     public private(set) var count = 0
 
-    /// Room for at least `capacity` credentials, rounded up to a power of two. Each takes 89 bytes
+    /// Space for at least `capacity` credentials, rounded up to a power of two. Each takes 89 bytes
     /// plus `tokenBytesMax`, and the memory becomes resident on first use. `seed` is random.
     public init(capacity: Int, tokenBytesMax: Int = ownTokenBytesMax, seed: SipKey) {
         self.tokenBytesMax = tokenBytesMax
@@ -103,7 +103,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
 
     deinit {
         for slot in 0..<(setMask + 1) * Self.ways where tags[slot] != 0 {
-            unsafe wipe(slots + slot * slotBytes, slotBytes)
+            unsafe wipe(slots + slot * slotBytes, count: slotBytes)
         }
         unsafe free(slots)
     }
@@ -112,13 +112,13 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
 
     /// The principal of a credential that verified before and is in force at `nowS`.
     public mutating func principal(for credential: RawSpan, nowS: UInt64) -> Principal? {
-        guard let (set, tag) = place(credential) else { return nil }
+        guard let (set, tag) = locate(credential) else { return nil }
         for way in 0..<Self.ways where tags[set * Self.ways + way] == tag {
             let slot = set * Self.ways + way
-            guard isSame(credential, slot) else { continue }
+            guard isStored(credential, inSlot: slot) else { continue }
             let principal = principal(at: slot)
             guard nowS < principal.expiresAtS else {
-                drop(slot)
+                evict(slot: slot)
                 return nil
             }
             clocks[set] |= 1 << UInt8(way)
@@ -132,10 +132,10 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         _ credential: RawSpan, as principal: Principal, asOf baseline: Baseline, nowS: UInt64
     ) {
         guard baseline.revocations == revocations, nowS < principal.expiresAtS,
-            let (set, tag) = place(credential)
+            let (set, tag) = locate(credential)
         else { return }
-        let slot = set * Self.ways + room(in: set, for: credential, tag: tag, nowS: nowS)
-        if tags[slot] != 0 { drop(slot) }
+        let slot = set * Self.ways + chooseWay(in: set, for: credential, tag: tag, nowS: nowS)
+        if tags[slot] != 0 { evict(slot: slot) }
         let base = unsafe slots + slot * slotBytes
         unsafe base.storeBytes(of: principal, as: Principal.self)
         unsafe base.storeBytes(
@@ -153,7 +153,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         revocations += 1
         for slot in 0..<(setMask + 1) * Self.ways
         where tags[slot] != 0 && matches(principal(at: slot)) {
-            drop(slot)
+            evict(slot: slot)
         }
     }
 
@@ -161,8 +161,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         unsafe (slots + slot * slotBytes).load(as: Principal.self)
     }
 
-    private mutating func drop(_ slot: Int) {
-        unsafe wipe(slots + slot * slotBytes, slotBytes)
+    private mutating func evict(slot: Int) {
+        unsafe wipe(slots + slot * slotBytes, count: slotBytes)
         tags[slot] = 0
         clocks[slot / Self.ways] &= ~(1 << UInt8(slot % Self.ways))
         count -= 1
@@ -171,7 +171,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     /// Hashing the last 16 bytes is enough, because a credential ends in bits that its holder can't
     /// choose (a signature, or the key itself).
     @inline(__always)
-    private func place(_ credential: RawSpan) -> (set: Int, tag: UInt64)? {
+    private func locate(_ credential: RawSpan) -> (set: Int, tag: UInt64)? {
         let length = credential.byteCount
         guard length >= Self.tokenBytesMin, length <= tokenBytesMax else { return nil }
         let first = credential.integer(at: length - 16, as: UInt64.self)
@@ -186,7 +186,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     /// Whether the slot holds exactly these bytes. It always reads all of them, so timing reveals
     /// nothing about a cached token.
     @inline(__always)
-    private func isSame(_ credential: RawSpan, _ slot: Int) -> Bool {
+    private func isStored(_ credential: RawSpan, inSlot slot: Int) -> Bool {
         let base = unsafe slots + slot * slotBytes
         let length = credential.byteCount
         guard
@@ -213,12 +213,12 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
 
     /// Chooses the way of `set` to write: one with the same credential, a free one, an expired one,
     /// or the one that CLOCK evicts.
-    private mutating func room(
+    private mutating func chooseWay(
         in set: Int, for credential: RawSpan, tag: UInt64, nowS: UInt64
     ) -> Int {
         for way in 0..<Self.ways {
             let slot = set * Self.ways + way
-            if tags[slot] == tag && isSame(credential, slot) { return way }
+            if tags[slot] == tag && isStored(credential, inSlot: slot) { return way }
         }
         for way in 0..<Self.ways {
             let slot = set * Self.ways + way
@@ -226,12 +226,12 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         }
         let clock = clocks[set]
         var hand = Int(clock >> 4)
-        var asked = clock & 15
-        while asked >> UInt8(hand) & 1 == 1 {
-            asked &= ~(1 << UInt8(hand))
+        var referenced = clock & 15
+        while referenced >> UInt8(hand) & 1 == 1 {
+            referenced &= ~(1 << UInt8(hand))
             hand = (hand + 1) % Self.ways
         }
-        clocks[set] = UInt8((hand + 1) % Self.ways) << 4 | asked
+        clocks[set] = UInt8((hand + 1) % Self.ways) << 4 | referenced
         return hand
     }
 }

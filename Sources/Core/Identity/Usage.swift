@@ -2,7 +2,7 @@ internal import Wire
 
 /// One user's use of `/v1` during a period.
 public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
-    /// Reads and lists, writes, and deletions that were carried out.
+    /// Reads and lists, writes, and deletions that were executed.
     public var reads: UInt64
     public var writes: UInt64
     public var deletes: UInt64
@@ -47,14 +47,14 @@ public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
     }
 
     public init?(encoded: [UInt8]) {
-        guard let numbers = UsageHistory.numbers(encoded) else { return nil }
+        guard let numbers = UsageHistory.parseNumbers(encoded) else { return nil }
         self.init(numbers[...])
     }
 
     public var encoded: [UInt8] { JSONText(value: numbers).bytes }
 
     /// The fields that all `/usage` replies have.
-    var shown: JSONText {
+    var publicJSON: JSONText {
         JSONText([
             "requests": requests, "reads": reads, "writes": writes, "deletes": deletes,
             "failures": failures, "bytes_in": bytesIn, "bytes_out": bytesOut,
@@ -87,12 +87,12 @@ public struct UsageHistory: Equatable, Sendable {
 
     public mutating func add(_ counts: UsageCounts, atMs nowMs: UInt64) {
         total += counts
-        Self.add(counts, nowMs / Self.hourMs, to: &hours, most: Self.hoursMax)
-        Self.add(counts, nowMs / Self.dayMs, to: &days, most: Self.daysMax)
+        Self.add(counts, period: nowMs / Self.hourMs, to: &hours, limit: Self.hoursMax)
+        Self.add(counts, period: nowMs / Self.dayMs, to: &days, limit: Self.daysMax)
     }
 
     private static func add(
-        _ counts: UsageCounts, _ number: UInt64, to periods: inout [Period], most: Int
+        _ counts: UsageCounts, period number: UInt64, to periods: inout [Period], limit: Int
     ) {
         // If the clock went back, add to the latest period, so that no counts are lost.
         if let last = periods.indices.last, periods[last].number >= number {
@@ -101,7 +101,7 @@ public struct UsageHistory: Equatable, Sendable {
             periods.append(Period(number: number, counts: counts))
         }
         let newest = periods.last?.number ?? 0
-        periods.removeAll { $0.number + UInt64(most) <= newest }
+        periods.removeAll { $0.number + UInt64(limit) <= newest }
     }
 
     // MARK: As text
@@ -116,19 +116,19 @@ public struct UsageHistory: Equatable, Sendable {
     public init?(encoded: [UInt8]) {
         guard let object = JSONText(object: encoded, membersMax: 8),
             let total = object["total"].flatMap({ UsageCounts(encoded: $0.bytes) }),
-            let hours = object["hours"].flatMap(Self.periods),
-            let days = object["days"].flatMap(Self.periods)
+            let hours = object["hours"].flatMap(Self.parsePeriods),
+            let days = object["days"].flatMap(Self.parsePeriods)
         else { return nil }
         self.total = total
         self.hours = hours
         self.days = days
     }
 
-    private static func periods(_ text: JSONText) -> [Period]? {
+    private static func parsePeriods(_ text: JSONText) -> [Period]? {
         guard let rows = text.elements?.map(\.bytes) else { return nil }
         var periods: [Period] = []
         for row in rows {
-            guard let numbers = numbers(row), let number = numbers.first,
+            guard let numbers = parseNumbers(row), let number = numbers.first,
                 let counts = UsageCounts(numbers.dropFirst())
             else { return nil }
             periods.append(Period(number: number, counts: counts))
@@ -136,14 +136,14 @@ public struct UsageHistory: Equatable, Sendable {
         return periods
     }
 
-    static func numbers(_ text: [UInt8]) -> [UInt64]? {
-        guard let words = JSONText(unchecked: text).elements?.map(\.bytes) else { return nil }
+    static func parseNumbers(_ text: [UInt8]) -> [UInt64]? {
+        guard let elements = JSONText(unchecked: text).elements?.map(\.bytes) else { return nil }
         var numbers: [UInt64] = []
-        for word in words {
-            guard (1...19).contains(word.count),
-                word.allSatisfy({ $0 &- UInt8(ascii: "0") < 10 })
+        for element in elements {
+            guard (1...19).contains(element.count),
+                element.allSatisfy({ $0 &- UInt8(ascii: "0") < 10 })
             else { return nil }
-            numbers.append(word.reduce(0) { $0 &* 10 &+ UInt64($1 - UInt8(ascii: "0")) })
+            numbers.append(element.reduce(0) { $0 &* 10 &+ UInt64($1 - UInt8(ascii: "0")) })
         }
         return numbers
     }
@@ -152,18 +152,20 @@ public struct UsageHistory: Equatable, Sendable {
 
     public enum View: Sendable { case hours, days, totals }
 
-    /// The answer of `/usage` and `/usage/stats`.
-    public func shown(_ view: View, atMs nowMs: UInt64) -> [UInt8] {
+    /// The reply of `/usage` and `/usage/stats`.
+    public func publicJSON(_ view: View, atMs nowMs: UInt64) -> [UInt8] {
         switch view {
         case .totals:
             let today = days.last.flatMap { $0.number == nowMs / Self.dayMs ? $0.counts : nil }
-            return JSONText(["total": total.shown, "today": (today ?? UsageCounts()).shown]).bytes
+            return JSONText([
+                "total": total.publicJSON, "today": (today ?? UsageCounts()).publicJSON,
+            ]).bytes
         case .hours, .days:
             let isByHour = view == .hours
             let lengthMs = isByHour ? Self.hourMs : Self.dayMs
             let usage = (isByHour ? hours : days).map { period in
                 let time = HTTPDate.rfc3339(epochMs: period.number * lengthMs)
-                return JSONText(["time": time]).addingFields(of: period.counts.shown)
+                return JSONText(["time": time]).addingFields(of: period.counts.publicJSON)
             }
             return JSONText(["period": isByHour ? "hour" : "day", "usage": usage]).bytes
         }

@@ -41,7 +41,7 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
         length = 0
         var text = Array("_".utf8)
         let digest = Digest.sha256(email.folded.bytes)
-        for place in 0..<16 { text.append(UInt8(ascii: "a") + digest.bytes[place] % 26) }
+        for index in 0..<16 { text.append(UInt8(ascii: "a") + digest.bytes[index] % 26) }
         for (position, byte) in text.enumerated() {
             words[position / 8] |= UInt64(byte) << UInt64(8 * (position % 8))
         }

@@ -16,7 +16,7 @@ public struct Account: Equatable, Sendable {
         /// Permanently inactive. The name is never reused, because its records still show it.
         case deleted
 
-        public var word: StaticString {
+        public var text: StaticString {
             switch self {
             case .active: "active"
             case .inactive: "inactive"
@@ -52,12 +52,14 @@ public struct Users: ~Copyable {
 
     public var count: Int { accounts.count }
 
-    /// Whether one more account fits, counting the `underWay` accounts that are being created.
-    func hasRoom(beside underWay: Int) -> Bool { accounts.count + underWay < accountsMax }
+    /// Whether one more account fits, counting the `pendingCount` accounts that are being created.
+    func hasCapacity(beside pendingCount: Int) -> Bool {
+        accounts.count + pendingCount < accountsMax
+    }
 
     /// Adds or updates an account from the store. It ignores `accountsMax`, which limits only the
     /// creation of accounts.
-    public mutating func adopt(_ account: Account) {
+    public mutating func addOrUpdate(_ account: Account) {
         let index = indexByName[account.name] ?? UInt32(accounts.count)
         if Int(index) < accounts.count {
             if let former = accounts[Int(index)].email { indexByEMail[former] = nil }
@@ -69,9 +71,9 @@ public struct Users: ~Copyable {
         if let email = account.email { indexByEMail[email] = index }
     }
 
-    /// Up to `limit` accounts from index `place` on, in the order they were added.
-    public func page(from place: Int, limit: Int) -> ArraySlice<Account> {
-        accounts.dropFirst(max(0, place)).prefix(limit)
+    /// Up to `limit` accounts from index `start` on, in the order they were added.
+    public func accounts(from start: Int, limit: Int) -> ArraySlice<Account> {
+        accounts.dropFirst(max(0, start)).prefix(limit)
     }
 
     public func account(named name: UserName) -> Account? {

@@ -22,7 +22,7 @@ struct VerifiedSecrets: ~Copyable {
     /// Empty until the first secret is confirmed: most nodes have no users.
     private var entries: [Entry] = []
 
-    /// Room for `capacity` secrets, 40 bytes each; `random` is 32 random bytes.
+    /// Space for `capacity` secrets, 40 bytes each; `random` is 32 random bytes.
     init(capacity: Int, random: RawSpan) {
         key = HMACKey(random)
         sets = max(1, capacity / Self.ways)
@@ -30,35 +30,35 @@ struct VerifiedSecrets: ~Copyable {
 
     func isVerified(_ secret: Digest, of account: Account, nowNs: UInt64) -> Bool {
         guard !entries.isEmpty else { return false }
-        let proof = proof(secret, account)
-        for place in ways(of: proof) where entries[place].proof == proof {
-            return nowNs < entries[place].endsAtNs
+        let proof = proof(of: secret, for: account)
+        for index in setIndices(of: proof) where entries[index].proof == proof {
+            return nowNs < entries[index].endsAtNs
         }
         return false
     }
 
     mutating func remember(_ secret: Digest, of account: Account, nowNs: UInt64) {
         if entries.isEmpty { entries = Array(repeating: Entry(), count: sets * Self.ways) }
-        let proof = proof(secret, account)
-        var chosen = ways(of: proof).lowerBound
-        for place in ways(of: proof) {
-            if entries[place].proof == proof {
-                chosen = place
+        let proof = proof(of: secret, for: account)
+        var chosen = setIndices(of: proof).lowerBound
+        for index in setIndices(of: proof) {
+            if entries[index].proof == proof {
+                chosen = index
                 break
             }
-            if entries[place].endsAtNs < entries[chosen].endsAtNs { chosen = place }
+            if entries[index].endsAtNs < entries[chosen].endsAtNs { chosen = index }
         }
         entries[chosen] = Entry(proof: proof, endsAtNs: nowNs + Self.lifetimeNs)
     }
 
-    private func proof(_ secret: Digest, _ account: Account) -> Digest {
+    private func proof(of secret: Digest, for account: Account) -> Digest {
         var message = account.password.encoded
         account.name.append(to: &message)
         secret.append(to: &message)
-        return key.code(of: message.bytes)
+        return key.mac(of: message.bytes)
     }
 
-    private func ways(of proof: Digest) -> Range<Int> {
+    private func setIndices(of proof: Digest) -> Range<Int> {
         var word = 0
         for index in 0..<4 { word = word << 8 | Int(proof.bytes[index]) }
         let first = word % sets * Self.ways

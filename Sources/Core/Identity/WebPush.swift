@@ -16,14 +16,16 @@ public enum WebPush {
 
         /// nil unless `point` is on the curve and not compressed, and `secret` has 16 bytes.
         public init?(point: [UInt8], secret: [UInt8]) {
-            guard secret.count == 16, P256.has(point) else { return nil }
+            guard secret.count == 16, P256.isValidPoint(point) else { return nil }
             self.point = point
             self.secret = secret
         }
 
         /// Takes `keys.p256dh` and `keys.auth` as a browser writes them, in base64url.
         public init?(p256dh: [UInt8], auth: [UInt8]) {
-            guard let point = decoded(p256dh), let secret = decoded(auth) else { return nil }
+            guard let point = base64URLDecoded(p256dh), let secret = base64URLDecoded(auth) else {
+                return nil
+            }
             self.init(point: point, secret: secret)
         }
     }
@@ -44,7 +46,7 @@ public enum WebPush {
         }
 
         /// The public key in base64url: a browser's `applicationServerKey`.
-        public var publicText: [UInt8] { encoded(point) }
+        public var publicText: [UInt8] { base64URLEncoded(point) }
 
         /// The value of `Authorization` for the push service at `origin`, such as
         /// `https://push.example.net`. The token must expire within 24 hours (RFC 8292 section 2).
@@ -56,10 +58,11 @@ public enum WebPush {
             ]).bytes
             let dot = [UInt8(ascii: ".")]
             let signed =
-                encoded(Array(#"{"typ":"JWT","alg":"ES256"}"#.utf8)) + dot + encoded(claims)
+                base64URLEncoded(Array(#"{"typ":"JWT","alg":"ES256"}"#.utf8)) + dot
+                + base64URLEncoded(claims)
             guard let signature = P256.sign(signed, with: secret) else { return nil }
             let parts = [
-                Array("vapid t=".utf8), signed, dot, encoded(signature), Array(",k=".utf8),
+                Array("vapid t=".utf8), signed, dot, base64URLEncoded(signature), Array(",k=".utf8),
                 publicText,
             ]
             return Array(parts.joined())
@@ -75,9 +78,9 @@ public enum WebPush {
             let shared = P256.multiply(receiver.point, by: sender.secret)
         else { return nil }
         let parties = Array("WebPush: info\0".utf8) + receiver.point + sender.point
-        let material = derive(Array(shared[1...32]), salt: receiver.secret, for: parties)
-        let key = derive(material, salt: salt, for: Array("Content-Encoding: aes128gcm\0".utf8))
-        let nonce = derive(material, salt: salt, for: Array("Content-Encoding: nonce\0".utf8))
+        let material = deriveKey(Array(shared[1...32]), salt: receiver.secret, for: parties)
+        let key = deriveKey(material, salt: salt, for: Array("Content-Encoding: aes128gcm\0".utf8))
+        let nonce = deriveKey(material, salt: salt, for: Array("Content-Encoding: nonce\0".utf8))
         // 2 ends the last record (RFC 8188 section 2).
         guard let record = seal(message + [2], key: key, nonce: nonce) else { return nil }
         // The size of records, 4096, and the length of the sender's key.
@@ -87,20 +90,20 @@ public enum WebPush {
 
     /// The header field `Topic` (RFC 8030 section 5.4): 32 characters that stand for `name`, and do
     /// not reveal it to the push service.
-    public static func topic(of name: [UInt8], secret: [UInt8]) -> [UInt8] {
-        encoded(Array(code(of: name, key: secret).prefix(24)))
+    public static func topicHeader(of name: [UInt8], secret: [UInt8]) -> [UInt8] {
+        base64URLEncoded(Array(mac(of: name, key: secret).prefix(24)))
     }
 
     /// The first block of HKDF-SHA256 (RFC 5869).
-    private static func derive(_ material: [UInt8], salt: [UInt8], for use: [UInt8]) -> [UInt8] {
-        code(of: use + [1], key: code(of: material, key: salt))
+    private static func deriveKey(_ material: [UInt8], salt: [UInt8], for use: [UInt8]) -> [UInt8] {
+        mac(of: use + [1], key: mac(of: material, key: salt))
     }
 
     /// HMAC-SHA256.
-    public static func code(of message: [UInt8], key: [UInt8]) -> [UInt8] {
+    public static func mac(of message: [UInt8], key: [UInt8]) -> [UInt8] {
         var output: [UInt8] = []
         let expanded = HMACKey(key.bytes)
-        expanded.code(of: message.bytes).append(to: &output)
+        expanded.mac(of: message.bytes).append(to: &output)
         return output
     }
 
@@ -121,14 +124,14 @@ public enum WebPush {
     }
 }
 
-private func encoded(_ bytes: [UInt8]) -> [UInt8] {
+private func base64URLEncoded(_ bytes: [UInt8]) -> [UInt8] {
     var text: [UInt8] = []
     Base64.append(bytes.bytes, .urlSafe, to: &text)
     return text
 }
 
 /// Decodes base64url. Some libraries pad it.
-private func decoded(_ padded: [UInt8]) -> [UInt8]? {
+private func base64URLDecoded(_ padded: [UInt8]) -> [UInt8]? {
     let text = Array(padded.prefix { $0 != UInt8(ascii: "=") })
     var bytes = [UInt8](repeating: 0, count: Base64.decodedCountMax(text.count))
     let count = unsafe bytes.withUnsafeMutableBytes { output in
@@ -147,20 +150,20 @@ private enum P256 {
         return unsafe EC_GROUP_new_by_curve_name(NID_X9_62_prime256v1)
     }()
 
-    static func has(_ bytes: [UInt8]) -> Bool {
-        let point = unsafe parse(bytes)
+    static func isValidPoint(_ bytes: [UInt8]) -> Bool {
+        let point = unsafe parsePoint(bytes)
         defer { unsafe EC_POINT_free(point) }
         return unsafe point != nil
     }
 
     /// Multiplies a point, or the generator for nil. nil: `secret` is 0, or not below the order.
     static func multiply(_ bytes: [UInt8]?, by secret: [UInt8]) -> [UInt8]? {
-        guard let number = unsafe number(secret) else { return nil }
+        guard let number = unsafe scalar(from: secret) else { return nil }
         defer { unsafe BN_clear_free(number) }
         guard let product = unsafe EC_POINT_new(group) else { return nil }
         defer { unsafe EC_POINT_clear_free(product) }
         if let bytes {
-            guard let point = unsafe parse(bytes) else { return nil }
+            guard let point = unsafe parsePoint(bytes) else { return nil }
             defer { unsafe EC_POINT_free(point) }
             guard unsafe EC_POINT_mul(group, product, nil, point, number, nil) == 1 else {
                 return nil
@@ -176,7 +179,7 @@ private enum P256 {
 
     /// ES256: the two numbers of the signature side by side (RFC 7518 section 3.4).
     static func sign(_ message: [UInt8], with secret: [UInt8]) -> [UInt8]? {
-        guard let number = unsafe number(secret) else { return nil }
+        guard let number = unsafe scalar(from: secret) else { return nil }
         defer { unsafe BN_clear_free(number) }
         guard let key = unsafe EC_KEY_new() else { return nil }
         defer { unsafe EC_KEY_free(key) }
@@ -195,7 +198,7 @@ private enum P256 {
     }
 
     /// OpenSSL refuses a point that is not on the curve, which could reveal the other key.
-    private static func parse(_ bytes: [UInt8]) -> OpaquePointer? {
+    private static func parsePoint(_ bytes: [UInt8]) -> OpaquePointer? {
         guard bytes.count == pointBytes, bytes[0] == 4, let point = unsafe EC_POINT_new(group)
         else { return nil }
         if unsafe EC_POINT_oct2point(group, point, bytes, bytes.count, nil) == 1 {
@@ -206,7 +209,7 @@ private enum P256 {
         return nil
     }
 
-    private static func number(_ secret: [UInt8]) -> OpaquePointer? {
+    private static func scalar(from secret: [UInt8]) -> OpaquePointer? {
         guard let number = unsafe BN_bin2bn(secret, Int32(secret.count), nil) else { return nil }
         unsafe BN_set_flags(number, BN_FLG_CONSTTIME)
         if unsafe BN_is_zero(number) == 0, unsafe BN_cmp(number, EC_GROUP_get0_order(group)) < 0 {

@@ -30,7 +30,7 @@ public final class PusherApp: Sendable {
 
     /// HMAC-SHA256, in lower-case hexadecimal digits.
     public func signature(of text: [UInt8]) -> [UInt8] {
-        Self.hex(WebPush.code(of: text, key: secret))
+        Self.hex(WebPush.mac(of: text, key: secret))
     }
 
     /// Compares in constant time.

@@ -153,7 +153,8 @@ final class PassedLogRequest: LiveResponse {
     }
 
     private func retry(isRefused: Bool, on shard: inout Shard) {
-        let verdict = retry.failed(isWrite: isWrite, mayHaveRun: !isRefused, at: shard.turn.nowMs)
+        let verdict = retry.recordFailure(
+            isWrite: isWrite, mayHaveRun: !isRefused, at: shard.turn.nowMs)
         guard verdict == .again, !hasBytes else {
             let message = verdict == .unconfirmed ? Shard.replicaIsSilent : Shard.noReplica
             return end(.later(ErrorText(message)), on: &shard)

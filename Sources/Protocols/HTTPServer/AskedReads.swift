@@ -116,7 +116,8 @@ enum AskedReads {
         // Reading a record without an owner needs a permission, even in an open table.
         guard
             var caller = shard[.http].callers.caller(
-                section, nowMs: shard.turn.wallMs, ends: shard.accounts.authenticator.ends)
+                section, nowMs: shard.turn.wallMs,
+                ends: shard.accounts.authenticator.revocationCount)
         else { return nil }
         if shard[.http].callers.hasLocalHead(section), shard.isOwnUser(connection) {
             caller = caller.adding(.ownerless)

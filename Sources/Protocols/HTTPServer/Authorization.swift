@@ -52,11 +52,11 @@ public enum Authorization {
         let apiKey = request.value(of: .xAPIKey)
         if authorization == nil, apiKey == nil, let token {
             return ErrorText(
-                shard.accounts.authenticator.fault(
+                shard.accounts.authenticator.rejectionReason(
                     token: token.bytes, nowS: shard.turn.wallMs / 1000))
         }
         return ErrorText(
-            shard.accounts.authenticator.fault(
+            shard.accounts.authenticator.rejectionReason(
                 authorization: authorization, apiKey: apiKey, nowS: shard.turn.wallMs / 1000
             ))
     }

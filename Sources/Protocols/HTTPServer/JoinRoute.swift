@@ -19,7 +19,7 @@ enum JoinRoute {
                 shape, .contentTooLarge, "A join request must be at most 8 KiB", on: &shard)
         }
         guard !shard.isLoading else { return connection.replyLoading(shape, on: &shard) }
-        guard shard.peers.exchange.start() else {
+        guard shard.peers.exchange.startThread() else {
             return connection.replyError(
                 shape, .forbidden,
                 "This node runs alone: nobody can join it without CLUSTER_SECRET in its environment",
@@ -31,6 +31,6 @@ enum JoinRoute {
         call.host =
             SocketAddress.local(of: shard.transport.fd(of: connection)).map(ClusterBootstrap.host)
             ?? ""
-        shard.peers.exchange.send(.asked(call, body: body))
+        shard.peers.exchange.sendToThread(.joinRequested(call, body: body))
     }
 }

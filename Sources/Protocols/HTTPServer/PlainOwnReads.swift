@@ -39,7 +39,8 @@ enum PlainOwnReads {
         let asked = unsafe parseOwnReads(connection, bytes, count: count, on: &shard)
         guard asked > 0,
             let caller = shard[.http].callers.caller(
-                reads[0].section, nowMs: shard.turn.wallMs, ends: shard.accounts.authenticator.ends),
+                reads[0].section, nowMs: shard.turn.wallMs,
+                ends: shard.accounts.authenticator.revocationCount),
             caller.isSignedIn
         else { return 0 }
         let user = shard.store.owners.identifier(of: caller.principal.rawValue)
@@ -62,8 +63,8 @@ enum PlainOwnReads {
                 unsafe !shard.store.commitPoint.mustDelayReply(revealing: record)
             else { break }
             if served == 0, !caller.hasNoUserLimits {
-                allowed = shard.accounts.rates.buckets.take(
-                    upTo: asked, .user(user), nowNs: shard.turn.startNs)
+                allowed = shard.accounts.rates.buckets.acquire(
+                    upTo: asked, for: .user(user), nowNs: shard.turn.startNs)
                 if allowed == 0 { break }
             }
             unsafe replyPlainValue(connection, record, on: &shard)
@@ -73,7 +74,7 @@ enum PlainOwnReads {
         guard served > 0 else { return 0 }
         if served < allowed, !caller.hasNoUserLimits {
             shard.accounts.rates.buckets.refund(
-                allowed - served, .user(user), nowNs: shard.turn.startNs)
+                allowed - served, to: .user(user), nowNs: shard.turn.startNs)
         }
         shard.countUse(
             UsageCounts(reads: UInt64(served), bytesOut: UInt64(bytesOut)),

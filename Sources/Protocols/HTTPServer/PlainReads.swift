@@ -196,7 +196,8 @@ enum PlainReads {
     ) -> Bool {
         guard
             let caller = shard[.http].callers.caller(
-                section, nowMs: shard.turn.wallMs, ends: shard.accounts.authenticator.ends)
+                section, nowMs: shard.turn.wallMs,
+                ends: shard.accounts.authenticator.revocationCount)
         else { return false }
         let access = shard.store.readAccess(to: shard[.http].plainTable.number, for: caller)
         guard unsafe access.permits(key.bytes, ownedBy: owner) else { return false }
@@ -262,7 +263,7 @@ enum PlainReads {
         shard[.http].callers.remember(
             section, credential.caller(atMs: shard.turn.wallMs),
             endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + SectionCallers.keptMs),
-            ends: shard.accounts.authenticator.ends,
+            ends: shard.accounts.authenticator.revocationCount,
             hasLocalHead: shard.shardCount > 1 && Authorization.hasLocalHead(request, on: &shard))
     }
 }

@@ -24,7 +24,7 @@ public enum RateLimits {
         guard isCounted(request, on: &shard),
             let sender = subject(of: request, connection, on: &shard)
         else { return nil }
-        let verdict = shard.accounts.rates.buckets.take(sender, nowNs: shard.turn.startNs)
+        let verdict = shard.accounts.rates.buckets.acquire(for: sender, nowNs: shard.turn.startNs)
         if verdict.allowed { return nil }
         countRefusal(of: sender, on: &shard)
         Requests.beginNote(connection, request, on: &shard)
@@ -95,7 +95,7 @@ public enum RateLimits {
             caller.isSignedIn
             ? .user(shard.store.owners.identifier(of: caller.principal.rawValue))
             : .address(address)
-        if shard.accounts.rates.buckets.take(subject, nowNs: shard.turn.startNs).allowed {
+        if shard.accounts.rates.buckets.acquire(for: subject, nowNs: shard.turn.startNs).allowed {
             return true
         }
         shard.store.countRefusal(at: .rate, of: caller.principal)

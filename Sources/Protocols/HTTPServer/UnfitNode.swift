@@ -32,7 +32,7 @@ public enum UnfitNode {
 
     /// Ends the connection, so that a load balancer gives the client's next attempt to another node.
     public static func replyUnfit(
-        _ why: Unfitness, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ why: NotReadyReason, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
     ) {
         Interruptions.dismissCarrier(of: connection, on: &shard)
         connection.flags.insert(.closeAfterReply)

@@ -119,7 +119,7 @@ public enum CatchUps {
     private static func ask(
         _ stream: SubscriberID, _ subscription: SubscriptionID, _ serial: UInt32,
         _ missing: SubscriptionState.Missing, _ topic: Topic, after: [UInt8], seq: UInt64,
-        of target: Int, isKeyUnderPrefix: Bool = false, place: ListPlace? = nil,
+        of target: Int, isKeyUnderPrefix: Bool = false, place: ListPosition? = nil,
         on shard: inout Shard
     ) {
         shard[.subscribers][stream].asked += 1

@@ -41,7 +41,7 @@ extension Message {
         var payer: Tenant
         var log: OfLog?
         /// For a prefix of a spread table. The page lists the current groups.
-        var place: ListPlace? = nil
+        var place: ListPosition? = nil
         /// In the request of another node: what its rules let the caller read.
         var reach = OwnerSet.nothing
         /// When the request first needed another node; 0 if it has not.

@@ -33,7 +33,7 @@ struct EventPage {
         /// No node that has the records has answered in time.
         var isUnavailable = false
         /// How far the prefix of a spread table is listed after this page.
-        var place: ListPlace? = nil
+        var place: ListPosition? = nil
         /// The page answers no request, and only carries this.
         var sourceChange: SourceChange? = nil
         /// Where the reader of a log stands after this page; nil if the key holds no log.

@@ -12,7 +12,7 @@ extension Packer {
         put(offset.ordinal)
     }
 
-    mutating func put(place: ListPlace?) {
+    mutating func put(place: ListPosition?) {
         put(place != nil)
         guard let place else { return }
         put(place.left.rawValue)
@@ -45,9 +45,9 @@ extension Unpacker {
         LogOffset(stamp: readStamp(), ordinal: read(UInt32.self))
     }
 
-    mutating func takeListPlace() -> ListPlace? {
+    mutating func takeListPlace() -> ListPosition? {
         guard readFlag() else { return nil }
-        return ListPlace(
+        return ListPosition(
             left: GroupSet(rawValue: read(UInt128.self)),
             current: GroupSet(rawValue: read(UInt128.self)))
     }

@@ -34,7 +34,7 @@ enum FeedSources {
         for outlet in feeds.outlets.values {
             FeedOutlets.dropUnserved(outlet.groups, of: outlet, feeds, on: &shard)
         }
-        feeds.router.adopt(mapView, seq: shard.store.events.recent.countUnrecordedChange())
+        feeds.router.adoptMap(mapView, seq: shard.store.events.recent.countUnrecordedChange())
         carryOut(feeds, under: former?.map ?? mapView?.map, on: &shard)
         if mapView?.served != former?.served { KeyPresence.reviewPresences(on: &shard) }
         guard let old = former?.map, let new = mapView?.map else { return }
@@ -64,21 +64,21 @@ enum FeedSources {
         while let output = feeds.router.nextOutput() {
             var packer = Packer()
             switch output {
-            case .want(let groups, let source):
+            case .setGroups(let groups, let source):
                 if feeds.flows[source] == nil { openFeed(to: source, feeds, on: &shard) }
                 packer.put(groups.rawValue)
                 send(.want, packer, at: feeds.flows[source], on: &shard)
-            case .listen(let topic, let source):
+            case .subscribe(let topic, let source):
                 packer.put(topic.id)
                 packer.put(topic.space.rawValue)
                 packer.put(topic.tableName)
                 packer.put(topic.isKey)
                 packer.put(topic.bytes)
                 send(.listen, packer, at: feeds.flows[source], on: &shard)
-            case .forget(let id, let source):
+            case .unsubscribe(let id, let source):
                 packer.put(id)
                 send(.forget, packer, at: feeds.flows[source], on: &shard)
-            case .ask(let request, let ticket, let groups, let source):
+            case .request(let request, let ticket, let groups, let source):
                 packer.put(ticket)
                 pack(request, for: groups, into: &packer, on: &shard)
                 send(.ask, packer, at: feeds.flows[source], on: &shard)
@@ -86,7 +86,7 @@ enum FeedSources {
                 if let flow = feeds.flows.removeValue(forKey: source) { shard.close(flow) }
             case .reset(let groups):
                 announce(SourceChange(groups, map: map ?? shard.store.mapView?.map), on: &shard)
-            case .again(let request):
+            case .retry(let request):
                 Publishing.answer(
                     request.ask, request.bytes, after: request.after, from: request.shard,
                     on: &shard)
@@ -106,11 +106,11 @@ enum FeedSources {
         ) { shard, _, event in
             switch event {
             case .room: return
-            case .ended: feeds.router.lose(source, at: shard.turn.nowMs)
+            case .ended: feeds.router.feedDidEnd(source, at: shard.turn.nowMs)
             case .message(let bytes, let tag):
                 var from = Unpacker(bytes)
                 if !receive(Feeds.Tag(rawValue: tag), &from, of: source, feeds, on: &shard) {
-                    feeds.router.lose(source, at: shard.turn.nowMs)
+                    feeds.router.feedDidEnd(source, at: shard.turn.nowMs)
                 } else if tag == Feeds.Tag.event.rawValue {
                     return
                 }
@@ -152,7 +152,7 @@ enum FeedSources {
         }
         if ask.isKey, groups.isSubset(of: feeds.router.local) { return true }
         if ask.routedMs == 0 { ask.routedMs = shard.turn.nowMs }
-        let place = ask.place ?? ListPlace(left: groups)
+        let place = ask.place ?? ListPosition(left: groups)
         if !ask.isKey { ask.place = place }
         guard shard.turn.nowMs < ask.routedMs + sourceWaitMs, !feeds.router.isFull else {
             var page = EventPage(Publishing.head(answering: ask, on: shard))
@@ -168,9 +168,10 @@ enum FeedSources {
             tableName: Array(shard.store.tableName(ask.table)), isKey: ask.isKey,
             bytes: request.bytes)
         let here = feeds.router.route(
-            request, ask.isKeyUnderPrefix ? nil : wanted, place, at: shard.turn.nowMs)
+            request, topic: ask.isKeyUnderPrefix ? nil : wanted, position: place,
+            at: shard.turn.nowMs)
         if let here {
-            ask.place = ListPlace(left: place.left, current: here)
+            ask.place = ListPosition(left: place.left, current: here)
             ask.routedMs = 0
         }
         carryOut(feeds, on: &shard)
@@ -190,7 +191,7 @@ enum FeedSources {
         packer.put(ask.isKeyUnderPrefix)
         packer.put(ask.missing.rawValue)
         packer.put(request.reach.rawValue)
-        packer.put(place: ask.place.map { ListPlace(left: $0.left, current: groups) })
+        packer.put(place: ask.place.map { ListPosition(left: $0.left, current: groups) })
         packer.put(logRequest: ask.log)
         shard.pack(ask.caller, into: &packer)
     }
@@ -217,12 +218,13 @@ enum FeedSources {
         case .event: return receiveEvent(&from, of: source, feeds, on: &shard)
         case .page: return receivePage(&from, of: source, feeds, on: &shard)
         case .postponed:
-            feeds.router.postpone(from.read(UInt32.self), from: source, at: shard.turn.nowMs)
+            feeds.router.postponeRequest(
+                ticket: from.read(UInt32.self), from: source, at: shard.turn.nowMs)
         case .dropped:
             let groups = from.read(UInt128.self)
             let shards = from.read(UInt16.self)
             guard shards > 0 else { return false }
-            feeds.router.drop(
+            feeds.router.dropGroups(
                 GroupSet(rawValue: groups), of: source, shards: Int(shards), at: shard.turn.nowMs)
         default: return false
         }
@@ -242,7 +244,7 @@ enum FeedSources {
         guard from.isValid, key.count <= Key.bytesMax else { return false }
         let group = shard.store.group(of: key.bytes, in: table)
         guard shard.store.isSpread(table),
-            feeds.router.takeEvent(
+            feeds.router.acceptEvent(
                 in: group, from: source, seq: shard.store.events.recent.lastSeq + 1)
         else { return true }
         shard.store.recordRemoteEvent(
@@ -256,7 +258,7 @@ enum FeedSources {
     ) -> Bool {
         let ticket = from.read(UInt32.self)
         let seq = shard.store.events.recent.countUnrecordedChange()
-        guard var request = feeds.router.takePage(ticket, from: source, seq: seq) else {
+        guard var request = feeds.router.acceptPage(ticket: ticket, from: source, seq: seq) else {
             return true
         }
         // The replica has filtered the page by rules that may have changed here meanwhile.
@@ -357,6 +359,6 @@ enum FeedSources {
         guard let part = shard[.subscribers].catchUps[subscription]?.parts[target] else {
             return false
         }
-        return part.place?.hasBegun(groups) ?? (part.state == .live || !part.after.isEmpty)
+        return part.place?.hasBegunListing(groups) ?? (part.state == .live || !part.after.isEmpty)
     }
 }

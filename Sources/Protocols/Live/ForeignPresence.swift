@@ -16,7 +16,7 @@ package enum ForeignPresence {
         [.found, .notOwner, .outOfMemory, .overQuota, .unwritable, .strongLog]
     }
 
-    package static func place(of name: RecordName, on shard: inout Shard) -> Place {
+    package static func place(of name: RecordName, on shard: inout Shard) -> KeyLocation {
         shard.store.location(of: name.key.bytes, in: name.table)
     }
 
@@ -56,7 +56,8 @@ package enum ForeignPresence {
                     &shard, presenceAnswers[min(Int(number), presenceAnswers.count - 1)])
             }
             var next = retry
-            guard next.failed(isWrite: false, mayHaveRun: true, at: shard.turn.nowMs) == .again
+            guard
+                next.recordFailure(isWrite: false, mayHaveRun: true, at: shard.turn.nowMs) == .again
             else {
                 return then(&shard, .unwritable)
             }

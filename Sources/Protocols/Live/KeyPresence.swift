@@ -248,7 +248,7 @@ enum KeyPresence {
         let living = Set(view.nodes.filter(\.isAlive).map(\.origin) + [origin])
         let hasMajority = 2 * living.count > view.nodes.count || view.nodes.count == 2
         return PresenceClusterView(
-            origin: origin, living: living.union(view.heardByOthers),
+            origin: origin, living: living.union(view.reachableByOthers),
             mayEnd: hasMajority && view.isCaughtUp)
     }
 }

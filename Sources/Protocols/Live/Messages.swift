@@ -267,7 +267,7 @@ enum Messages {
 
     /// Sends a message to the other shards and nodes.
     static func spread(_ message: TopicMessage, on shard: inout Shard) {
-        shard.peers.exchange.deliver(message, except: shard.number)
-        if shard.store.isInCluster { shard.peers.exchange.send(.message(message)) }
+        shard.peers.exchange.deliverToShards(message, except: shard.number)
+        if shard.store.isInCluster { shard.peers.exchange.sendToThread(.message(message)) }
     }
 }

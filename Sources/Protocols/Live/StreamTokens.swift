@@ -57,9 +57,9 @@ public enum StreamTokens {
 
     /// Ends the streams, listings and sessions of revoked logins.
     static func endSessions(on shard: inout Shard) {
-        let ends = shard.accounts.authenticator.takeEnds()
+        let ends = shard.accounts.authenticator.takeRevocations()
         let owners = shard.store.owners
-        shard[.live].endedPolls.revoke { $0.isEnded(by: ends, owners) }
+        shard[.live].endedPolls.revoke { $0.isRevoked(by: ends, owners: owners) }
         for index in shard.transport.connectionNumbers
         where shard.transport.connection(index).state == .open {
             let connection = shard.transport.connection(index)
@@ -100,8 +100,8 @@ public enum StreamTokens {
     }
 
     private static func isEnded(
-        _ credential: Credential, _ ends: EarlyEnds, on shard: borrowing Shard
+        _ credential: Credential, _ ends: RevocationSet, on shard: borrowing Shard
     ) -> Bool {
-        credential.isEnded(by: ends, shard.store.owners)
+        credential.isRevoked(by: ends, owners: shard.store.owners)
     }
 }

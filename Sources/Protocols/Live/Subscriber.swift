@@ -220,7 +220,7 @@ final class CatchUp {
         /// Records up to this key were listed. Later changes to them are delivered at once.
         var after: [UInt8] = []
         /// In a spread table, `after` holds only for some groups.
-        var place: ListPlace? = nil
+        var place: ListPosition? = nil
         /// Changes up to this one were replayed.
         var seq: UInt64 = 0
         var serial: UInt32 = 0

@@ -398,7 +398,7 @@ enum Dispatch {
         return true
     }
 
-    private static func isRefused(_ facts: CommandMetadata, for why: Unfitness) -> Bool {
+    private static func isRefused(_ facts: CommandMetadata, for why: NotReadyReason) -> Bool {
         switch facts.command {
         case .publish, .spublish, .subscribe, .psubscribe, .ssubscribe: true
         case .ping, .client, .config, .cluster: false

@@ -156,7 +156,7 @@ enum SessionCommands {
         }
         Sessions.flushReplies(connection, on: &shard)
         shard[.sessions][session].userAsked = Array(name)
-        let address = PeerAddress.of(shard.transport.fd(of: connection))
+        let address = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
         if !shard.sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
             shard.deliverInOrder(ticket) { shard, connection, _ in

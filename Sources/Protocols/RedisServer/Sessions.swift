@@ -62,7 +62,8 @@ enum Sessions {
         let caller = shard[.sessions][session].context.caller
         let isServed = shard[.sessions][session].isServed
         let fd = shard.transport.fd(of: connection)
-        shard.setPayer(Tenant(caller, network: PeerAddress.of(fd).network), of: connection)
+        shard.setPayer(
+            Tenant(caller, network: PeerAddress.read(ofSocket: fd).network), of: connection)
         shard.replyMemory.tenant = shard.payer(of: connection)
         let id = shard[.sessions][session].id
         let place = ClientPlace(

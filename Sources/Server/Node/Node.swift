@@ -159,7 +159,7 @@ public struct Node {
         let loaded = try loading.load(
             policy: configuration.fsync,
             stampMin: (setup.cluster ?? setup.bootstrap.alone)?.reserved ?? Stamp(rawValue: 0))
-        parts.accounts.shared.adopt(loaded)
+        parts.accounts.shared.restore(from: loaded)
         if adminPassword.revokeLoginsIfChanged(nowS: Clock.wallMs() / 1000) {
             let store = state.value.inboxes[0].later { (shard, revocation: AdminRevocation) in
                 revocation.store(on: &shard)
@@ -191,8 +191,8 @@ public struct Node {
     private func open() throws {
         let options = state.value.options
         let registry = parts.registry
-        try setup.bootstrap.open(
-            parts.exchange, setup.cluster, signingKey: parts.accounts.jwtKey,
+        try setup.bootstrap.prepareThread(
+            parts.exchange, cluster: setup.cluster, signingKey: parts.accounts.jwtKey,
             turnNsMax: parts.settings.testTurnNs ?? TimeCheck.usualTurnNsMax,
             journalEpoch: { [files = parts.durability.runFiles] in files?.existingEpoch },
             options: { options.current }, spreadExceptions: { registry.spreadExceptions })
@@ -258,7 +258,7 @@ public struct Node {
         }
         for feature in state.value.features { feature.stop() }
         drain(signals, timeoutMs: drainMs)
-        exchange.stop(withinMs: ClusterBootstrap.stopMs)
+        exchange.stopThread(withinMs: ClusterBootstrap.stopMs)
         state.value.hooks.stop()
         database?.stop()
         parts.durability.snapshotter?.closeJournals()

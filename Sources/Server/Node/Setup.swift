@@ -57,8 +57,8 @@ struct Setup {
             configuration, nodeID: directory.nodeID, listener: listeners.main.fd,
             bound: listeners.main.address, directory: path, log: log,
             pusherApp: PusherApp(configuration)?.fingerprint,
-            whyUnreadable: TokenKeys.whyUnreadable)
-        cluster = try bootstrap.enter()
+            loadFailureReason: TokenKeys.loadFailureReason)
+        cluster = try bootstrap.enterCluster()
         self.bootstrap = bootstrap
         configuration = bootstrap.configuration
         // Loading needs this option. A conflict is reported later: CONFIG SET may have settled it.
@@ -143,11 +143,12 @@ struct Setup {
         let file = cluster ?? (configuration.jwtSecret == nil ? bootstrap.alone : nil)
         let key =
             try file?.signingKey
-            ?? SigningKey.open(configured: configuration.jwtSecret, directory: path)
+            ?? SigningKey.load(configured: configuration.jwtSecret, directory: path)
         var accounts = AccountSettings(configuration, jwtKey: key)
         accounts.isLocalMode = isLocalMode
         if let source = configuration.tokenKeys {
-            accounts.keys = try TokenKeys.start(source, log, accounts.shared.ends)
+            accounts.keys = try TokenKeys.start(
+                source: source, log: log, revocations: accounts.shared.revocations)
         }
         return accounts
     }

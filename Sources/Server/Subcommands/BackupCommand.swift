@@ -23,7 +23,7 @@ public enum BackupCommand {
         case .node(let url):
             let node = NodeClient(url, silenceMsMax: snapshotMsMax)
             let token = try Backups.adminToken(request, node)
-            let reply = try node.ask("GET", "/admin/backup", token: token)
+            let reply = try node.fetch("GET", "/admin/backup", token: token)
             try verifyAndSave(to: request.destination) { try reply.read($0) }
             let lost = reply.head.first { $0.lowercased().hasPrefix("lost-files:") }
             return Backups.exitStatus(
@@ -66,7 +66,7 @@ public enum BackupCommand {
         let directory = try Backups.lockDirectory(
             path, whenTaken: "a node is running there: give its URL, and --dir")
         let disk = directory.disk
-        let member = try ClusterFile.read(path)
+        let member = try ClusterFile.read(in: path)
         if let member, member.isNew || member.isRegrouping {
             throw LoadFailure(
                 "\(path): this node has not received all records of its cluster yet; back up "

@@ -57,7 +57,7 @@ public enum CheckCommand {
     ) -> Bool {
         let file: ClusterFile?
         do throws(SystemError) {
-            file = try ClusterFile.read(directory)
+            file = try ClusterFile.read(in: directory)
         } catch {
             print("\(error)")
             return false

@@ -34,7 +34,7 @@ public enum DumpCommand {
             throw LoadFailure("there is no directory \(configuration.dir); give --dir")
         }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
-        let member = try ClusterFile.read(configuration.dir)
+        let member = try ClusterFile.read(in: configuration.dir)
         if member?.hasOnlyPart == true {
             log.warn("this node has only its part of spread tables")
         }

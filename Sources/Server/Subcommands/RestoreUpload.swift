@@ -187,8 +187,9 @@ final class RestoreUpload {
             let isNew = token == nil
             if isNew { token = try Backups.adminToken(request, node) }
             let (status, reply) = try node.request(
-                method, path, token: token, type: "application/octet-stream", bytes: bytes, body)
-            let text = try reply.text()
+                method, path, token: token, type: "application/octet-stream", bytes: bytes,
+                body: body)
+            let text = try reply.readText()
             tries += 1
             switch status {
             case 200, 201: return text

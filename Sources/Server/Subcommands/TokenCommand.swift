@@ -21,12 +21,12 @@ public enum TokenCommand {
 
     static func makeSignedToken(_ request: TokenRequest) throws(SystemError) -> [UInt8] {
         let shared =
-            request.secret == nil ? try ClusterFile.read(request.directory)?.signingKey : nil
+            request.secret == nil ? try ClusterFile.read(in: request.directory)?.signingKey : nil
         let key = if let shared { shared } else { try Self.signingKey(request) }
         guard let signer = unsafe TokenSigner(key: key.span.bytes) else {
             throw SystemError("sign a token", EINVAL)
         }
-        var claims = ApplicationClaims.Made(
+        var claims = ApplicationClaims.Unsigned(
             subject: Array(request.subject.utf8),
             expiresAtS: (Clock.wallMs() + UInt64(request.lifetimeMs)) / 1000,
             read: request.read.map { $0.map { Array($0.utf8) } },
@@ -44,6 +44,6 @@ public enum TokenCommand {
                 "read \(path)", errno,
                 hint: "start the node once, or give its --dir or its JWT_SECRET")
         }
-        return try SigningKey.open(configured: request.secret, directory: request.directory)
+        return try SigningKey.load(configured: request.secret, directory: request.directory)
     }
 }

@@ -43,7 +43,7 @@ public struct AccountSettings: Sendable {
 }
 
 /// The outcome of a login.
-public enum LoginAnswer: Equatable {
+public enum LoginResult: Equatable {
     /// 200 `{"status":"User created","token":…}`.
     case created(token: [UInt8])
     /// 200 `{"token":…}`.
@@ -77,10 +77,10 @@ public enum LoginAnswer: Equatable {
     case busy
     /// 429 with `Retry-After`.
     case throttled(retryAfterS: Int)
-    /// 507: no room for another account.
+    /// 507: no capacity for another account.
     case full
 
-    /// The client number to use when no client waits for the answer any more.
+    /// The client number to use when no client waits for the reply any more.
     public static let nobody = UInt64.max
 
     /// For `Retry-After` of `busy`: about how long a full queue of hashes takes.
@@ -96,8 +96,8 @@ public struct LoginTokens: Equatable {
     public let user: [UInt8]
 }
 
-/// Which route a login came by. It decides what the answer looks like.
-public enum LoginForm: UInt8 {
+/// Which route a login came by. It decides what the reply looks like.
+public enum LoginRoute: UInt8 {
     /// `POST /auth/{user}`, and AUTH.
     case token
     case signup
@@ -106,13 +106,13 @@ public enum LoginForm: UInt8 {
 }
 
 /// Handles logins and creates accounts. A node has one. Shard 0 owns it, and polls it
-/// for answers after each wake-up.
+/// for replies after each wake-up.
 ///
-/// The service carries out what `Logins` decides. `nextToStore` returns a new account that must be
-/// written to the store. Its user is logged in once `storeEnded` confirms that the account is
-/// durable. One worker thread makes the password hashes. The first login that needs a hash starts
-/// it. A single thread also bounds the memory: one hash at a time takes 32 MiB, which are freed
-/// after it.
+/// The service executes what `Logins` decides. `nextRecordToStore` returns a new account that must
+/// be written to the store. Its user is logged in once `didFinishStoring` confirms that the account
+/// is durable. One worker thread makes the password hashes. The first login that needs a hash
+/// starts it. A single thread also bounds the memory: one hash at a time takes 32 MiB, which are
+/// freed after it.
 ///
 /// It is safe because it frees its job only after the worker has returned it, or has stopped.
 @safe public struct AccountService: ~Copyable {
@@ -121,15 +121,15 @@ public enum LoginForm: UInt8 {
     private let signer: TokenSigner
     private let inbox: CompletionInbox
     public var logins: Logins
-    /// Records that wait to be stored, the step to run after each is stored, and answers to send.
+    /// Records that wait to be stored, the step to run after each is stored, and replies to send.
     var records: [AccountRecord] = []
     var steps: [UInt64: AccountStep] = [:]
     /// The keys of the logins' records to delete after each record is stored.
-    public var needless: [UInt64: [Identifier]] = [:]
+    public var obsoleteLogins: [UInt64: [Identifier]] = [:]
     var lastStep: UInt64 = 1 << 62
-    var ready: [(caller: UInt64, answer: LoginAnswer)] = []
+    var ready: [(caller: UInt64, reply: LoginResult)] = []
     /// The route of each pending login that did not come through `/auth`.
-    private var forms: [UInt64: LoginForm] = [:]
+    private var routes: [UInt64: LoginRoute] = [:]
     @usableFromInline var failures = FailedLogins()
     private var pool: WorkerPool?
     /// The hash that the worker is making.
@@ -164,13 +164,13 @@ public enum LoginForm: UInt8 {
 
     /// For the metrics.
     var accountCount: Int { logins.accountCount }
-    var loginsUnderWay: Int { logins.waitingCount }
+    var loginsInFlight: Int { logins.waitingCount }
 
     /// Whether the thread that hashes has been started.
     var hasWorker: Bool { pool != nil }
 
-    /// Handles one login. If the result is nil, `nextAnswer` returns the answer later, unless
-    /// `forget` is called first.
+    /// Handles one login. If the result is nil, `nextReply` returns the reply later, unless
+    /// `cancelRequest` is called first.
     ///
     /// `caller` is the caller's number for the client, who has one login at a time. With `onlyKnown`
     /// an unknown name is refused; otherwise the login creates the account. With `isLocal` the
@@ -180,8 +180,8 @@ public enum LoginForm: UInt8 {
         name: RawSpan, secret: RawSpan, from address: IPAddress,
         caller: UInt64, onlyKnown: Bool = false, isLocal: Bool = false,
         newSecret: RawSpan? = nil, email: EMailAddress? = nil,
-        form: LoginForm = .token, nowMs: UInt64, monotonicNs: UInt64
-    ) -> LoginAnswer? {
+        route: LoginRoute = .token, nowMs: UInt64, monotonicNs: UInt64
+    ) -> LoginResult? {
         var known = UserName(name)
         if name.isEmpty, let email { known = logins.name(of: email) }
         guard let name = known else { return .badName }
@@ -191,52 +191,55 @@ public enum LoginForm: UInt8 {
             guard let given = Identity.Secret(newSecret) else { return .badSecret }
             changed = SharedSecret(given)
         }
-        let verdict = logins.ask(
+        let verdict = logins.beginLogin(
             name, secret, from: address, caller: caller, onlyKnown: onlyKnown, isLocal: isLocal,
             newSecret: changed,
-            newcomer: form == .signup ? email.map { Logins.Newcomer(email: $0) } : nil,
+            signup: route == .signup ? email.map { Logins.Signup(email: $0) } : nil,
             nowNs: monotonicNs)
-        startHash(nowMs: nowMs, nowNs: monotonicNs)
+        startNextHash(nowMs: nowMs, nowNs: monotonicNs)
         guard let verdict else {
-            if form != .token { forms[caller] = form }
+            if route != .token { routes[caller] = route }
             return nil
         }
-        record(verdict, of: name, from: address, nowMs: monotonicNs / 1_000_000)
-        return answer(verdict, form, nowMs: nowMs)
+        logIfFailed(verdict, of: name, from: address, nowMs: monotonicNs / 1_000_000)
+        return makeReply(for: verdict, route: route, nowMs: nowMs)
     }
 
-    /// Whether `nextAnswer` has work. This costs a few loads, so a loop may ask each turn.
-    public var hasWork: Bool { logins.hasAnswers || !ready.isEmpty || !inbox.isEmpty }
+    /// Whether `nextReply` has work. This costs a few loads, so a loop may ask each turn.
+    public var hasWork: Bool { logins.hasResults || !ready.isEmpty || !inbox.isEmpty }
 
-    /// The next answer that is ready, or nil. Call this after each wake-up until it returns nil.
-    public mutating func nextAnswer(
+    /// The next reply that is ready, or nil. Call this after each wake-up until it returns nil.
+    public mutating func nextReply(
         nowMs: UInt64, monotonicNs: UInt64
-    ) -> (caller: UInt64, answer: LoginAnswer)? {
-        if !inbox.isEmpty { collectHash(nowMs: nowMs, nowNs: monotonicNs) }
-        while let answer = ready.popLast() {
-            if answer.caller != LoginAnswer.nobody { return answer }
+    ) -> (caller: UInt64, reply: LoginResult)? {
+        if !inbox.isEmpty { collectFinishedHash(nowMs: nowMs, nowNs: monotonicNs) }
+        while let reply = ready.popLast() {
+            if reply.caller != LoginResult.nobody { return reply }
         }
-        while let answer = logins.nextAnswer() {
-            record(
-                answer.verdict, of: answer.name, from: answer.address,
+        while let reply = logins.nextResult() {
+            logIfFailed(
+                reply.verdict, of: reply.name, from: reply.address,
                 nowMs: monotonicNs / 1_000_000)
-            guard case .changed(let id, let name) = answer.verdict else {
-                let form = forms.removeValue(forKey: answer.caller) ?? .token
-                return (answer.caller, self.answer(answer.verdict, form, nowMs: nowMs))
+            guard case .changed(let id, let name) = reply.verdict else {
+                let route = routes.removeValue(forKey: reply.caller) ?? .token
+                return (
+                    reply.caller, self.makeReply(for: reply.verdict, route: route, nowMs: nowMs)
+                )
             }
             // Tokens that were obtained with the old secret must stop working too.
-            end(nil, of: id, nowMs: nowMs, then: .loggedOut, caller: answer.caller)
-            steps[lastStep] = .answer(
-                .changed(token: token(for: id, name, nowMs: nowMs)), caller: answer.caller)
+            revokeLogins(nil, of: id, nowMs: nowMs, then: .loggedOut, caller: reply.caller)
+            steps[lastStep] = .reply(
+                .changed(token: issueToken(for: id, name: name, nowMs: nowMs)), caller: reply.caller
+            )
         }
         return nil
     }
 
     /// The next new account to store, unless the store already has that name. Call this after each
     /// `login` and each wake-up until it returns nil.
-    public mutating func nextToStore() -> AccountRecord? {
+    public mutating func nextRecordToStore() -> AccountRecord? {
         if let record = records.popLast() { return record }
-        guard let (attempt, account) = logins.nextToStore() else { return nil }
+        guard let (attempt, account) = logins.takeNextAccountToStore() else { return nil }
         var name: [UInt8] = []
         account.name.append(to: &name)
         return AccountRecord(
@@ -244,84 +247,88 @@ public enum LoginForm: UInt8 {
             onlyNew: logins.account(named: account.name) == nil)
     }
 
-    /// Reports whether the store has written an account from `nextToStore` or refused it.
-    /// `nextAnswer` then returns the answers that depend on it. Returns the account if it is new or
+    /// Reports whether the store has written an account from `nextRecordToStore` or refused it.
+    /// `nextReply` then returns the replies that depend on it. Returns the account if it is new or
     /// has a new secret.
     @discardableResult
-    public mutating func storeEnded(
-        _ number: UInt64, isStored: Bool, nowMs: UInt64, monotonicNs: UInt64
+    public mutating func didFinishStoring(
+        _ serial: UInt64, isStored: Bool, nowMs: UInt64, monotonicNs: UInt64
     ) -> Account? {
-        if stepEnded(number, isStored: isStored, nowMs: nowMs) { return nil }
-        let account = logins.stored(number, isStored: isStored, nowNs: monotonicNs)
-        if let account { settings.shared.ends.adopt(account) }
-        startHash(nowMs: nowMs, nowNs: monotonicNs)
+        if runStepAfterStore(serial, isStored: isStored, nowMs: nowMs) { return nil }
+        let account = logins.didStore(attempt: serial, isStored: isStored, nowNs: monotonicNs)
+        if let account { settings.shared.revocations.updatePassword(of: account) }
+        startNextHash(nowMs: nowMs, nowNs: monotonicNs)
         return account
     }
 
     /// Adds an account that is in the store already: at start, or after a change elsewhere.
-    public mutating func adopt(_ account: Account) {
-        logins.adopt(account)
-        settings.shared.ends.adopt(account)
-        settings.shared.keys.admit(account.id, account.state == .active)
+    public mutating func addStoredAccount(_ account: Account) {
+        logins.addStoredAccount(account)
+        settings.shared.revocations.updatePassword(of: account)
+        settings.shared.keys.setKeys(of: account.id, enabled: account.state == .active)
     }
 
     /// Cancels the request of a client that has disconnected. Its number may be reused at once.
-    public mutating func forget(caller: UInt64) {
-        logins.forget(caller: caller)
-        forms[caller] = nil
+    public mutating func cancelRequest(caller: UInt64) {
+        logins.cancel(caller: caller)
+        routes[caller] = nil
         ready.removeAll { $0.caller == caller }
         for (serial, step) in steps {
-            // Work that has begun is finished, but its answer is dropped.
+            // Work that has begun is finished, but its reply is dropped.
             switch step {
             case .adopt(let account, caller):
-                steps[serial] = .adopt(account, caller: LoginAnswer.nobody)
-            case .answer(let answer, caller):
-                steps[serial] = .answer(answer, caller: LoginAnswer.nobody)
-            case .adopt, .answer: break
+                steps[serial] = .adopt(account, caller: LoginResult.nobody)
+            case .reply(let reply, caller):
+                steps[serial] = .reply(reply, caller: LoginResult.nobody)
+            case .adopt, .reply: break
             }
         }
     }
 
     // MARK: The log
 
-    /// When `summarize` has something to log, in milliseconds of the monotonic clock.
+    /// When `logFailureSummaryIfNeeded` has something to log, in milliseconds of the monotonic
+    /// clock.
     @inlinable public var summaryDueMs: UInt64? { failures.dueMs }
 
     /// Logs how many failed logins had no line of their own, when that is due.
     @inlinable
-    public mutating func summarize(nowMs: UInt64) {
-        if summaryDueMs != nil { logSummary(nowMs: nowMs) }
+    public mutating func logFailureSummaryIfNeeded(nowMs: UInt64) {
+        if summaryDueMs != nil { logFailureSummary(nowMs: nowMs) }
     }
 
-    @usableFromInline mutating func logSummary(nowMs: UInt64) {
-        if let count = failures.takeRest(nowMs: nowMs) {
+    @usableFromInline mutating func logFailureSummary(nowMs: UInt64) {
+        if let count = failures.takeUnloggedCount(nowMs: nowMs) {
             log.info("more logins failed", ("count", "\(count)"))
         }
     }
 
-    private mutating func record(
+    private mutating func logIfFailed(
         _ verdict: Logins.Verdict, of name: UserName, from address: IPAddress, nowMs: UInt64
     ) {
         guard let failure = verdict.failure else { return }
-        summarize(nowMs: nowMs)
-        guard failures.lists(nowMs: nowMs) else { return }
+        logFailureSummaryIfNeeded(nowMs: nowMs)
+        guard failures.shouldLogFailure(nowMs: nowMs) else { return }
         log.info(
             "login failed", ("user", name.text), ("addr", address.text), ("why", failure))
     }
 
-    // MARK: Answers
+    // MARK: Replies
 
-    private func answer(
-        _ verdict: Logins.Verdict, _ form: LoginForm, nowMs: UInt64
-    ) -> LoginAnswer {
+    private func makeReply(
+        for verdict: Logins.Verdict, route: LoginRoute, nowMs: UInt64
+    ) -> LoginResult {
         switch verdict {
-        case .created(_, let name) where form == .signup:
+        case .created(_, let name) where route == .signup:
             logins.account(named: name).map { .signedUp($0) } ?? .busy
-        case .accepted(let id, let name) where form == .session:
-            .opened(tokens(for: id, name, login: newLogin(of: id), nowMs: nowMs))
-        case .created(let id, let name): .created(token: token(for: id, name, nowMs: nowMs))
-        case .accepted(let id, let name): .accepted(token: token(for: id, name, nowMs: nowMs))
-        case .changed(let id, let name): .changed(token: token(for: id, name, nowMs: nowMs))
+        case .accepted(let id, let name) where route == .session:
+            .opened(issueTokenPair(for: id, name: name, login: makeLoginID(for: id), nowMs: nowMs))
+        case .created(let id, let name):
+            .created(token: issueToken(for: id, name: name, nowMs: nowMs))
+        case .accepted(let id, let name):
+            .accepted(token: issueToken(for: id, name: name, nowMs: nowMs))
+        case .changed(let id, let name):
+            .changed(token: issueToken(for: id, name: name, nowMs: nowMs))
         case .nameTaken: .nameTaken
         case .emailTaken: .emailTaken
         case .wrongSecret: .wrongSecret
@@ -339,75 +346,81 @@ public enum LoginForm: UInt8 {
     /// How long a login stays renewable after its last renewal.
     static let refreshLifetimeS: UInt64 = 30 * 86_400
 
-    private func newLogin(of user: Identifier) -> Identifier {
+    private func makeLoginID(for user: Identifier) -> Identifier {
         let random = Randomness.identifier()
-        return settings.shared.ends.read { $0.newLogin(of: user, random: random) }
+        return settings.shared.revocations.withEndedLogins {
+            $0.makeLoginID(of: user, random: random)
+        }
     }
 
-    func token(
-        for id: Identifier, _ name: UserName, login: Identifier? = nil,
+    func issueToken(
+        for id: Identifier, name: UserName, login: Identifier? = nil,
         use: TokenUse = .access, token: Identifier = Randomness.identifier(), nowMs: UInt64
     ) -> [UInt8] {
-        let nowS = settings.shared.ends.read { $0.issueTimeS(for: id, nowS: nowMs / 1000) }
+        let nowS = settings.shared.revocations.withEndedLogins {
+            $0.issueTimeS(for: id, nowS: nowMs / 1000)
+        }
         let lifetimeS = use == .access ? tokenLifetimeS : Self.refreshLifetimeS
         return signer.sign(
             Claims(
                 subject: id, name: name, expiresAtS: nowS + lifetimeS, issuedAtS: nowS,
-                token: token, login: login ?? newLogin(of: id), use: use))
+                token: token, login: login ?? makeLoginID(for: id), use: use))
     }
 
     /// Makes an access token, and a refresh token whose `jti` is `next`.
-    func tokens(
-        for id: Identifier, _ name: UserName, login: Identifier,
+    func issueTokenPair(
+        for id: Identifier, name: UserName, login: Identifier,
         next: Identifier = Randomness.identifier(), nowMs: UInt64
     ) -> LoginTokens {
         LoginTokens(
-            access: token(for: id, name, login: login, nowMs: nowMs),
-            refresh: token(for: id, name, login: login, use: .refresh, token: next, nowMs: nowMs),
+            access: issueToken(for: id, name: name, login: login, nowMs: nowMs),
+            refresh: issueToken(
+                for: id, name: name, login: login, use: .refresh, token: next, nowMs: nowMs),
             expiresInS: tokenLifetimeS,
-            user: logins.account(named: name)?.shownToUser ?? Account.shownAdmin)
+            user: logins.account(named: name)?.jsonForUser ?? Account.adminJSON)
     }
 
     // MARK: The worker
 
     /// Gives the next hash to the worker, if there is one.
-    private mutating func startHash(nowMs: UInt64, nowNs: UInt64) {
-        while let hashing = logins.nextToHash() {
+    private mutating func startNextHash(nowMs: UInt64, nowNs: UInt64) {
+        while let hashing = logins.takeNextHashJob() {
             if pool == nil {
                 // Without a thread nobody can log in. The next login tries again.
                 pool = try? WorkerPool.start(name: "scrypt", threads: 1, queuedJobsMax: 1)
             }
-            let place = unsafe LoginJob.make(inbox: inbox, hashing)
-            if let pool, unsafe pool.submit(LoginJob.asJob(place)) {
-                unsafe job = place
+            let pointer = unsafe LoginJob.make(inbox: inbox, hashing)
+            if let pool, unsafe pool.submit(LoginJob.asJob(pointer)) {
+                unsafe job = pointer
             } else {
-                unsafe end(place, nowMs: nowMs, nowNs: nowNs)
+                unsafe finishHashJob(pointer, nowMs: nowMs, nowNs: nowNs)
             }
         }
     }
 
     /// Takes the hash that the worker has finished, and starts the next.
-    private mutating func collectHash(nowMs: UInt64, nowNs: UInt64) {
+    private mutating func collectFinishedHash(nowMs: UInt64, nowNs: UInt64) {
         guard let returned = unsafe inbox.drain() else { return }
         unsafe job = nil
-        unsafe end(LoginJob.pointer(from: returned), nowMs: nowMs, nowNs: nowNs)
-        startHash(nowMs: nowMs, nowNs: nowNs)
+        unsafe finishHashJob(LoginJob.pointer(from: returned), nowMs: nowMs, nowNs: nowNs)
+        startNextHash(nowMs: nowMs, nowNs: nowNs)
     }
 
-    private mutating func end(_ place: LoginJob.Pointer, nowMs: UInt64, nowNs: UInt64) {
-        let hashing = unsafe place.pointee.hashing
-        let outcome = unsafe place.pointee.outcome
-        unsafe LoginJob.free(place)
+    private mutating func finishHashJob(_ pointer: LoginJob.Pointer, nowMs: UInt64, nowNs: UInt64) {
+        let hashing = unsafe pointer.pointee.hashing
+        let outcome = unsafe pointer.pointee.outcome
+        unsafe LoginJob.free(pointer)
         switch hashing.work {
         case .compare:
             var matches: Bool?
             if case .compared(let isSame) = outcome { matches = isSame }
-            logins.compared(hashing.attempt, matches: matches, nowNs: nowNs)
+            logins.didComparePassword(attempt: hashing.attempt, matches: matches, nowNs: nowNs)
         case .derive:
             var password: PasswordHash?
             if case .derived(let derived) = outcome { password = derived }
-            logins.derived(
-                hashing.attempt, password, id: Randomness.identifier(), nowMs: nowMs, nowNs: nowNs)
+            logins.didHashNewPassword(
+                attempt: hashing.attempt, password: password, id: Randomness.identifier(),
+                nowMs: nowMs, nowNs: nowNs)
         }
     }
 }

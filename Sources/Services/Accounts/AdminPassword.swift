@@ -18,7 +18,7 @@ public struct AdminPassword: Sendable {
     }
 
     private let path: String
-    private let ends: LoginEnds
+    private let revocations: RevocationRegistry
     private let log: Logger
     /// Under the signing key, and then under `JWT_SECRET_OLD`. Empty without a password.
     private var tags: [AdminPasswordTag] = []
@@ -26,7 +26,7 @@ public struct AdminPassword: Sendable {
     /// From here on, the node accepts only those logins of the admin that this password has made.
     public init(_ settings: AccountSettings, directory: String, log: Logger) throws(SystemError) {
         path = directory + "/admin-tag"
-        ends = settings.shared.ends
+        revocations = settings.shared.revocations
         self.log = log
         guard let password = settings.adminPassword, let secret = Secret(password.bytes) else {
             return
@@ -38,7 +38,7 @@ public struct AdminPassword: Sendable {
             }
             tags.append(tag)
         }
-        ends.adopt(adminTags: tags)
+        revocations.setAdminTags(tags)
     }
 
     /// Call when the stored revocations are loaded. True: the caller must store `revocation`.
@@ -46,36 +46,40 @@ public struct AdminPassword: Sendable {
         guard let tag = tags.first else { return false }
         let last = readLastStart()
         var start = LastStart(tag: tag, revokedUpToS: last?.revokedUpToS ?? 0)
-        if let last, tags.contains(where: { $0.isOfAnotherPassword(than: last.tag) }) {
+        if let last, tags.contains(where: { $0.hasSameKeyButOtherPassword(as: last.tag) }) {
             log.info("ADMIN_PASSWORD has changed, so all logins of the admin end")
-            start.revokedUpToS = ends.read { $0.issueTimeS(for: .admin, nowS: nowS) }
+            start.revokedUpToS = revocations.withEndedLogins {
+                $0.issueTimeS(for: .admin, nowS: nowS)
+            }
         }
         if start != last { write(start) }
         guard start.revokedUpToS > revokedUpToS, start.revokedUpToS > nowS - Token.lifetimeMaxS
         else { return false }
         // The records that this makes needless expire by themselves.
-        _ = ends.apply(.all(user: .admin, issuedUpToS: start.revokedUpToS), nowS: nowS)
+        _ = revocations.apply(.all(user: .admin, issuedUpToS: start.revokedUpToS), nowS: nowS)
         return true
     }
 
     /// The latest revocation of all logins of the admin, which may be another node's by now.
     public var revocation: EndedLogins.End { .all(user: .admin, issuedUpToS: revokedUpToS) }
 
-    private var revokedUpToS: UInt64 { ends.read { $0.era(of: .admin).loggedOutS } }
+    private var revokedUpToS: UInt64 {
+        revocations.withEndedLogins { $0.era(of: .admin).loggedOutS }
+    }
 
     private func readLastStart() -> LastStart? {
         let bytes: [UInt8]
         do throws(SystemError) {
             bytes = try FileBytes.read(path, bytesMax: 64)
         } catch {
-            if error.code != ENOENT { warn("\(error)") }
+            if error.code != ENOENT { warnOfFileError("\(error)") }
             return nil
         }
         let fields = String(decoding: bytes, as: UTF8.self).split(whereSeparator: \.isWhitespace)
         guard fields.count == 3, let key = UInt32(fields[0]), let password = UInt32(fields[1]),
             let revokedUpToS = UInt32(fields[2])
         else {
-            warn("\(path) is damaged")
+            warnOfFileError("\(path) is damaged")
             return nil
         }
         return LastStart(
@@ -88,11 +92,11 @@ public struct AdminPassword: Sendable {
         do throws(SystemError) {
             try FileBytes.replace(path, with: Array(text.utf8))
         } catch {
-            warn("\(error)")
+            warnOfFileError("\(error)")
         }
     }
 
-    private func warn(_ error: String) {
+    private func warnOfFileError(_ error: String) {
         log.warn(
             "a change of ADMIN_PASSWORD may end the admin's logins only on this node",
             ("error", error), ("hint", "after a change, send all: true to POST /logout"))

@@ -4,7 +4,7 @@ public import Identity
 public import Keyspace
 import Wire
 
-/// An internal record that `AccountService` needs to store. `storeEnded` reports the result.
+/// An internal record that `AccountService` needs to store. `didFinishStoring` reports the result.
 public struct AccountRecord {
     public let serial: UInt64
     public let table: TableNumber
@@ -18,7 +18,7 @@ public struct AccountRecord {
 }
 
 /// An account operation other than a login, for `AccountService`.
-public enum AccountOrder: BitwiseCopyable {
+public enum AccountCommand: BitwiseCopyable {
     case logOut(LogOut)
     /// A refresh token that verified.
     case renew(Claims)
@@ -35,17 +35,18 @@ public struct LogOut: BitwiseCopyable {
     /// When the login's token expires.
     public let expiresAtS: UInt64
     let everywhere: Bool
-    /// The value of `LoginEnds.changes` when the token was accepted.
-    let endsSeen: Int
+    /// The value of `RevocationRegistry.changes` when the token was accepted.
+    let revocationsSeen: Int
 
     public init(
-        login: Identifier, user: Identifier, expiresAtS: UInt64, everywhere: Bool, endsSeen: Int
+        login: Identifier, user: Identifier, expiresAtS: UInt64, everywhere: Bool,
+        revocationsSeen: Int
     ) {
         self.login = login
         self.user = user
         self.expiresAtS = expiresAtS
         self.everywhere = everywhere
-        self.endsSeen = endsSeen
+        self.revocationsSeen = revocationsSeen
     }
 }
 
@@ -53,8 +54,8 @@ public struct LogOut: BitwiseCopyable {
 enum AccountStep {
     /// Applies the changed account. Its logins are revoked, unless it was made active.
     case adopt(Account, caller: UInt64)
-    /// Sends the answer that waited for the record.
-    case answer(LoginAnswer, caller: UInt64)
+    /// Sends the reply that waited for the record.
+    case reply(LoginResult, caller: UInt64)
 }
 
 /// Administers accounts and ends logins. Each change is stored before it is acknowledged.
@@ -62,24 +63,26 @@ extension AccountService {
     /// The most users on one page.
     public static let usersPerPageMax = 1000
 
-    /// nil: `nextAnswer` will have the answer.
-    public mutating func carryOut(_ order: AccountOrder, caller: UInt64, nowMs: UInt64)
-        -> LoginAnswer?
+    /// nil: `nextReply` will have the reply.
+    public mutating func execute(_ command: AccountCommand, caller: UInt64, nowMs: UInt64)
+        -> LoginResult?
     {
-        switch order {
-        case .logOut(let asked):
+        switch command {
+        case .logOut(let request):
             let nowS = nowMs / 1000
             // All logins may have ended while this logout was in flight. Revoking them again would
             // date the user's next token a second further into the future.
-            if let end = settings.shared.ends.endOfAll(of: asked.user, since: asked.endsSeen) {
-                store(end, nowS: nowS, then: .loggedOut, caller: caller)
-            } else if asked.everywhere {
-                end(nil, of: asked.user, nowMs: nowMs, then: .loggedOut, caller: caller)
+            if let end = settings.shared.revocations.revocationOfAllLogins(
+                of: request.user, since: request.revocationsSeen)
+            {
+                storeRevocation(end, nowS: nowS, then: .loggedOut, caller: caller)
+            } else if request.everywhere {
+                revokeLogins(nil, of: request.user, nowMs: nowMs, then: .loggedOut, caller: caller)
             } else {
                 // The token may have expired on its way here, and the login's refresh token lives longer.
-                let lifetimeS = max(asked.expiresAtS, nowS) - nowS
-                end(
-                    asked.login, of: asked.user, nowMs: nowMs,
+                let lifetimeS = max(request.expiresAtS, nowS) - nowS
+                revokeLogins(
+                    request.login, of: request.user, nowMs: nowMs,
                     lifetimeS: max(lifetimeS, Self.refreshLifetimeS),
                     then: .loggedOut, caller: caller)
             }
@@ -87,61 +90,65 @@ extension AccountService {
         case .renew(let claims):
             let nowS = nowMs / 1000
             let lifetimeS = Self.refreshLifetimeS
-            let renewal = settings.shared.ends.read {
-                $0.renew(claims, nowS: nowS, lifetimeS: lifetimeS)
+            let renewal = settings.shared.revocations.withEndedLogins {
+                $0.decideRenewal(claims, nowS: nowS, lifetimeS: lifetimeS)
             }
             switch renewal {
             case .ended: return .notRenewed
             case .tooMany: return .tooManyLogins
             case .reused:
-                end(
+                revokeLogins(
                     claims.login, of: claims.subject, nowMs: nowMs,
                     lifetimeS: max(tokenLifetimeS, lifetimeS), then: .notRenewed, caller: caller)
             case .renewed(let end, let next):
-                let tokens = tokens(
-                    for: claims.subject, claims.name, login: claims.login, next: next, nowMs: nowMs)
-                store(end, nowS: nowS, then: .opened(tokens), caller: caller)
+                let tokens = issueTokenPair(
+                    for: claims.subject, name: claims.name, login: claims.login, next: next,
+                    nowMs: nowMs)
+                storeRevocation(end, nowS: nowS, then: .opened(tokens), caller: caller)
             }
             return nil
         case .admitLocalAdmin:
             let id = Randomness.identifier().forLocalAdmin
-            return .accepted(token: token(for: .admin, .admin, token: id, nowMs: nowMs))
-        case .list(let place, let limit):
-            return .users(page(from: place, limit: min(max(1, limit), Self.usersPerPageMax)))
+            return .accepted(token: issueToken(for: .admin, name: .admin, token: id, nowMs: nowMs))
+        case .list(let index, let limit):
+            return .users(
+                usersPageJSON(from: index, limit: min(max(1, limit), Self.usersPerPageMax)))
         case .change(let name, let state):
             guard let account = logins.account(named: name), account.state != .deleted else {
                 return .noSuchUser
             }
-            guard let changed = logins.account(account, becoming: state) else { return .busy }
+            guard let changed = logins.beginChange(of: account, to: state) else { return .busy }
             if changed == account { return .user(account) }
-            store(changed, then: .adopt(changed, caller: caller))
+            storeAccount(changed, then: .adopt(changed, caller: caller))
             return nil
         }
     }
 
-    private mutating func store(_ account: Account, then step: AccountStep) {
+    private mutating func storeAccount(_ account: Account, then step: AccountStep) {
         var name: [UInt8] = []
         account.name.append(to: &name)
-        append(ReservedTable.accounts, name, account.encoded, usesReserve: true, then: step)
+        enqueueRecord(
+            in: ReservedTable.accounts, key: name, value: account.encoded, usesReserve: true,
+            then: step)
     }
 
     /// Revokes one login, or all logins of a user. `lifetimeS` is the longest lifetime of their
-    /// tokens. The answer waits until the revocation is stored.
-    public mutating func end(
+    /// tokens. The reply waits until the revocation is stored.
+    public mutating func revokeLogins(
         _ login: Identifier?, of user: Identifier, nowMs: UInt64,
-        lifetimeS: UInt64 = Token.lifetimeMaxS, isBan: Bool = false, then answer: LoginAnswer,
+        lifetimeS: UInt64 = Token.lifetimeMaxS, isBan: Bool = false, then reply: LoginResult,
         caller: UInt64
     ) {
         let nowS = nowMs / 1000
-        let end = settings.shared.ends.read {
-            $0.end(login: login, of: user, nowS: nowS, lifetimeS: lifetimeS)
+        let end = settings.shared.revocations.withEndedLogins {
+            $0.makeRevocation(login: login, of: user, nowS: nowS, lifetimeS: lifetimeS)
         }
-        store(end, nowS: nowS, isBan: isBan, then: answer, caller: caller)
+        storeRevocation(end, nowS: nowS, isBan: isBan, then: reply, caller: caller)
     }
 
     /// Applies `end` at once, and stores it.
-    private mutating func store(
-        _ end: EndedLogins.End, nowS: UInt64, isBan: Bool = false, then answer: LoginAnswer,
+    private mutating func storeRevocation(
+        _ end: EndedLogins.End, nowS: UInt64, isBan: Bool = false, then reply: LoginResult,
         caller: UInt64
     ) {
         let keptS =
@@ -151,15 +158,15 @@ extension AccountService {
             // It must be kept until the longest-lived token has expired.
             case .all: Token.lifetimeMaxS + Token.clockSkewMaxS
             }
-        let replaced = settings.shared.ends.apply(end, nowS: nowS)
-        append(
-            ReservedTable.logins, Array(end.identifier.text.utf8), end.encoded,
-            ttlMs: Int64(keptS) * 1000, usesReserve: isBan, then: .answer(answer, caller: caller))
-        needless[lastStep] = replaced
+        let replaced = settings.shared.revocations.apply(end, nowS: nowS)
+        enqueueRecord(
+            in: ReservedTable.logins, key: Array(end.identifier.text.utf8), value: end.encoded,
+            ttlMs: Int64(keptS) * 1000, usesReserve: isBan, then: .reply(reply, caller: caller))
+        obsoleteLogins[lastStep] = replaced
     }
 
-    private mutating func append(
-        _ table: TableNumber, _ key: [UInt8], _ value: [UInt8], ttlMs: Int64 = 0,
+    private mutating func enqueueRecord(
+        in table: TableNumber, key: [UInt8], value: [UInt8], ttlMs: Int64 = 0,
         usesReserve: Bool, then step: AccountStep
     ) {
         lastStep += 1
@@ -170,42 +177,42 @@ extension AccountService {
                 ttlMs: ttlMs, usesReserve: usesReserve))
     }
 
-    /// Runs the next step after the store has written or refused a `AccountRecord`. False: the serial
-    /// belongs to an account that `Logins` created.
-    mutating func stepEnded(_ serial: UInt64, isStored: Bool, nowMs: UInt64) -> Bool {
+    /// Runs the next step after the store has written or refused an `AccountRecord`. False: the
+    /// serial belongs to an account that `Logins` created.
+    mutating func runStepAfterStore(_ serial: UInt64, isStored: Bool, nowMs: UInt64) -> Bool {
         guard let step = steps.removeValue(forKey: serial) else { return false }
         switch step {
         case .adopt(let account, let caller):
-            logins.changeEnded(account.name)
+            logins.endChange(of: account.name)
             guard isStored else {
                 ready.append((caller, .busy))
                 break
             }
-            adopt(account)
+            addStoredAccount(account)
             if account.state == .active {
                 ready.append((caller, .user(account)))
             } else {
-                end(
+                revokeLogins(
                     nil, of: account.id, nowMs: nowMs, isBan: true, then: .user(account),
                     caller: caller)
             }
-        case .answer(let answer, let caller): ready.append((caller, isStored ? answer : .busy))
+        case .reply(let reply, let caller): ready.append((caller, isStored ? reply : .busy))
         }
         return true
     }
 
-    private func page(from place: Int, limit: Int) -> [UInt8] {
-        let accounts = logins.accounts(from: place, limit: limit)
+    private func usersPageJSON(from index: Int, limit: Int) -> [UInt8] {
+        let accounts = logins.accounts(from: index, limit: limit)
         return JSONText([
-            "users": accounts.map { JSONText(unchecked: $0.shown) },
-            "cursor": accounts.count == limit ? "\(place + limit)" : nil,
+            "users": accounts.map { JSONText(unchecked: $0.jsonForAdmin) },
+            "cursor": accounts.count == limit ? "\(index + limit)" : nil,
         ]).bytes
     }
 }
 
 extension Account {
     /// The account as JSON, for its own user.
-    public var shownToUser: [UInt8] {
+    public var jsonForUser: [UInt8] {
         JSONText([
             "id": id.text, "email": email.map { JSONText(string: $0.text) } ?? JSONText.null,
             "username": name.text, "is_active": state == .active,
@@ -214,7 +221,7 @@ extension Account {
     }
 
     /// The admin's account as JSON. The admin has no stored record.
-    static var shownAdmin: [UInt8] {
+    static var adminJSON: [UInt8] {
         JSONText([
             "id": Identifier.admin.text, "email": JSONText.null, "username": "admin",
             "is_active": true, "created_at": HTTPDate.rfc3339(epochMs: 0),
@@ -222,7 +229,7 @@ extension Account {
     }
 
     /// The account as JSON, for the admin.
-    public var shown: [UInt8] {
+    public var jsonForAdmin: [UInt8] {
         JSONText([
             "name": name.text, "id": id.text, "is_active": state == .active,
             "is_deleted": state == .deleted ? true : nil,

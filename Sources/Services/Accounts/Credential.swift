@@ -39,9 +39,9 @@ public struct Credential: BitwiseCopyable, Sendable {
         if isLocal { addLocalRights() }
     }
 
-    public func isEnded(by ends: EarlyEnds, _ owners: OwnerNumbers) -> Bool {
+    public func isRevoked(by revocations: RevocationSet, owners: OwnerNumbers) -> Bool {
         caller.isSignedIn
-            && ends.revoke(
+            && revocations.covers(
                 login: login, of: owners.identifier(of: caller.principal.rawValue),
                 opensTopics: caller.rights.contains(.opensTopics), isPrivileged: caller.isPrivileged
             )

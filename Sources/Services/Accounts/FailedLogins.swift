@@ -12,14 +12,14 @@ import Identity
 
     @usableFromInline var startMs: UInt64 = 0
     private var lines = 0
-    @usableFromInline var unlisted = 0
+    @usableFromInline var unlogged = 0
 
     /// When the summary of unlogged failures is due; nil if there are none.
-    @inlinable var dueMs: UInt64? { unlisted > 0 ? startMs + Self.spanMs : nil }
+    @inlinable var dueMs: UInt64? { unlogged > 0 ? startMs + Self.spanMs : nil }
 
-    /// Whether this failure gets a line of its own. Call `takeRest` first, so that the count of a
-    /// finished minute is not delayed.
-    mutating func lists(nowMs: UInt64) -> Bool {
+    /// Whether this failure gets a line of its own. Call `takeUnloggedCount` first, so that the
+    /// count of a finished minute is not delayed.
+    mutating func shouldLogFailure(nowMs: UInt64) -> Bool {
         if nowMs >= startMs + Self.spanMs {
             startMs = nowMs
             lines = 0
@@ -28,15 +28,15 @@ import Identity
             lines += 1
             return true
         }
-        unlisted += 1
+        unlogged += 1
         return false
     }
 
     /// How many failures had no line of their own; nil until their minute is over.
-    mutating func takeRest(nowMs: UInt64) -> Int? {
+    mutating func takeUnloggedCount(nowMs: UInt64) -> Int? {
         guard let dueMs, dueMs <= nowMs else { return nil }
-        defer { unlisted = 0 }
-        return unlisted
+        defer { unlogged = 0 }
+        return unlogged
     }
 }
 

@@ -8,7 +8,7 @@ import Machine
 /// are never stored.
 ///
 /// A shard looks up an unknown key here and caches the result, as it does with tokens. Deleting a
-/// key is an `EarlyEnd`: every shard drops the key from its cache before it serves the next
+/// key is a `RevocationEvent`: every shard drops the key from its cache before it serves the next
 /// request.
 public final class KeyRing: Sendable {
     /// The most keys of a node. Each takes about 400 bytes; `GrantRegistry` counts their topic
@@ -22,7 +22,7 @@ public final class KeyRing: Sendable {
         let topics: GrantsNumber
     }
 
-    private struct Kept {
+    private struct Entry {
         var key: StoredKey
         var topics: GrantsNumber = 0
         /// When `lastUsedAtMs` was last stored.
@@ -30,14 +30,14 @@ public final class KeyRing: Sendable {
     }
 
     private struct State {
-        var keys: [Identifier: Kept] = [:]
+        var keys: [Identifier: Entry] = [:]
         var idByDigest: [Digest: Identifier] = [:]
         var idsOfUser: [Identifier: [Identifier]] = [:]
         /// Counts the keys that are being stored, so that concurrent requests can't exceed a user's
         /// limit.
         var reserved: [Identifier: Int] = [:]
         /// Users who may not log in.
-        var shutOut: Set<Identifier> = []
+        var disabledUsers: Set<Identifier> = []
         var toSave: Set<Identifier> = []
     }
 
@@ -50,27 +50,27 @@ public final class KeyRing: Sendable {
 
     public var count: Int { state.withLock { $0.keys.count } }
 
-    // MARK: Asking
+    // MARK: Lookup
 
     /// The key with this digest. Also nil if the key has expired, its user is disabled, or there is
-    /// no room for its topics.
+    /// no capacity for its topics.
     func find(_ digest: Digest, nowMs: UInt64) -> Found? {
         state.withLock { state in
-            guard let id = state.idByDigest[digest], let kept = state.keys[id],
-                kept.key.isInForce(atMs: nowMs), !state.shutOut.contains(kept.key.user)
+            guard let id = state.idByDigest[digest], let entry = state.keys[id],
+                entry.key.isInForce(atMs: nowMs), !state.disabledUsers.contains(entry.key.user)
             else { return nil }
-            guard kept.key.read != nil || kept.key.write != nil else {
-                return Found(key: kept.key, topics: 0)
+            guard entry.key.read != nil || entry.key.write != nil else {
+                return Found(key: entry.key, topics: 0)
             }
-            if kept.topics != 0 { return Found(key: kept.key, topics: kept.topics) }
+            if entry.topics != 0 { return Found(key: entry.key, topics: entry.topics) }
             var list = Grants()
-            for topic in kept.key.read?.topics ?? [] { list.add(topic, for: .read) }
-            for topic in kept.key.write?.topics ?? [] { list.add(topic, for: .write) }
+            for topic in entry.key.read?.topics ?? [] { list.add(topic, for: .read) }
+            for topic in entry.key.write?.topics ?? [] { list.add(topic, for: .write) }
             guard let topics = grants.retainedNumber(of: list, nowS: nowMs / 1000) else {
                 return nil
             }
             state.keys[id]?.topics = topics
-            return Found(key: kept.key, topics: topics)
+            return Found(key: entry.key, topics: topics)
         }
     }
 
@@ -80,7 +80,7 @@ public final class KeyRing: Sendable {
     public func isInForce(_ id: Identifier, atMs nowMs: UInt64) -> Bool {
         state.withLock { state in
             guard let key = state.keys[id]?.key else { return false }
-            return key.isInForce(atMs: nowMs) && !state.shutOut.contains(key.user)
+            return key.isInForce(atMs: nowMs) && !state.disabledUsers.contains(key.user)
         }
     }
 
@@ -95,40 +95,41 @@ public final class KeyRing: Sendable {
 
     // MARK: Making and deleting
 
-    /// Reserves room for a key that is about to be stored. Call `adopt` or `release` afterwards.
-    public func reserve(for user: Identifier) -> Bool {
+    /// Reserves capacity for a key that is about to be stored. Call `add` or `releaseKeySlot`
+    /// afterwards.
+    public func reserveKeySlot(for user: Identifier) -> Bool {
         state.withLock { state in
-            let under = state.reserved[user] ?? 0
-            guard (state.idsOfUser[user]?.count ?? 0) + under < Self.keysOfUserMax,
+            let reserved = state.reserved[user] ?? 0
+            guard (state.idsOfUser[user]?.count ?? 0) + reserved < Self.keysOfUserMax,
                 state.keys.count < Self.keysMax
             else { return false }
-            state.reserved[user] = under + 1
+            state.reserved[user] = reserved + 1
             return true
         }
     }
 
-    public func release(_ user: Identifier) {
-        state.withLock { Self.release(user, &$0) }
+    public func releaseKeySlot(for user: Identifier) {
+        state.withLock { Self.releaseKeySlot(for: user, in: &$0) }
     }
 
-    private static func release(_ user: Identifier, _ state: inout State) {
+    private static func releaseKeySlot(for user: Identifier, in state: inout State) {
         let left = (state.reserved[user] ?? 1) - 1
         state.reserved[user] = left > 0 ? left : nil
     }
 
     /// Adds a stored key: one that was just created, loaded at start, or received from another
     /// node.
-    public func adopt(_ key: StoredKey, isReserved: Bool = false) {
+    public func add(_ key: StoredKey, isReserved: Bool = false) {
         state.withLock { state in
-            if isReserved { Self.release(key.user, &state) }
+            if isReserved { Self.releaseKeySlot(for: key.user, in: &state) }
             guard state.keys[key.id] == nil else { return }
-            state.keys[key.id] = Kept(key: key, savedAtMs: key.lastUsedAtMs)
+            state.keys[key.id] = Entry(key: key, savedAtMs: key.lastUsedAtMs)
             state.idByDigest[key.digest] = key.id
-            let place =
+            let index =
                 state.idsOfUser[key.user]?.lastIndex {
                     (state.keys[$0]?.key.createdAtMs ?? 0) <= key.createdAtMs
                 } ?? -1
-            state.idsOfUser[key.user, default: []].insert(key.id, at: place + 1)
+            state.idsOfUser[key.user, default: []].insert(key.id, at: index + 1)
         }
     }
 
@@ -136,14 +137,14 @@ public final class KeyRing: Sendable {
     /// them. nil: the user has no such key.
     public func remove(_ id: Identifier, of user: Identifier) -> StoredKey? {
         state.withLock { state in
-            guard let kept = state.keys[id], kept.key.user == user else { return nil }
+            guard let entry = state.keys[id], entry.key.user == user else { return nil }
             state.keys[id] = nil
             state.toSave.remove(id)
-            state.idByDigest[kept.key.digest] = nil
+            state.idByDigest[entry.key.digest] = nil
             state.idsOfUser[user]?.removeAll { $0 == id }
             if state.idsOfUser[user]?.isEmpty == true { state.idsOfUser[user] = nil }
-            if kept.topics != 0 { grants.release(kept.topics) }
-            return kept.key
+            if entry.topics != 0 { grants.release(entry.topics) }
+            return entry.key
         }
     }
 
@@ -154,9 +155,13 @@ public final class KeyRing: Sendable {
     }
 
     /// Enables or disables all keys of a user.
-    func admit(_ user: Identifier, _ isActive: Bool) {
+    func setKeys(of user: Identifier, enabled isActive: Bool) {
         state.withLock { state in
-            if isActive { state.shutOut.remove(user) } else { state.shutOut.insert(user) }
+            if isActive {
+                state.disabledUsers.remove(user)
+            } else {
+                state.disabledUsers.insert(user)
+            }
         }
     }
 
@@ -164,26 +169,26 @@ public final class KeyRing: Sendable {
 
     /// Shards report the use of a key once a minute. The time is in memory at once, and is written
     /// to disk once an hour.
-    static let notedEveryMs: UInt64 = 60_000
+    static let recordedEveryMs: UInt64 = 60_000
     private static let savedEveryMs: UInt64 = 3_600_000
 
-    func noteUse(of id: Identifier, atMs nowMs: UInt64) {
+    func recordUse(of id: Identifier, atMs nowMs: UInt64) {
         state.withLock { state in
-            guard var kept = state.keys[id], kept.key.lastUsedAtMs < nowMs else { return }
-            kept.key.lastUsedAtMs = nowMs
-            if kept.savedAtMs + Self.savedEveryMs <= nowMs {
-                kept.savedAtMs = nowMs
+            guard var entry = state.keys[id], entry.key.lastUsedAtMs < nowMs else { return }
+            entry.key.lastUsedAtMs = nowMs
+            if entry.savedAtMs + Self.savedEveryMs <= nowMs {
+                entry.savedAtMs = nowMs
                 state.toSave.insert(id)
                 hasUnsaved.store(true, ordering: .relaxed)
             }
-            state.keys[id] = kept
+            state.keys[id] = entry
         }
     }
 
     /// Keys whose time of last use is not stored yet.
-    public func takeUnsaved(most: Int) -> [StoredKey] {
+    public func takeUnsaved(limit: Int) -> [StoredKey] {
         state.withLock { state in
-            let ids = state.toSave.prefix(most)
+            let ids = state.toSave.prefix(limit)
             state.toSave.subtract(ids)
             hasUnsaved.store(!state.toSave.isEmpty, ordering: .relaxed)
             return ids.compactMap { state.keys[$0]?.key }

@@ -15,14 +15,14 @@ struct LoginJob: WorkerJob, ~Copyable {
     }
 
     var job: Job
-    let hashing: Logins.Hashing
+    let hashing: Logins.HashJob
     var outcome = Outcome.failed
 
-    static func make(inbox: CompletionInbox, _ hashing: Logins.Hashing) -> Pointer {
-        let place = Pointer.allocate(capacity: 1)
-        unsafe place.initialize(
+    static func make(inbox: CompletionInbox, _ hashing: Logins.HashJob) -> Pointer {
+        let pointer = Pointer.allocate(capacity: 1)
+        unsafe pointer.initialize(
             to: LoginJob(job: Job(inbox: inbox) { unsafe LoginJob.run($0) }, hashing: hashing))
-        return unsafe place
+        return unsafe pointer
     }
 
     /// The worker's `nice` value: shards go first. A hash takes a core for tens of milliseconds,
@@ -37,17 +37,19 @@ struct LoginJob: WorkerJob, ~Copyable {
 
     /// Runs on the worker.
     private static func run(_ memory: UnsafeMutableRawPointer) {
-        let place = unsafe memory.assumingMemoryBound(to: LoginJob.self)
+        let pointer = unsafe memory.assumingMemoryBound(to: LoginJob.self)
         // This changes only the current thread: for `setpriority`, Linux treats a thread as a
         // process.
         _ = setpriority(__priority_which_t(PRIO_PROCESS.rawValue), 0, niceness)
-        let hashing = unsafe place.pointee.hashing
+        let hashing = unsafe pointer.pointee.hashing
         running.add(1, ordering: .relaxed)
         defer { running.subtract(1, ordering: .relaxed) }
-        CPU.runThrottled(share: share) { unsafe place.pointee.outcome = outcome(of: hashing) }
+        CPU.runThrottled(share: share) {
+            unsafe pointer.pointee.outcome = computeHash(for: hashing)
+        }
     }
 
-    private static func outcome(of hashing: Logins.Hashing) -> Outcome {
+    private static func computeHash(for hashing: Logins.HashJob) -> Outcome {
         do throws(PasswordHash.Failure) {
             switch hashing.work {
             case .derive(let cost):

@@ -7,7 +7,7 @@ import Safety
 public enum PeerAddress {
     /// Returns `::` if the peer is gone or has no address. The login throttle then counts all
     /// such peers as one, which is harmless: they receive no replies.
-    public static func of(_ fd: Int32) -> IPAddress {
+    public static func read(ofSocket fd: Int32) -> IPAddress {
         var storage = sockaddr_storage()
         var length = socklen_t(MemoryLayout<sockaddr_storage>.size)
         let result = unsafe withUnsafeMutablePointer(to: &storage) { pointer in

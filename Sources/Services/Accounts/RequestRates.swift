@@ -23,30 +23,32 @@ public final class RequestRates: Sendable {
 
     /// Counts one request.
     @inlinable
-    public func take(_ subject: RateSubject, nowNs: UInt64) -> RateVerdict {
-        buckets.withLock { $0.take(subject, nowNs: nowNs) }
+    public func acquire(for subject: RateSubject, nowNs: UInt64) -> RateVerdict {
+        buckets.withLock { $0.spend(for: subject, nowNs: nowNs) }
     }
 
     /// Counts as many of `count` requests as the rate allows, and returns their number.
     @inlinable
-    public func take(upTo count: Int, _ subject: RateSubject, nowNs: UInt64) -> Int {
-        buckets.withLock { $0.take(upTo: count, subject, nowNs: nowNs) }
+    public func acquire(upTo count: Int, for subject: RateSubject, nowNs: UInt64) -> Int {
+        buckets.withLock { $0.spend(upTo: count, for: subject, nowNs: nowNs) }
     }
 
     /// Counts all of `count` requests, or none. Returns nil, or in how many seconds the rate allows
     /// them and one more.
-    public func take(exactly count: Int, _ subject: RateSubject, nowNs: UInt64) -> UInt64? {
-        let taken = take(upTo: count, subject, nowNs: nowNs)
-        guard taken < count else { return nil }
-        refund(taken, subject, nowNs: nowNs)
-        let lacking = UInt64(count - taken + 1)
-        return (lacking * limit.periodS + limit.count - 1) / limit.count
+    public func acquireOrRetryAfterS(exactly count: Int, for subject: RateSubject, nowNs: UInt64)
+        -> UInt64?
+    {
+        let acquired = acquire(upTo: count, for: subject, nowNs: nowNs)
+        guard acquired < count else { return nil }
+        refund(acquired, to: subject, nowNs: nowNs)
+        let missing = UInt64(count - acquired + 1)
+        return (missing * limit.periodS + limit.count - 1) / limit.count
     }
 
     /// Refunds requests that were counted but not served.
     @inlinable
-    public func refund(_ count: Int, _ subject: RateSubject, nowNs: UInt64) {
-        buckets.withLock { $0.refund(count, subject, nowNs: nowNs) }
+    public func refund(_ count: Int, to subject: RateSubject, nowNs: UInt64) {
+        buckets.withLock { $0.refund(count, for: subject, nowNs: nowNs) }
     }
 }
 

@@ -26,14 +26,14 @@ public struct SignatureChecks: ~Copyable {
     }
 
     /// Gives a token to the worker, for the request of a connection.
-    public mutating func check(
+    public mutating func submit(
         _ token: RawSpan, by keys: PublicKeys, keysSeen: Int, for connection: UInt32
     ) {
         guard inFlight < Self.inFlightMax else { return waiting.append(connection) }
         let check = SignatureCheck(token: Array(token), keysSeen: keysSeen, connection: connection)
-        let place = unsafe SignatureJob.make(inbox: inbox, check, by: keys)
-        guard unsafe pool.submit(SignatureJob.asJob(place)) else {
-            unsafe SignatureJob.free(place)
+        let pointer = unsafe SignatureJob.make(inbox: inbox, check, by: keys)
+        guard unsafe pool.submit(SignatureJob.asJob(pointer)) else {
+            unsafe SignatureJob.free(pointer)
             return waiting.append(connection)
         }
         inFlight += 1
@@ -55,7 +55,7 @@ public struct SignatureChecks: ~Copyable {
     }
 
     /// The connections whose check has not begun. They must ask again.
-    public mutating func takeWaiting() -> [UInt32] {
+    public mutating func takeWaitingConnections() -> [UInt32] {
         defer { waiting = [] }
         return waiting
     }
@@ -81,9 +81,9 @@ struct SignatureJob: WorkerJob {
         let job = unsafe Job(inbox: inbox) {
             unsafe $0.assumingMemoryBound(to: SignatureJob.self).pointee.run()
         }
-        let place = Pointer.allocate(capacity: 1)
-        unsafe place.initialize(to: SignatureJob(job: job, check: check, keys: keys))
-        return unsafe place
+        let pointer = Pointer.allocate(capacity: 1)
+        unsafe pointer.initialize(to: SignatureJob(job: job, check: check, keys: keys))
+        return unsafe pointer
     }
 
     private mutating func run() {
@@ -101,21 +101,21 @@ struct SignatureVerdicts {
     private var next = 0
 
     /// Whether the token's signature is valid. nil: it was not checked, or the result was dropped.
-    func find(_ token: RawSpan) -> Bool? {
+    func cachedVerdict(for token: RawSpan) -> Bool? {
         for (known, isSigned) in verdicts {
             if token.equals(known.bytes) { return isSigned }
         }
         return nil
     }
 
-    mutating func add(_ token: [UInt8], _ isSigned: Bool) {
+    mutating func add(_ token: [UInt8], isSigned: Bool) {
         guard verdicts.count == Self.countMax else { return verdicts.append((token, isSigned)) }
         verdicts[next] = (token, isSigned)
         next = (next + 1) % Self.countMax
     }
 
     /// Drops all results, because the public keys have changed.
-    mutating func forget() {
+    mutating func removeAll() {
         verdicts = []
         next = 0
     }

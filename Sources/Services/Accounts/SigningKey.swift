@@ -13,10 +13,10 @@ public enum SigningKey {
     public static let file = StoredSecret(
         name: "jwt-key", signature: Array("NTLJWT1\n".utf8), bytes: 32)
 
-    public static func open(
+    public static func load(
         configured: Options.Secret?, directory: String
     ) throws(SystemError) -> [UInt8] {
-        guard let configured else { return try kept(directory) }
+        guard let configured else { return try loadOrCreate(in: directory) }
         let key = Array(configured.exposed.utf8)
         guard key.count >= Token.keyBytesMin else {
             throw SystemError(
@@ -27,7 +27,7 @@ public enum SigningKey {
         return key
     }
 
-    private static func kept(_ directory: String) throws(SystemError) -> [UInt8] {
+    private static func loadOrCreate(in directory: String) throws(SystemError) -> [UInt8] {
         guard case .secret(let key) = try file.loadOrCreate(in: directory) else {
             throw SystemError(
                 "read \(directory)/\(file.name)", EBADMSG,

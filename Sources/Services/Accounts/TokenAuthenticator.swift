@@ -42,7 +42,7 @@ public enum TokenFault {
 
 /// The credential state that all shards share.
 public struct SharedCredentials: Sendable {
-    public let ends = LoginEnds()
+    public let revocations = RevocationRegistry()
     public let grants: GrantRegistry
     public let keys: KeyRing
 
@@ -52,11 +52,11 @@ public struct SharedCredentials: Sendable {
     }
 
     /// Takes over the logins and API keys of earlier runs.
-    public func adopt(_ loaded: Loading.Loaded) {
+    public func restore(from loaded: Loading.Loaded) {
         let nowS = Clock.wallMs() / 1000
-        for account in loaded.shards[0].value.accounts { ends.adopt(account) }
-        for end in loaded.found.endedLogins { _ = ends.apply(end, nowS: nowS) }
-        for key in loaded.found.apiKeys { keys.adopt(key) }
+        for account in loaded.shards[0].value.accounts { revocations.updatePassword(of: account) }
+        for end in loaded.found.endedLogins { _ = revocations.apply(end, nowS: nowS) }
+        for key in loaded.found.apiKeys { keys.add(key) }
     }
 }
 
@@ -83,8 +83,8 @@ public struct TokenAuthenticator: ~Copyable {
     @usableFromInline let shared: SharedCredentials
     private var cache: TokenCache
     private var longTokens: TokenCache
-    private var endsSeen = 0
-    @usableFromInline var endsTaken = 0
+    private var revocationsSeen = 0
+    @usableFromInline var revocationsTaken = 0
     /// The API key whose use was recorded last, and when to record its use again.
     private var usedKey = OwnerNumbers.nobody
     private var usedAgainS: UInt64 = 0
@@ -139,8 +139,8 @@ public struct TokenAuthenticator: ~Copyable {
         switch AuthorizationHeader.parse(authorization) {
         case .none: return .nobody
         case .other: return .invalid
-        case .bearer(let place):
-            return authenticate(token: authorization.extracting(place), nowS: nowS, owners: owners)
+        case .bearer(let range):
+            return authenticate(token: authorization.extracting(range), nowS: nowS, owners: owners)
         }
     }
 
@@ -148,67 +148,76 @@ public struct TokenAuthenticator: ~Copyable {
     public mutating func authenticate(token: RawSpan, nowS: Int64, owners: OwnerNumbers)
         -> Authentication
     {
-        if shared.ends.changes != endsSeen { forgetEnded() }
+        if shared.revocations.changes != revocationsSeen { evictRevokedTokens() }
         let nowS = UInt64(clamping: nowS)
         if token.byteCount <= cache.tokenBytesMax {
             if let principal = cache.principal(for: token, nowS: nowS) {
-                if principal.login == principal.credential { noteUse(principal, nowS) }
+                if principal.login == principal.credential {
+                    recordKeyUse(by: principal, nowS: nowS)
+                }
                 return .user(principal)
             }
         } else if let principal = longTokens.principal(for: token, nowS: nowS) {
             return .user(principal)
         }
-        return verified(token, nowS: nowS, owners: owners)
+        return verifyUncached(token, nowS: nowS, owners: owners)
     }
 
     /// How many logins were revoked before their tokens expired.
     @inlinable @inline(__always)
-    public var ends: Int { shared.ends.changes }
+    public var revocationCount: Int { shared.revocations.changes }
 
     /// A login was renewed or has ended on another node. Returns the keys of needless records.
     public func apply(_ end: EndedLogins.End, nowS: Int64) -> [Identifier] {
-        shared.ends.apply(end, nowS: UInt64(clamping: nowS))
+        shared.revocations.apply(end, nowS: UInt64(clamping: nowS))
     }
 
-    public var revocationBytes: Int { shared.ends.bytes }
+    public var revocationBytes: Int { shared.revocations.bytes }
 
-    public func joined(_ new: Revocation) -> Revocation { shared.ends.joined(new) }
+    public func mergedWithExisting(_ new: Revocation) -> Revocation {
+        shared.revocations.mergedWithExisting(new)
+    }
 
-    /// Whether there are revocations that `takeEnds` has not returned yet. Their streams are still
-    /// open.
-    @inlinable public var hasEnds: Bool { shared.ends.changes != endsTaken }
+    /// Whether there are revocations that `takeRevocations` has not returned yet. Their streams are
+    /// still open.
+    @inlinable public var hasNewRevocations: Bool { shared.revocations.changes != revocationsTaken }
 
     /// The revocations since the last call.
-    public mutating func takeEnds() -> EarlyEnds { shared.ends.takeNew(since: &endsTaken) }
+    public mutating func takeRevocations() -> RevocationSet {
+        shared.revocations.readRevocations(since: &revocationsTaken)
+    }
 
     /// Where long work that has no connection begins to follow the revocations.
-    public var endsSoFar: Int { shared.ends.changes }
+    public var revocationCursor: Int { shared.revocations.changes }
 
     /// The revocations since `seen`, if there are any. Advances `seen`.
-    public func ends(since seen: inout Int) -> EarlyEnds? {
-        shared.ends.changes == seen ? nil : shared.ends.takeNew(since: &seen)
+    public func revocations(since seen: inout Int) -> RevocationSet? {
+        shared.revocations.changes == seen ? nil : shared.revocations.readRevocations(since: &seen)
     }
 
     @inline(never)
-    private mutating func forgetEnded() {
-        let ends = shared.ends.takeNew(since: &endsSeen)
-        func isEnded(_ token: Identity.Principal) -> Bool {
-            ends.revoke(login: token.login.low, of: token.user, opensTopics: token.opensTopics)
+    private mutating func evictRevokedTokens() {
+        let revocations = shared.revocations.readRevocations(since: &revocationsSeen)
+        func isRevoked(_ token: Identity.Principal) -> Bool {
+            revocations.covers(
+                login: token.login.low, of: token.user, opensTopics: token.opensTopics)
         }
-        cache.revoke(where: isEnded)
-        longTokens.revoke(where: isEnded)
+        cache.revoke(where: isRevoked)
+        longTokens.revoke(where: isRevoked)
     }
 
     /// Why `caller` did not accept these header values.
-    public func fault(authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64) -> TokenFault {
+    public func rejectionReason(authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64)
+        -> TokenFault
+    {
         if apiKey != nil { return .noKey }
         guard let authorization,
-            case .bearer(let place) = AuthorizationHeader.parse(authorization)
+            case .bearer(let range) = AuthorizationHeader.parse(authorization)
         else { return .missing }
-        return fault(token: authorization.extracting(place), nowS: nowS)
+        return rejectionReason(token: authorization.extracting(range), nowS: nowS)
     }
 
-    public func fault(token: RawSpan, nowS: Int64) -> TokenFault {
+    public func rejectionReason(token: RawSpan, nowS: Int64) -> TokenFault {
         if APIKey.digest(of: token) != nil { return .noKey }
         let nowS = UInt64(clamping: nowS)
         switch verifier.verify(token, for: .access, nowS: nowS) {
@@ -218,120 +227,132 @@ public struct TokenAuthenticator: ~Copyable {
         case .valid(let claims):
             if !isInForce(claims) { return .ended }
             // The token is valid, but for another node.
-            guard claims.subject == .admin, !admitsAdmin(with: claims.token) else {
+            guard claims.subject == .admin, !isValidAdminCredential(id: claims.token) else {
                 return .refused(.wrongClaims)
             }
             return claims.token.isForLocalAdmin ? .notLocal : .noAdmin
         case .refused: break
         }
-        let isSigned = signatures.find(token)
+        let isSigned = signatures.cachedVerdict(for: token)
         return switch application.verify(token, nowS: nowS, isSigned: isSigned) {
         case .refused(.expired):
             .expired(
-                atS: application.uncheckedClaims(of: token, isSigned: isSigned)?.expiresAtS ?? 0)
-        case .refused(let why): .refused(why)
+                atS: application.claimsForDiagnostics(of: token, isSigned: isSigned)?.expiresAtS
+                    ?? 0)
+        case .refused(let reason): .refused(reason)
         case .unknownKey: .refused(.wrongSignature)
-        case .valid(let claims) where shared.ends.refuses(claims, nowS: nowS):
+        case .valid(let claims) where shared.revocations.isRevoked(claims, nowS: nowS):
             .revoked(hasIssueTime: claims.issuedAtS != nil)
         case .valid: .tooManyTopics
         }
     }
 
     /// Whose token this is, if its signature is good. It need not be valid.
-    public func subject(of token: RawSpan) -> (
+    public func subjectForDiagnostics(of token: RawSpan) -> (
         name: [UInt8], lists: (read: [[UInt8]], write: [[UInt8]])?
     )? {
-        if let user = verifier.uncheckedName(in: token) {
+        if let user = verifier.userNameForDiagnostics(in: token) {
             var name: [UInt8] = []
             user.append(to: &name)
             return (name, nil)
         }
-        guard let claims = application.uncheckedClaims(of: token, isSigned: signatures.find(token))
+        guard
+            let claims = application.claimsForDiagnostics(
+                of: token, isSigned: signatures.cachedVerdict(for: token))
         else { return nil }
         return (claims.name, claims.read.map { ($0.topics, claims.write?.topics ?? []) })
     }
 
     /// Whether the admin's token or API key with this id is valid on this node.
-    private func admitsAdmin(with id: Identifier) -> Bool {
+    private func isValidAdminCredential(id: Identifier) -> Bool {
         id.isForLocalAdmin ? isLocalMode : hasAdmin
     }
 
-    private func isInForce(_ claims: Claims) -> Bool { shared.ends.read { $0.isInForce(claims) } }
+    private func isInForce(_ claims: Claims) -> Bool {
+        shared.revocations.withEndedLogins { $0.isInForce(claims) }
+    }
 
     @inline(never)
-    private mutating func verified(
+    private mutating func verifyUncached(
         _ token: RawSpan, nowS: UInt64, owners: OwnerNumbers
     ) -> Authentication {
         let baseline = cache.baseline
         if let digest = APIKey.digest(of: token) {
-            return verifiedKey(token, digest, baseline, nowS: nowS, owners: owners)
+            return verifyAPIKey(
+                token, digest: digest, baseline: baseline, nowS: nowS, owners: owners)
         }
         guard case .valid(let claims) = verifier.verify(token, for: .access, nowS: nowS) else {
-            return verifiedForApplication(token, nowS: nowS, owners: owners)
+            return verifyApplicationToken(token, nowS: nowS, owners: owners)
         }
         let isAdmin = claims.subject == .admin
         // In our own tokens, subject and name agree on who is the admin. A name alone must not
         // grant system rights.
-        guard isAdmin == (claims.name == .admin), !isAdmin || admitsAdmin(with: claims.token),
+        guard isAdmin == (claims.name == .admin),
+            !isAdmin || isValidAdminCredential(id: claims.token),
             isInForce(claims)
         else { return .invalid }
         var name: [UInt8] = []
         claims.name.append(to: &name)
-        guard let owner = number(of: claims.subject, name, owners) else { return .invalid }
+        guard let owner = ownerNumber(of: claims.subject, name: name, in: owners) else {
+            return .invalid
+        }
         let principal = Identity.Principal(
             claims, owner: owner, scopes: isAdmin ? [.read, .write, .admin] : [.read, .write])
         cache.remember(token, as: principal, asOf: baseline, nowS: nowS)
         return .user(principal)
     }
 
-    private mutating func verifiedKey(
-        _ token: RawSpan, _ digest: Digest, _ baseline: TokenCache.Baseline, nowS: UInt64,
+    private mutating func verifyAPIKey(
+        _ token: RawSpan, digest: Digest, baseline: TokenCache.Baseline, nowS: UInt64,
         owners: OwnerNumbers
     ) -> Authentication {
         guard let found = shared.keys.find(digest, nowMs: nowS * 1000),
-            found.key.user != .admin || admitsAdmin(with: found.key.id)
+            found.key.user != .admin || isValidAdminCredential(id: found.key.id)
         else { return .invalid }
         var name: [UInt8] = []
         found.key.owner.append(to: &name)
-        guard let owner = number(of: found.key.user, name, owners) else { return .invalid }
+        guard let owner = ownerNumber(of: found.key.user, name: name, in: owners) else {
+            return .invalid
+        }
         let endsAtS = found.key.expiresAtMs == 0 ? UInt64.max : found.key.expiresAtMs / 1000
         let principal = Identity.Principal(
             user: found.key.user, login: found.key.id, credential: found.key.id,
             expiresAtS: endsAtS, owner: owner, scopes: found.key.scopes, topics: found.topics,
             opensTopics: found.key.opensTopics)
         cache.remember(token, as: principal, asOf: baseline, nowS: nowS)
-        noteUse(principal, nowS)
+        recordKeyUse(by: principal, nowS: nowS)
         return .user(principal)
     }
 
     /// Remembers when an API key was last used, once a minute.
-    private mutating func noteUse(_ principal: Identity.Principal, _ nowS: UInt64) {
+    private mutating func recordKeyUse(by principal: Identity.Principal, nowS: UInt64) {
         if principal.credential == usedKey, nowS < usedAgainS { return }
         usedKey = principal.credential
-        usedAgainS = nowS + KeyRing.notedEveryMs / 1000
-        shared.keys.noteUse(of: principal.credential, atMs: nowS * 1000)
+        usedAgainS = nowS + KeyRing.recordedEveryMs / 1000
+        shared.keys.recordUse(of: principal.credential, atMs: nowS * 1000)
     }
 
     /// Revokes a deleted API key. Every shard refuses it from the next request on.
-    public func end(key: StoredKey) { shared.ends.end(key: key) }
+    public func revoke(key: StoredKey) { shared.revocations.revoke(key: key) }
 
     /// Verifies one of our refresh tokens. `AccountService` checks whether it was used before.
-    public func refreshClaims(_ token: RawSpan, nowS: Int64) -> TokenVerdict {
+    public func verifyRefreshToken(_ token: RawSpan, nowS: Int64) -> TokenVerdict {
         verifier.verify(token, for: .refresh, nowS: UInt64(clamping: nowS))
     }
 
     /// Verifies a token that the application or its login service has signed. Such a token never
     /// identifies an account of this node, whatever its `sub` says.
-    private mutating func verifiedForApplication(
+    private mutating func verifyApplicationToken(
         _ token: RawSpan, nowS: UInt64, owners: OwnerNumbers
     ) -> Authentication {
         let baseline = longTokens.baseline
         let shortBaseline = cache.baseline
-        takeNewKeys()
-        let verdict = application.verify(token, nowS: nowS, isSigned: signatures.find(token))
-        if verdict == .unknownKey { keys?.refresh() }
-        guard case .valid(let claims) = verdict, !shared.ends.refuses(claims, nowS: nowS),
-            let owner = number(of: claims.identifier, claims.name, owners)
+        reloadPublicKeysIfChanged()
+        let verdict = application.verify(
+            token, nowS: nowS, isSigned: signatures.cachedVerdict(for: token))
+        if verdict == .unknownKey { keys?.requestReload() }
+        guard case .valid(let claims) = verdict, !shared.revocations.isRevoked(claims, nowS: nowS),
+            let owner = ownerNumber(of: claims.identifier, name: claims.name, in: owners)
         else { return .invalid }
         var topics: GrantsNumber = 0
         if claims.read != nil || claims.write != nil {
@@ -358,35 +379,39 @@ public struct TokenAuthenticator: ~Copyable {
         return .user(principal)
     }
 
-    private mutating func takeNewKeys() {
+    private mutating func reloadPublicKeysIfChanged() {
         guard let keys, keys.changes != keysSeen else { return }
         keysSeen = keys.changes
         application.keys = keys.current()
-        signatures.forget()
+        signatures.removeAll()
     }
 
     /// The public keys with which a worker must check the signature first, and their change
     /// counter. nil: the token is already known, or has no public-key signature.
-    public mutating func keysToCheck(_ token: RawSpan, nowS: Int64) -> (PublicKeys, seen: Int)? {
-        if shared.ends.changes != endsSeen { forgetEnded() }
+    public mutating func keysForSignatureCheck(_ token: RawSpan, nowS: Int64) -> (
+        PublicKeys, seen: Int
+    )? {
+        if shared.revocations.changes != revocationsSeen { evictRevokedTokens() }
         let nowS = UInt64(clamping: nowS)
         let isKnown =
             token.byteCount <= cache.tokenBytesMax
             ? cache.principal(for: token, nowS: nowS) != nil
             : longTokens.principal(for: token, nowS: nowS) != nil
-        guard !isKnown, ApplicationVerifier.namesPublicKey(token) else { return nil }
-        takeNewKeys()
-        guard signatures.find(token) == nil, let keys = application.keys else { return nil }
+        guard !isKnown, ApplicationVerifier.usesPublicKeyAlgorithm(token) else { return nil }
+        reloadPublicKeysIfChanged()
+        guard signatures.cachedVerdict(for: token) == nil, let keys = application.keys else {
+            return nil
+        }
         return (keys, keysSeen)
     }
 
     /// Keeps the worker's result, unless the public keys have changed since the check began.
-    public mutating func add(_ token: [UInt8], isSigned: Bool, keysSeen: Int) {
-        if keysSeen == self.keysSeen { signatures.add(token, isSigned) }
+    public mutating func recordSignatureCheck(of token: [UInt8], isSigned: Bool, keysSeen: Int) {
+        if keysSeen == self.keysSeen { signatures.add(token, isSigned: isSigned) }
     }
 
-    private mutating func number(
-        of id: Identifier, _ name: [UInt8], _ owners: OwnerNumbers
+    private mutating func ownerNumber(
+        of id: Identifier, name: [UInt8], in owners: OwnerNumbers
     ) -> UInt32? {
         let known = owners.count
         let owner = owners.number(adding: id, name: name.bytes)

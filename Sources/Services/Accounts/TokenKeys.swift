@@ -15,7 +15,7 @@ public final class TokenKeys: Sendable {
 
     private let source: String
     private let log: Logger
-    private let ends: LoginEnds
+    private let revocations: RevocationRegistry
     private let waker: Waker
     /// Checks signatures, for all shards.
     public let worker: WorkerPool
@@ -29,26 +29,28 @@ public final class TokenKeys: Sendable {
     /// Loads the keys and starts a thread that reloads them. An error in this first load stops the
     /// node from starting, because later it would go unnoticed.
     public static func start(
-        _ source: String, _ log: Logger, _ ends: LoginEnds
+        source: String, log: Logger, revocations: RevocationRegistry
     ) throws(SystemError) -> TokenKeys {
         let keys: PublicKeys
         do throws(Unreadable) {
-            keys = try read(source)
+            keys = try load(from: source)
         } catch {
             throw SystemError("--token-keys \(source)", error.code, hint: error.reason)
         }
         let worker = try WorkerPool.start(
             name: "signatures", threads: 1,
             queuedJobsMax: SignatureChecks.inFlightMax * Slot.shardsMax)
-        let made = TokenKeys(source, keys, try Waker.make(), worker, log, ends)
+        let made = TokenKeys(
+            source: source, keys: keys, waker: try Waker.make(), worker: worker, log: log,
+            revocations: revocations)
         log.info("token keys", ("source", source), ("count", keys.count))
         _ = try Thread.start(name: "token-keys") { made.reloadPeriodically() }
         return made
     }
 
-    public static func whyUnreadable(_ source: String) -> String? {
+    public static func loadFailureReason(_ source: String) -> String? {
         do throws(Unreadable) {
-            _ = try read(source)
+            _ = try load(from: source)
             return nil
         } catch {
             return error.reason
@@ -56,21 +58,21 @@ public final class TokenKeys: Sendable {
     }
 
     private init(
-        _ source: String, _ keys: PublicKeys, _ waker: Waker, _ worker: WorkerPool, _ log: Logger,
-        _ ends: LoginEnds
+        source: String, keys: PublicKeys, waker: Waker, worker: WorkerPool, log: Logger,
+        revocations: RevocationRegistry
     ) {
         self.worker = worker
         self.source = source
         self.keys = Guarded(keys)
         self.waker = waker
         self.log = log
-        self.ends = ends
+        self.revocations = revocations
     }
 
     func current() -> PublicKeys { keys.withLock { $0 } }
 
     /// Requests a reload, because a token names an unknown key.
-    func refresh() {
+    func requestReload() {
         if !isWanted.exchange(true, ordering: .relaxed) { waker.wake() }
     }
 
@@ -87,13 +89,13 @@ public final class TokenKeys: Sendable {
             lastMs = Clock.monotonicMs()
             isWanted.store(false, ordering: .relaxed)
             do throws(Unreadable) {
-                let read = try Self.read(source)
+                let read = try Self.load(from: source)
                 let former = current()
                 keys.withLock { $0 = read }
                 count.add(1, ordering: .releasing)
                 // Revoke only after the new keys are installed, so that no token is verified again
                 // with the old ones.
-                if !former.areAll(in: read) { ends.endApplicationKey() }
+                if !former.isSubset(of: read) { revocations.revokeApplicationTokens() }
             } catch {
                 log.warn(
                     "token keys not read", ("source", source), ("why", error.reason),
@@ -107,7 +109,7 @@ public final class TokenKeys: Sendable {
         let reason: String
     }
 
-    private static func read(_ source: String) throws(Unreadable) -> PublicKeys {
+    private static func load(from source: String) throws(Unreadable) -> PublicKeys {
         let bytes: [UInt8]
         if source.hasPrefix("https://") {
             do throws(Fetch.Fault) {
@@ -121,8 +123,8 @@ public final class TokenKeys: Sendable {
                 throw Unreadable(code: errno, reason: "give it the path of a PEM file or a JWKS")
             }
             defer { close(fd) }
-            bytes = unsafe [UInt8](unsafeUninitializedCapacity: Fetch.bytesMax) { room, count in
-                count = unsafe max(0, Glibc.read(fd, room.baseAddress, room.count))
+            bytes = unsafe [UInt8](unsafeUninitializedCapacity: Fetch.bytesMax) { buffer, count in
+                count = unsafe max(0, Glibc.read(fd, buffer.baseAddress, buffer.count))
             }
         }
         do throws(PublicKeys.Fault) {

@@ -15,13 +15,13 @@ public final class UsageCounters: Sendable {
     @usableFromInline let pages: [Guarded<[UInt32: UsageCounts]>]
     /// How many shards have done their final save, and how many saves are in flight.
     private let closed = Atomic<Int>(0)
-    private let underWay = Atomic<Int>(0)
+    private let inFlight = Atomic<Int>(0)
 
     public init(shards: Int) { pages = (0..<shards).map { _ in Guarded([:]) } }
 
     /// Adds to a user's counts. Returns whether it is time to save them.
     @inlinable
-    public func count(_ counts: UsageCounts, of owner: UInt32, on shard: Int) -> Bool {
+    public func add(_ counts: UsageCounts, of owner: UInt32, on shard: Int) -> Bool {
         pages[shard].withLock { page in
             page[owner, default: UsageCounts()] += counts
             return page.count >= Self.usersMax
@@ -29,7 +29,7 @@ public final class UsageCounters: Sendable {
     }
 
     /// The owner's unsaved counts, summed over all shards.
-    public func unsaved(of owner: UInt32) -> UsageCounts {
+    public func unsavedCounts(of owner: UInt32) -> UsageCounts {
         var sum = UsageCounts()
         for page in pages { sum += page.withLock { $0[owner] ?? UsageCounts() } }
         return sum
@@ -38,9 +38,9 @@ public final class UsageCounters: Sendable {
     func userCount(on shard: Int) -> Int { pages[shard].withLock { $0.count } }
 
     /// Removes some of a shard's counts. The caller must send them to their records.
-    public func take(from shard: Int, most: Int) -> [(owner: UInt32, counts: UsageCounts)] {
+    public func takeCounts(from shard: Int, limit: Int) -> [(owner: UInt32, counts: UsageCounts)] {
         pages[shard].withLock { page in
-            let taken = page.prefix(most).map { (owner: $0.key, counts: $0.value) }
+            let taken = page.prefix(limit).map { (owner: $0.key, counts: $0.value) }
             for one in taken { page[one.owner] = nil }
             return taken
         }
@@ -48,18 +48,18 @@ public final class UsageCounters: Sendable {
 
     // MARK: The end
 
-    public func sent() { underWay.add(1, ordering: .relaxed) }
+    public func didSendSave() { inFlight.add(1, ordering: .relaxed) }
 
     /// Counts a finished save. Returns true if no more are in flight.
-    public func arrived() -> Bool {
-        underWay.subtract(1, ordering: .acquiringAndReleasing).newValue == 0
+    public func finishSaveAndCheckIfLast() -> Bool {
+        inFlight.subtract(1, ordering: .acquiringAndReleasing).newValue == 0
     }
 
-    public func close() { closed.add(1, ordering: .sequentiallyConsistent) }
+    public func markShardClosed() { closed.add(1, ordering: .sequentiallyConsistent) }
 
     /// Whether every shard has done its final save, and all counts are stored.
     public var isClosed: Bool {
         closed.load(ordering: .sequentiallyConsistent) >= pages.count
-            && underWay.load(ordering: .sequentiallyConsistent) == 0
+            && inFlight.load(ordering: .sequentiallyConsistent) == 0
     }
 }

@@ -29,15 +29,15 @@ public struct ClusterKeys: Sendable {
     /// Derives the keys. This takes 0.1 s and 32 MB, so it is done once, at startup.
     public init(secret: String) {
         let main = Self.stretch(Array(secret.utf8))
-        func key(_ use: String) -> [UInt8] { Self.derive(from: main, for: use) }
-        func password(_ use: String) -> String {
-            key(use).map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }.joined()
+        func key(for use: String) -> [UInt8] { Self.deriveKey(from: main, for: use) }
+        func password(for use: String) -> String {
+            key(for: use).map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }.joined()
         }
-        routePassword = password("engine routes")
-        accountPassword = password("engine account")
-        systemPassword = password("engine system")
-        sealing = key("sealed messages")
-        authority = key("authority")
+        routePassword = password(for: "engine routes")
+        accountPassword = password(for: "engine account")
+        systemPassword = password(for: "engine system")
+        sealing = key(for: "sealed messages")
+        authority = key(for: "authority")
     }
 
     private static func stretch(_ secret: [UInt8]) -> [UInt8] {
@@ -54,7 +54,7 @@ public struct ClusterKeys: Sendable {
     }
 
     /// HKDF-Expand (RFC 5869) with one block of output.
-    private static func derive(from main: [UInt8], for use: String) -> [UInt8] {
+    private static func deriveKey(from main: [UInt8], for use: String) -> [UInt8] {
         let text = Array(use.utf8) + [1]
         var key = [UInt8](repeating: 0, count: keyBytes)
         var count = 0
@@ -76,7 +76,8 @@ public struct ClusterKeys: Sendable {
         let isRandom = unsafe RAND_bytes(&sealed, Int32(Self.nonceBytes)) == 1
         invariant(isRandom, "OpenSSL has no randomness")
         var tag = [UInt8](repeating: 0, count: Self.tagBytes)
-        let text = cipher(message, nonce: sealed, purpose, tag: &tag, encrypts: true)
+        let text = applyCipher(
+            to: message, nonce: sealed, purpose: purpose, tag: &tag, encrypts: true)
         invariant(text != nil, "OpenSSL cannot encrypt")
         return sealed + (text ?? []) + tag
     }
@@ -87,12 +88,13 @@ public struct ClusterKeys: Sendable {
         guard sealed.count >= Self.nonceBytes + Self.tagBytes else { return nil }
         var tag = Array(sealed.suffix(Self.tagBytes))
         let text = Array(sealed.dropFirst(Self.nonceBytes).dropLast(Self.tagBytes))
-        return cipher(
-            text, nonce: Array(sealed.prefix(Self.nonceBytes)), purpose, tag: &tag, encrypts: false)
+        return applyCipher(
+            to: text, nonce: Array(sealed.prefix(Self.nonceBytes)), purpose: purpose, tag: &tag,
+            encrypts: false)
     }
 
-    private func cipher(
-        _ input: [UInt8], nonce: [UInt8], _ purpose: String, tag: inout [UInt8], encrypts: Bool
+    private func applyCipher(
+        to input: [UInt8], nonce: [UInt8], purpose: String, tag: inout [UInt8], encrypts: Bool
     ) -> [UInt8]? {
         let context = unsafe EVP_CIPHER_CTX_new()
         defer { unsafe EVP_CIPHER_CTX_free(context) }
@@ -124,7 +126,7 @@ public struct ClusterKeys: Sendable {
     public var authorityPEM: [UInt8] { certificateAuthority.certificatePEM }
 
     /// A certificate for a node that others reach under these names or addresses, and its key.
-    public func certify(
+    public func makeCertificate(
         names: [String]
     ) throws(EngineFailure) -> (certificate: [UInt8], key: [UInt8]) {
         do throws(TLSFailure) {

@@ -2,7 +2,7 @@ public import Cluster
 internal import Identity
 import Wire
 
-/// Carries out an `EarlyElection` over a connection to the engine's system account. No call blocks.
+/// Executes an `EarlyElection` over a connection to the engine's system account. No call blocks.
 ///
 /// This is the only place that uses a private message of NATS: the vote request of its Raft.
 public final class ElectionLink {
@@ -21,7 +21,7 @@ public final class ElectionLink {
     public init(clusterID: String, keys: ClusterKeys) {
         link = EngineLink([], clusterID: clusterID)
         password = keys.systemPassword
-        stream = StreamName.full("S", clusterID + ".")
+        stream = StreamName.qualified("S", prefix: clusterID + ".")
         streamsInbox = link.newInbox()
         reportsInbox = link.newInbox()
         votesInbox = link.newInbox()
@@ -31,21 +31,21 @@ public final class ElectionLink {
     public static func id(ofEngine name: String) -> String { EngineAdminClient.peerID(of: name) }
 
     /// Where the node's own engine listens.
-    public func use(_ engine: EngineLink.Address) {
+    public func setAddress(_ engine: EngineLink.Address) {
         var address = engine
         address.user = EngineConfiguration.systemUser
         address.password = password
-        link.use([address])
+        link.setAddresses([address])
     }
 
     /// Asks all engines for the name of the group. Unlike `STREAM.INFO`, this needs no leader.
-    private func askForGroup() {
+    private func requestGroupName() {
         let body = JSONText(["account": EngineConfiguration.account, "streams": true, "raft": true])
         link.request("$SYS.REQ.SERVER.PING.JSZ", body.bytes, replyTo: streamsInbox)
     }
 
-    public func askForReports() {
-        if group == nil { askForGroup() }
+    public func requestReports() {
+        if group == nil { requestGroupName() }
         let body = JSONText(["account": EngineConfiguration.account])
         link.request("$SYS.REQ.SERVER.PING.RAFTZ", body.bytes, replyTo: reportsInbox)
     }
@@ -62,40 +62,43 @@ public final class ElectionLink {
     /// The reports since the last call. Call it also while none is expected, several times a second,
     /// because it keeps the connection.
     public func takeReports() -> [EarlyElection.Report] {
-        var answers: [JSONText] = []
+        var replies: [JSONText] = []
         for case .message(let subject, let payload, _) in link.takeEvents() {
-            guard let answer = JSONText(object: payload) else { continue }
-            if subject == streamsInbox { group = Self.group(of: stream, in: answer) ?? group }
-            if subject == reportsInbox { answers.append(answer) }
+            guard let reply = JSONText(object: payload) else { continue }
+            if subject == streamsInbox {
+                group = Self.parseGroupName(of: stream, in: reply) ?? group
+            }
+            if subject == reportsInbox { replies.append(reply) }
         }
         guard let group else { return [] }
-        let reports = answers.compactMap { Self.report(on: group, in: $0) }
-        if reports.isEmpty, !answers.isEmpty { self.group = nil }
+        let reports = replies.compactMap { Self.parseReport(on: group, in: $0) }
+        if reports.isEmpty, !replies.isEmpty { self.group = nil }
         return reports
     }
 
-    private static func group(of stream: String, in answer: JSONText) -> String? {
-        let accounts = answer.object("data")?.objects("account_details") ?? []
+    private static func parseGroupName(of stream: String, in reply: JSONText) -> String? {
+        let accounts = reply.object("data")?.objects("account_details") ?? []
         let streams = accounts.flatMap { $0.objects("stream_detail") }
-        return streams.first { $0.word("name") == stream }?.word("stream_raft_group")
+        return streams.first { $0.string("name") == stream }?.string("stream_raft_group")
     }
 
-    private static func report(on group: String, in answer: JSONText) -> EarlyElection.Report? {
+    private static func parseReport(on group: String, in reply: JSONText) -> EarlyElection.Report? {
         let roles: [String: EarlyElection.Report.Role] = [
             "FOLLOWER": .follower, "CANDIDATE": .candidate, "LEADER": .leader,
         ]
-        guard let state = answer.object("data")?.object(EngineConfiguration.account)?.object(group),
-            let engine = state.word("id"), let role = state.word("state").flatMap({ roles[$0] }),
+        guard let state = reply.object("data")?.object(EngineConfiguration.account)?.object(group),
+            let engine = state.string("id"),
+            let role = state.string("state").flatMap({ roles[$0] }),
             let term = state.integer("term"), let lastIndex = state.integer("pindex"),
             let quorum = state.integer("quorum_needed")
         else { return nil }
         var report = EarlyElection.Report(engine: engine)
-        report.version = answer.object("server")?.word("ver") ?? ""
+        report.version = reply.object("server")?.string("ver") ?? ""
         report.role = role
         report.term = term
         report.lastIndex = lastIndex
-        report.leader = state.word("leader")
-        report.votedFor = state.word("voted_for")
+        report.leader = state.string("leader")
+        report.votedFor = state.string("voted_for")
         report.quorum = Int(clamping: quorum)
         report.peers = state.object("peers")?.names ?? []
         return report
@@ -111,7 +114,7 @@ extension JSONText {
         self[name]?.elements?.compactMap { JSONText(object: $0.bytes) } ?? []
     }
 
-    fileprivate func word(_ name: String) -> String? {
+    fileprivate func string(_ name: String) -> String? {
         string(forField: name).map { String(decoding: $0, as: UTF8.self) }
     }
 

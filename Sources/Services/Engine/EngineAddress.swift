@@ -16,26 +16,29 @@ extension EngineLink.Address {
                     "a NATS address lacks nats:// or tls://", hint: "write nats://host:port")
             }
             let at = pieces[1].lastIndex(of: "@")
-            let place = at.map { pieces[1][pieces[1].index(after: $0)...] } ?? pieces[1]
-            let person = (at.map { pieces[1][..<$0] } ?? "").split(
+            let endpoint = at.map { pieces[1][pieces[1].index(after: $0)...] } ?? pieces[1]
+            let credentials = (at.map { pieces[1][..<$0] } ?? "").split(
                 separator: ":", maxSplits: 1, omittingEmptySubsequences: false)
             guard !isCommandLine || at == nil else {
                 throw EngineFailure(
                     "a password on the command line can be read by everybody on this machine",
                     hint: "put the whole address into NEEDLETAIL_ENGINE")
             }
-            let colon = place.last == "]" ? nil : place.lastIndex(of: ":")
-            let port = colon.map { UInt16(place[place.index(after: $0)...]) } ?? 4222
-            let host = place[..<(colon ?? place.endIndex)].drop { $0 == "[" }.prefix { $0 != "]" }
+            let colon = endpoint.last == "]" ? nil : endpoint.lastIndex(of: ":")
+            let port = colon.map { UInt16(endpoint[endpoint.index(after: $0)...]) } ?? 4222
+            let host = endpoint[..<(colon ?? endpoint.endIndex)].drop { $0 == "[" }.prefix {
+                $0 != "]"
+            }
             guard let port, port > 0, !host.isEmpty else {
                 throw EngineFailure(
                     "a NATS address lacks host or port", hint: "write nats://host:port")
             }
             var address = EngineLink.Address(
-                host: String(host), port: port, user: String(person.first ?? ""),
-                password: person.count > 1 ? String(person[1]) : "")
-            let isNear = (try? SocketAddress.resolve(host: address.host, port: port))?.isLoopback
-            address.isSecure = pieces[0] == "tls" || isNear != true
+                host: String(host), port: port, user: String(credentials.first ?? ""),
+                password: credentials.count > 1 ? String(credentials[1]) : "")
+            let isLoopback = (try? SocketAddress.resolve(host: address.host, port: port))?
+                .isLoopback
+            address.isSecure = pieces[0] == "tls" || isLoopback != true
             addresses.append(address)
         }
         guard !addresses.isEmpty else {

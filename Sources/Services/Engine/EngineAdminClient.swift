@@ -22,9 +22,11 @@ final class EngineAdminClient {
             throw EngineFailure("it is not listening yet", hint: error.description)
         }
         let endMs = Clock.monotonicMs() + Self.waitMs
-        guard case .info(let range) = try next(by: endMs) else { throw Self.strange }
-        if let why = SocketOwner.objection(toPeerOf: socket.fd) { throw EngineFailure(why) }
-        let info = socket.bytes(range)
+        guard case .info(let range) = try nextFrame(by: endMs) else { throw Self.unexpectedReply }
+        if let reason = SocketOwner.reasonToDistrust(peerOf: socket.fd) {
+            throw EngineFailure(reason)
+        }
+        let info = socket.bytes(in: range)
         serverID = JetStreamReply.string("server_id", in: info.bytes) ?? ""
         NATSWriter.appendConnect(
             user: address.user, password: address.password, name: "needletail supervisor",
@@ -32,20 +34,22 @@ final class EngineAdminClient {
         NATSWriter.appendSubscribe("_INBOX.admin.\(serverID).*", as: 1, to: &socket.output)
     }
 
-    private static let strange = EngineFailure("its answer is not understood")
+    private static let unexpectedReply = EngineFailure("its answer is not understood")
 
     /// The next frame that is not about the connection itself.
-    private func next(by endMs: UInt64) throws(EngineFailure) -> NATSFrame {
+    private func nextFrame(by endMs: UInt64) throws(EngineFailure) -> NATSFrame {
         while true {
-            if case .closed(let why) = socket.send() { throw EngineFailure(why) }
-            switch socket.look(NATSFrame.parse) {
-            case .violation: throw Self.strange
+            if case .closed(let reason) = socket.flushOutput() { throw EngineFailure(reason) }
+            switch socket.withUnreadBytes(NATSFrame.parse) {
+            case .violation: throw Self.unexpectedReply
             case .frame(let frame, let byteCount):
                 used = byteCount
-                if case .refusal(let reason) = frame { throw EngineFailure(socket.text(reason)) }
+                if case .refusal(let reason) = frame {
+                    throw EngineFailure(socket.text(in: reason))
+                }
                 if frame != .ping, frame != .pong, frame != .ok { return frame }
                 if frame == .ping { NATSWriter.appendPong(to: &socket.output) }
-                useUp()
+                consumeFrame()
             case .needMore:
                 let nowMs = Clock.monotonicMs()
                 guard nowMs < endMs else { throw EngineFailure("it does not answer in time") }
@@ -54,10 +58,10 @@ final class EngineAdminClient {
                     events: Int16(POLLIN) | (socket.waitsToSend ? Int16(POLLOUT) : 0),
                     revents: 0)
                 guard unsafe poll(&own, 1, Int32(endMs - nowMs)) > 0 else { continue }
-                let progress = socket.proceed(
+                let progress = socket.performIO(
                     canRead: own.revents & ~Int16(POLLOUT) != 0,
                     canWrite: own.revents & Int16(POLLOUT) != 0)
-                if case .closed(let why) = progress { throw EngineFailure(why) }
+                if case .closed(let reason) = progress { throw EngineFailure(reason) }
             }
         }
     }
@@ -65,46 +69,47 @@ final class EngineAdminClient {
     /// The length of the current frame.
     private var used = 0
 
-    private func useUp() {
-        socket.use(used)
+    private func consumeFrame() {
+        socket.consume(used)
         used = 0
     }
 
-    private func ask(
-        _ subject: String, _ body: String, waitMs: UInt64 = EngineAdminClient.waitMs
+    private func request(
+        _ subject: String, body: String, waitMs: UInt64 = EngineAdminClient.waitMs
     ) throws(EngineFailure) -> [UInt8] {
-        useUp()
+        consumeFrame()
         number += 1
         let reply = "_INBOX.admin.\(serverID).\(number)"
         NATSWriter.appendPublish(
             subject, replyTo: reply, payload: Array(body.utf8), to: &socket.output)
         let endMs = Clock.monotonicMs() + waitMs
         while true {
-            let frame = try next(by: endMs)
-            if case .message(let message) = frame, socket.text(message.subject) == reply {
-                let bytes = socket.bytes(message.payload)
-                useUp()
+            let frame = try nextFrame(by: endMs)
+            if case .message(let message) = frame, socket.text(in: message.subject) == reply {
+                let bytes = socket.bytes(in: message.payload)
+                consumeFrame()
                 guard !bytes.isEmpty else { throw EngineFailure("no server answers at the moment") }
                 return bytes
             }
-            useUp()
+            consumeFrame()
         }
     }
 
     /// `{"server":{…},"data":{"status":"ok"}}`, and likewise for JetStream's metrics.
-    func fill(_ health: inout EngineSupervisor.Health) throws(EngineFailure) {
-        let state = try ask("$SYS.REQ.SERVER.\(serverID).HEALTHZ", "")
-        let verdict = Self.member("data", of: state)
+    func readHealth(into health: inout EngineSupervisor.Health) throws(EngineFailure) {
+        let state = try request("$SYS.REQ.SERVER.\(serverID).HEALTHZ", body: "")
+        let verdict = Self.field("data", of: state)
         health.isHealthy = JetStreamReply.string("status", in: verdict.bytes) == "ok"
-        health.why = JetStreamReply.string("error", in: verdict.bytes) ?? ""
-        let stats = try ask("$SYS.REQ.SERVER.\(serverID).JSZ", #"{"accounts":true,"streams":true}"#)
-        let data = Self.member("data", of: stats)
-        let cluster = Self.member("meta_cluster", of: data)
+        health.reason = JetStreamReply.string("error", in: verdict.bytes) ?? ""
+        let stats = try request(
+            "$SYS.REQ.SERVER.\(serverID).JSZ", body: #"{"accounts":true,"streams":true}"#)
+        let data = Self.field("data", of: stats)
+        let cluster = Self.field("meta_cluster", of: data)
         health.leader = JetStreamReply.string("leader", in: cluster.bytes) ?? ""
-        for account in Self.elements(of: Self.member("account_details", of: data)) {
-            for stream in Self.elements(of: Self.member("stream_detail", of: account)) {
+        for account in Self.elements(of: Self.field("account_details", of: data)) {
+            for stream in Self.elements(of: Self.field("stream_detail", of: account)) {
                 guard let name = JetStreamReply.string("name", in: stream.bytes) else { continue }
-                let state = Self.member("state", of: stream)
+                let state = Self.field("state", of: stream)
                 health.sequences[name] = JetStreamReply.number("last_seq", in: state.bytes)
             }
         }
@@ -112,14 +117,15 @@ final class EngineAdminClient {
 
     /// Removes an engine by its peer id. A leader that has restarted no longer knows the name of a
     /// dead engine, and would answer `noSuchServer` while that engine still counts for majorities.
-    func remove(_ nodeName: String) throws(EngineFailure) {
-        let bytes = try ask(
-            "$JS.API.SERVER.REMOVE", JSONText(["peer_id": Self.peerID(of: nodeName)]).description,
+    func removeServer(named nodeName: String) throws(EngineFailure) {
+        let bytes = try request(
+            "$JS.API.SERVER.REMOVE",
+            body: JSONText(["peer_id": Self.peerID(of: nodeName)]).description,
             waitMs: Self.changeWaitMs)
-        guard let answer = JetStreamReply.parse(bytes) else { throw Self.strange }
+        guard let reply = JetStreamReply.parse(bytes) else { throw Self.unexpectedReply }
         // `noSuchServer` counts as success: the server was already removed.
-        guard answer.errorCode == 0 || answer.errorCode == JetStreamReply.noSuchServer else {
-            throw EngineFailure("NATS does not remove \(nodeName): \(answer.reason)")
+        guard reply.errorCode == 0 || reply.errorCode == JetStreamReply.noSuchServer else {
+            throw EngineFailure("NATS does not remove \(nodeName): \(reply.reason)")
         }
     }
 
@@ -142,7 +148,7 @@ final class EngineAdminClient {
     }
 
     /// An empty object if the field is missing.
-    private static func member(_ name: StaticString, of json: [UInt8]) -> [UInt8] {
+    private static func field(_ name: StaticString, of json: [UInt8]) -> [UInt8] {
         guard case .found(let range) = JSONScanner.findMember(name, in: json.bytes) else {
             return Array("{}".utf8)
         }

@@ -7,7 +7,7 @@ enum EngineConfiguration {
     /// The largest message: `--max-value` plus overhead.
     static let messageBytesMax = 16 << 20
 
-    static func text(
+    static func render(
         _ settings: EngineSupervisor.Settings, folder: String, clientPort: UInt16
     ) -> String {
         let keys = settings.keys
@@ -65,8 +65,8 @@ enum EngineConfiguration {
 
     /// Whether a configuration was written with other keys. False if a crash truncated it.
     static func hasOtherKeys(_ text: [UInt8], than keys: ClusterKeys) -> Bool {
-        let words = String(decoding: text, as: UTF8.self).split { " \"\n".contains($0) }
-        return words.contains("system_account:") && !words.contains(keys.routePassword[...])
+        let tokens = String(decoding: text, as: UTF8.self).split { " \"\n".contains($0) }
+        return tokens.contains("system_account:") && !tokens.contains(keys.routePassword[...])
     }
 
     /// Quotes a value. The engine may read an unquoted word as a number with a unit, or as a
@@ -82,7 +82,7 @@ enum EngineConfiguration {
 
     /// The names in the node's certificate: the others check the name or address that they connect
     /// to.
-    static func names(of settings: EngineSupervisor.Settings) -> [String] {
+    static func certificateNames(of settings: EngineSupervisor.Settings) -> [String] {
         var names: [String] = []
         for address in [settings.advertise, settings.listen] {
             let name = host(of: address)

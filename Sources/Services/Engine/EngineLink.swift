@@ -4,8 +4,8 @@ internal import Machine
 import Safety
 internal import Wire
 
-/// One connection to the engine, for one thread. Only `wait` blocks; it also sends the output that
-/// earlier calls queued.
+/// One connection to the engine, for one thread. Only `waitForEvents` blocks; it also sends the
+/// output that earlier calls queued.
 ///
 /// Subjects are named without the cluster's id, which prefixes each on the wire: `l.5`, `s.5`,
 /// `e.2`. `s.*` are kept in the stream `S`, `e.*` in `E`. Sequences count the messages of a whole
@@ -30,7 +30,7 @@ public final class EngineLink {
 
     private enum Phase: Equatable {
         /// Not connected; tries again at this time.
-        case away(untilMs: UInt64)
+        case disconnected(untilMs: UInt64)
         /// Waiting for the server's greeting.
         case greeting
         /// The handshake was sent, followed by a PING that the server has not answered yet.
@@ -40,7 +40,7 @@ public final class EngineLink {
 
     private enum Request {
         case append(ticket: UInt64)
-        case read(ticket: UInt64, [Stored])
+        case read(ticket: UInt64, [StoredMessage])
         case task(ticket: UInt64, any JetStreamTask)
         case trim(ticket: UInt64)
     }
@@ -51,8 +51,8 @@ public final class EngineLink {
         var dueMs: UInt64
     }
 
-    /// A read whose answer has not begun. NATS gives each read to any engine, even a frozen one.
-    private struct UnansweredRead {
+    /// A read whose reply has not begun. NATS gives each read to any engine, even a frozen one.
+    private struct PendingRead {
         var subject: String
         var after: UInt64
         var repeatMs: UInt64 = 0
@@ -62,13 +62,13 @@ public final class EngineLink {
 
     private static let readRepeatMs: UInt64 = 100
     private static let readAttemptsMax = 4
-    /// After a late answer, reads are not repeated for this long. Repeats would add to the load.
+    /// After a late reply, reads are not repeated for this long. Repeats would add to the load.
     private static let slowReadsMs: UInt64 = 3_000
     /// An append without a reply after this time has an unknown outcome. An election takes up to 9
     /// s, during which the caller repeats the append.
     private static let replyWaitMs: UInt64 = 2_000
-    /// The answer to a change of streams may need an election.
-    private static let provideWaitMs: UInt64 = 10_000
+    /// The reply to a change of streams may need an election.
+    private static let provisionWaitMs: UInt64 = 10_000
     /// A request with no responder fails at once. This pause keeps a caller that retries from
     /// spinning.
     private static let failurePauseMs: UInt64 = 200
@@ -98,19 +98,19 @@ public final class EngineLink {
     private var addresses: [Address]
     private var nextAddress = 0
     private var socket: EngineSocket?
-    private var phase = Phase.away(untilMs: 0)
+    private var phase = Phase.disconnected(untilMs: 0)
     private var phaseSinceMs: UInt64 = 0
     private var reconnectMs = reconnectMsMin
     private var lastReceivedMs: UInt64 = 0
     /// When a PING was sent on a silent connection; 0 if none is unanswered.
-    private var askedMs: UInt64 = 0
+    private var pingSentMs: UInt64 = 0
 
     private var subscriptions: [String] = []
     private let inbox: String
     private var number: UInt64 = 0
     private var pending: [UInt64: Pending] = [:]
     /// By their tickets.
-    private var unansweredReads: [UInt64: UnansweredRead] = [:]
+    private var pendingReads: [UInt64: PendingRead] = [:]
     private var slowReadsUntilMs: UInt64 = 0
     /// No pending request is due earlier.
     private var earliestMs = UInt64.max
@@ -119,7 +119,7 @@ public final class EngineLink {
     private var nowMs = Clock.monotonicMs()
 
     /// The last error that the engine reported for a request; for the log.
-    public private(set) var trouble: String?
+    public private(set) var lastError: String?
     public private(set) var queueDelay = QueueDelay()
 
     private let isShared: Bool
@@ -141,24 +141,24 @@ public final class EngineLink {
     }
 
     /// Where to connect from now on. An open connection is kept.
-    public func use(_ addresses: [Address]) {
+    public func setAddresses(_ addresses: [Address]) {
         if addresses != self.addresses { reconnectMs = Self.reconnectMsMin }
         self.addresses = addresses
         nextAddress = 0
-        if case .away = phase { phase = .away(untilMs: 0) }
+        if case .disconnected = phase { phase = .disconnected(untilMs: 0) }
     }
 
     public var isConnected: Bool { phase == .open }
 
     // MARK: Live messages
 
-    /// `*` stands for one word of a subject, `>` for all that follow.
+    /// `*` stands for one token of a subject, `>` for all that follow.
     public func subscribe(_ subject: String) {
         subscriptions.append(subject)
-        if isConnected { subscribe(number: subscriptions.count) }
+        if isConnected { sendSubscription(number: subscriptions.count) }
     }
 
-    private func subscribe(number: Int) {
+    private func sendSubscription(number: Int) {
         NATSWriter.appendSubscribe(
             prefix + subscriptions[number - 1], as: number, to: &socket!.output)
     }
@@ -166,7 +166,7 @@ public final class EngineLink {
     /// Sends a live message to the other subscribers. It is dropped while there is no connection.
     public func publish(_ subject: String, _ payload: [UInt8], replyTo: String? = nil) {
         guard isConnected, socket!.outputBytes + payload.count <= Self.liveBytesMax else { return }
-        queueDelay.note(bytes: payload.count, at: Int64(nowMs))
+        queueDelay.recordMessage(bytes: payload.count, at: Int64(nowMs))
         NATSWriter.appendPublish(
             prefix + subject, replyTo: replyTo.map { prefix + $0 }, payload: payload,
             to: &socket!.output)
@@ -177,7 +177,7 @@ public final class EngineLink {
         guard isConnected, socket!.outputBytes + payload.count <= Self.liveBytesMax else { return }
         NATSWriter.appendPublish(
             subject, replyTo: prefix + inbox, payload: payload, to: &socket!.output)
-        if case .closed(let why) = socket!.send() { lose(why: why) }
+        if case .closed(let reason) = socket!.flushOutput() { disconnect(reason: reason) }
     }
 
     /// Returns a new subject that only this link receives. Messages to it arrive as `message`
@@ -190,104 +190,116 @@ public final class EngineLink {
     // MARK: Streams
 
     /// Appends to a stream's subject if the last sequence of that subject is the expected one, 0
-    /// for none. `appended` is the answer.
+    /// for none. `appended` is the reply.
     public func append(_ subject: String, _ payload: [UInt8], expecting: UInt64, ticket: UInt64) {
-        let reply = expect(.append(ticket: ticket), within: Self.replyWaitMs, bytes: payload.count)
+        let reply = register(
+            .append(ticket: ticket), within: Self.replyWaitMs, bytes: payload.count)
         guard let reply else { return }
-        queueDelay.note(bytes: payload.count, at: Int64(nowMs))
+        queueDelay.recordMessage(bytes: payload.count, at: Int64(nowMs))
         NATSWriter.appendPublish(
             prefix + subject, replyTo: reply, header: "Nats-Expected-Last-Subject-Sequence",
             value: expecting, payload: payload, to: &socket!.output)
     }
 
-    /// Asks the stream's leader for the last sequence of a subject. `appended` is the answer: this
+    /// Asks the stream's leader for the last sequence of a subject. `appended` is the reply: this
     /// append expects a sequence that no stream reaches, so the leader refuses it and names its own.
-    public func askLastSequence(of subject: String, ticket: UInt64) {
+    public func requestLastSequence(of subject: String, ticket: UInt64) {
         append(subject, [], expecting: 1 << 62, ticket: ticket)
     }
 
-    /// Asks for the messages of a subject after a sequence; `read` or `readFailed` is the answer.
-    public func read(_ subject: String, after: UInt64, ticket: UInt64) {
-        attempt(UnansweredRead(subject: subject, after: after), ticket)
+    /// Asks for the messages of a subject after a sequence; `requestMessages` or `readFailed` is
+    /// the reply.
+    public func requestMessages(_ subject: String, after: UInt64, ticket: UInt64) {
+        sendReadAttempt(PendingRead(subject: subject, after: after), ticket: ticket)
     }
 
-    private func attempt(_ read: UnansweredRead, _ ticket: UInt64) {
+    private func sendReadAttempt(_ read: PendingRead, ticket: UInt64) {
         let body = JSONText([
             "batch": Self.readMessagesMax, "max_bytes": Self.readBytesMax, "seq": read.after + 1,
             "next_by_subj": prefix + read.subject,
         ])
-        let isSent = ask(
-            "DIRECT.GET.\(stream(of: read.subject))", body.description, .read(ticket: ticket, []),
+        let isSent = sendAPIRequest(
+            "DIRECT.GET.\(streamName(of: read.subject))", body: body.description,
+            for: .read(ticket: ticket, []),
             within: readWaitMs)
         guard isSent else { return }
         var read = read
         read.attempts.append(number)
         let mayRepeat = read.attempts.count < Self.readAttemptsMax && nowMs >= slowReadsUntilMs
         read.repeatMs = mayRepeat ? nowMs + Self.readRepeatMs : .max
-        unansweredReads[ticket] = read
+        pendingReads[ticket] = read
     }
 
     /// The first attempt that is answered or fails decides a read. False: one already has.
     @discardableResult
     private func endAttempts(ofRead ticket: UInt64) -> Bool {
-        guard let read = unansweredReads.removeValue(forKey: ticket) else { return false }
+        guard let read = pendingReads.removeValue(forKey: ticket) else { return false }
         for number in read.attempts { pending[number] = nil }
         return true
     }
 
     /// Makes the streams `S` and `E`, or gives them as many replicas as there are members now, at
-    /// most five. `done` is the answer. Shared engines keep three replicas, or fewer if there are
+    /// most five. `done` is the reply. Shared engines keep three replicas, or fewer if there are
     /// fewer servers.
-    public func provide(streamsFor members: Int, ticket: UInt64) {
+    public func provision(streamsFor members: Int, ticket: UInt64) {
         let replicas = isShared ? 3 : min(Self.replicasMax, max(1, members))
-        carryOn(Provision(replicas: replicas, mayBeFewer: isShared, prefix: prefix), ticket)
+        sendNextRequest(
+            of: ProvisionTask(replicas: replicas, mayBeFewer: isShared, prefix: prefix),
+            ticket: ticket)
     }
 
-    /// Asks whether an engine has an up-to-date copy of both streams. `done` is the answer.
-    public func checkReplicas(on engineName: String, of count: Int, ticket: UInt64) {
-        carryOn(ReplicaCheck(engineName: engineName, wantedReplicas: count, prefix: prefix), ticket)
+    /// Asks whether an engine has an up-to-date copy of both streams. `done` is the reply.
+    public func requestReplicaCheck(on engineName: String, of count: Int, ticket: UInt64) {
+        sendNextRequest(
+            of: ReplicaCheck(engineName: engineName, wantedReplicas: count, prefix: prefix),
+            ticket: ticket)
     }
 
     /// Trims the oldest messages of `E` if it exceeds half a gigabyte, and those older than a
-    /// day. One member does this about once a minute. `done` is the answer.
-    public func tidy(ticket: UInt64) { tidy(bytesMax: Self.chainsBytesMax, ticket: ticket) }
-
-    func tidy(bytesMax: UInt64, ageMsMax: UInt64 = chainsAgeMsMax, ticket: UInt64) {
-        let sinceS = (Int(Clock.wallMs()) - Int(ageMsMax)) / 1000
-        carryOn(Tidying(bytesMax: bytesMax, keptSinceS: sinceS, prefix: prefix), ticket)
+    /// day. One member does this about once a minute. `done` is the reply.
+    public func trimChains(ticket: UInt64) {
+        trimChains(bytesMax: Self.chainsBytesMax, ticket: ticket)
     }
 
-    private func carryOn(_ task: any JetStreamTask, _ ticket: UInt64) {
-        let (name, body) = task.question
-        ask(name, body, .task(ticket: ticket, task), within: Self.provideWaitMs)
+    func trimChains(bytesMax: UInt64, ageMsMax: UInt64 = chainsAgeMsMax, ticket: UInt64) {
+        let sinceS = (Int(Clock.wallMs()) - Int(ageMsMax)) / 1000
+        sendNextRequest(
+            of: TrimChainsTask(bytesMax: bytesMax, keptSinceS: sinceS, prefix: prefix),
+            ticket: ticket)
+    }
+
+    private func sendNextRequest(of task: any JetStreamTask, ticket: UInt64) {
+        let (name, body) = task.nextRequest
+        sendAPIRequest(
+            name, body: body, for: .task(ticket: ticket, task), within: Self.provisionWaitMs)
     }
 
     /// Removes the messages of a subject before one of its sequences. That message and all later
     /// ones stay: the last one holds the sequence that the next append expects. `done` is the
-    /// answer.
+    /// reply.
     public func trim(_ subject: String, before sequence: UInt64, ticket: UInt64) {
         // There is nothing to trim, and the engine would read 0 as "remove everything".
         guard sequence > 1 else {
             events.append(.done(ticket: ticket, failure: nil))
             return
         }
-        ask(
-            "STREAM.PURGE.\(stream(of: subject))",
-            JSONText(["filter": prefix + subject, "seq": sequence]).description,
-            .trim(ticket: ticket),
-            within: Self.provideWaitMs)
+        sendAPIRequest(
+            "STREAM.PURGE.\(streamName(of: subject))",
+            body: JSONText(["filter": prefix + subject, "seq": sequence]).description,
+            for: .trim(ticket: ticket),
+            within: Self.provisionWaitMs)
     }
 
-    private func stream(of subject: String) -> String {
-        StreamName.full(subject.hasPrefix("s.") ? "S" : "E", prefix)
+    private func streamName(of subject: String) -> String {
+        StreamName.qualified(subject.hasPrefix("s.") ? "S" : "E", prefix: prefix)
     }
 
     /// False: the request has failed without being sent.
     @discardableResult
-    private func ask(
-        _ name: String, _ body: String, _ request: Request, within waitMs: UInt64
+    private func sendAPIRequest(
+        _ name: String, body: String, for request: Request, within waitMs: UInt64
     ) -> Bool {
-        guard let reply = expect(request, within: waitMs, bytes: body.utf8.count) else {
+        guard let reply = register(request, within: waitMs, bytes: body.utf8.count) else {
             return false
         }
         NATSWriter.appendPublish(
@@ -297,11 +309,11 @@ public final class EngineLink {
 
     /// Registers a request and returns its reply subject. If the request cannot be sent, fails it
     /// and returns nil.
-    private func expect(_ request: Request, within waitMs: UInt64, bytes: Int) -> String? {
-        // Read the clock again, because the last `wait` may have been long ago.
+    private func register(_ request: Request, within waitMs: UInt64, bytes: Int) -> String? {
+        // Read the clock again, because the last `waitForEvents` may have been long ago.
         nowMs = Clock.monotonicMs()
         guard isConnected, socket!.outputBytes + bytes <= Self.outputBytesMax else {
-            fail(request, sentMs: nowMs, why: "there is no connection to NATS")
+            fail(request, sentMs: nowMs, reason: "there is no connection to NATS")
             return nil
         }
         number += 1
@@ -312,14 +324,14 @@ public final class EngineLink {
     }
 
     private func fail(
-        _ request: Request, sentMs: UInt64, why: String, pauseMs: UInt64 = failurePauseMs
+        _ request: Request, sentMs: UInt64, reason: String, pauseMs: UInt64 = failurePauseMs
     ) {
         if case .read(let ticket, _) = request { endAttempts(ofRead: ticket) }
         let event: EngineEvent =
             switch request {
             case .append(let ticket): .appended(ticket: ticket, .unknown)
-            case .read(let ticket, _): .readFailed(ticket: ticket, why: why)
-            case .task(let ticket, _), .trim(let ticket): .done(ticket: ticket, failure: why)
+            case .read(let ticket, _): .readFailed(ticket: ticket, reason: reason)
+            case .task(let ticket, _), .trim(let ticket): .done(ticket: ticket, failure: reason)
             }
         if sentMs + pauseMs <= nowMs {
             events.append(event)
@@ -332,15 +344,17 @@ public final class EngineLink {
 
     /// Waits until something happened, the time is up, or `alsoReadable` (an eventfd of the caller,
     /// -1 for none) is readable.
-    public func wait(timeoutMs: Int, alsoReadable: Int32) -> [EngineEvent] {
+    public func waitForEvents(timeoutMs: Int, alsoReadable: Int32) -> [EngineEvent] {
         nowMs = Clock.monotonicMs()
         let endMs = nowMs + UInt64(max(0, timeoutMs))
         var isCalled = false
         while true {
-            attend()
-            if socket != nil, case .closed(let why) = socket!.send() { lose(why: why) }
+            runTimers()
+            if socket != nil, case .closed(let reason) = socket!.flushOutput() {
+                disconnect(reason: reason)
+            }
             if !events.isEmpty || isCalled || nowMs >= endMs { break }
-            isCalled = sleep(until: min(endMs, nextDueMs), alsoReadable)
+            isCalled = pollSockets(until: min(endMs, nextDueMs), alsoReadable: alsoReadable)
             nowMs = Clock.monotonicMs()
         }
         defer { events = [] }
@@ -352,24 +366,24 @@ public final class EngineLink {
         var count: Int
         repeat {
             count = events.count
-            _ = sleep(until: 0, -1)
+            _ = pollSockets(until: 0, alsoReadable: -1)
         } while events.count > count
-        return wait(timeoutMs: 0, alsoReadable: -1)
+        return waitForEvents(timeoutMs: 0, alsoReadable: -1)
     }
 
     private var nextDueMs: UInt64 {
         var due = delayed.reduce(earliestMs) { min($0, $1.dueMs) }
-        due = unansweredReads.values.reduce(due) { min($0, $1.repeatMs) }
+        due = pendingReads.values.reduce(due) { min($0, $1.repeatMs) }
         switch phase {
-        case .away(let untilMs): due = min(due, untilMs)
+        case .disconnected(let untilMs): due = min(due, untilMs)
         case .greeting, .confirming: due = min(due, phaseSinceMs + Self.connectWaitMs)
-        case .open: due = min(due, max(lastReceivedMs, askedMs) + Self.quietMs)
+        case .open: due = min(due, max(lastReceivedMs, pingSentMs) + Self.quietMs)
         }
         return due
     }
 
     /// Blocks until there is I/O or the deadline passes. True: the caller's descriptor is readable.
-    private func sleep(until dueMs: UInt64, _ alsoReadable: Int32) -> Bool {
+    private func pollSockets(until dueMs: UInt64, alsoReadable: Int32) -> Bool {
         let other = pollfd(fd: alsoReadable, events: Int16(POLLIN), revents: 0)
         var own = pollfd(fd: -1, events: 0, revents: 0)
         if socket != nil {
@@ -382,29 +396,29 @@ public final class EngineLink {
         let seen = both[1].revents
         if seen != 0, socket != nil {
             nowMs = Clock.monotonicMs()
-            let progress = socket!.proceed(
+            let progress = socket!.performIO(
                 canRead: seen & ~Int16(POLLOUT) != 0, canWrite: seen & Int16(POLLOUT) != 0)
             // Process the data that arrived before the connection closed.
             readSocket()
-            if case .closed(let why) = progress, socket != nil { lose(why: why) }
+            if case .closed(let reason) = progress, socket != nil { disconnect(reason: reason) }
         }
         return both[0].revents != 0
     }
 
     /// Handles the timers that are due.
-    private func attend() {
+    private func runTimers() {
         switch phase {
-        case .away(let untilMs): if nowMs >= untilMs { connect() }
+        case .disconnected(let untilMs): if nowMs >= untilMs { connect() }
         case .greeting, .confirming:
             if nowMs >= phaseSinceMs + Self.connectWaitMs {
-                lose(why: "NATS does not answer")
+                disconnect(reason: "NATS does not answer")
             }
         case .open:
             // Count from the PING, because the caller may not have polled for a long time.
-            if askedMs > 0, nowMs >= askedMs + Self.quietMs {
-                lose(why: "NATS does not answer")
-            } else if askedMs == 0, nowMs >= lastReceivedMs + Self.quietMs {
-                askedMs = nowMs
+            if pingSentMs > 0, nowMs >= pingSentMs + Self.quietMs {
+                disconnect(reason: "NATS does not answer")
+            } else if pingSentMs == 0, nowMs >= lastReceivedMs + Self.quietMs {
+                pingSentMs = nowMs
                 NATSWriter.appendPing(to: &socket!.output)
             }
         }
@@ -412,19 +426,19 @@ public final class EngineLink {
             events += delayed.filter { $0.dueMs <= nowMs }.map(\.event)
             delayed.removeAll { $0.dueMs <= nowMs }
         }
-        for (ticket, read) in unansweredReads where nowMs >= read.repeatMs {
+        for (ticket, read) in pendingReads where nowMs >= read.repeatMs {
             // Behind other output, the last attempt may not even have left.
-            unansweredReads[ticket]?.repeatMs = nowMs + Self.readRepeatMs
-            if socket!.outputBytes < Self.readBytesMax { attempt(read, ticket) }
+            pendingReads[ticket]?.repeatMs = nowMs + Self.readRepeatMs
+            if socket!.outputBytes < Self.readBytesMax { sendReadAttempt(read, ticket: ticket) }
         }
         guard nowMs >= earliestMs else { return }
-        failRequests(dueBy: nowMs, why: "NATS did not answer in time")
+        failRequests(dueBy: nowMs, reason: "NATS did not answer in time")
     }
 
-    private func failRequests(dueBy timeMs: UInt64, why: String) {
+    private func failRequests(dueBy timeMs: UInt64, reason: String) {
         for number in pending.filter({ $0.value.dueMs <= timeMs }).keys.sorted() {
             guard let item = pending.removeValue(forKey: number) else { continue }
-            fail(item.request, sentMs: item.sentMs, why: why)
+            fail(item.request, sentMs: item.sentMs, reason: reason)
         }
         earliestMs = pending.values.reduce(.max) { min($0, $1.dueMs) }
     }
@@ -433,7 +447,7 @@ public final class EngineLink {
 
     private func connect() {
         guard !addresses.isEmpty else {
-            stayAway()
+            scheduleReconnect()
             return
         }
         let address = addresses[nextAddress % addresses.count]
@@ -444,8 +458,8 @@ public final class EngineLink {
             phase = .greeting
             phaseSinceMs = nowMs
         } catch {
-            trouble = error.description
-            stayAway()
+            lastError = error.description
+            scheduleReconnect()
         }
     }
 
@@ -456,35 +470,37 @@ public final class EngineLink {
         return info[range].elementsEqual("true".utf8)
     }
 
-    private func stayAway() {
-        phase = .away(untilMs: nowMs + reconnectMs)
+    private func scheduleReconnect() {
+        phase = .disconnected(untilMs: nowMs + reconnectMs)
         reconnectMs = min(2 * reconnectMs, Self.reconnectMsMax)
     }
 
-    private func lose(why: String) {
+    private func disconnect(reason: String) {
         let wasOpen = isConnected
         socket = nil
-        stayAway()
-        askedMs = 0
-        failRequests(dueBy: .max, why: why)
-        if wasOpen { events.append(.disconnected(why: why)) } else { trouble = why }
+        scheduleReconnect()
+        pingSentMs = 0
+        failRequests(dueBy: .max, reason: reason)
+        if wasOpen { events.append(.disconnected(reason: reason)) } else { lastError = reason }
     }
 
-    private func greet(_ info: [UInt8]) {
-        if !isShared, let why = SocketOwner.objection(toPeerOf: socket!.fd, user: engineUser) {
-            return lose(why: why)
+    private func sendHandshake(serverInfo info: [UInt8]) {
+        if !isShared,
+            let reason = SocketOwner.reasonToDistrust(peerOf: socket!.fd, user: engineUser)
+        {
+            return disconnect(reason: reason)
         }
         greeting = info
         let address = addresses[(nextAddress + addresses.count - 1) % addresses.count]
         let wantsTLS = address.isSecure || Self.wantsTLS(info)
-        if wantsTLS, !socket!.secure(host: address.host) {
-            return lose(why: "there is no memory for a secure connection")
+        if wantsTLS, !socket!.startTLS(host: address.host) {
+            return disconnect(reason: "there is no memory for a secure connection")
         }
         NATSWriter.appendConnect(
             user: address.user, password: address.password, name: "needletail", needsTLS: wantsTLS,
             to: &socket!.output)
         NATSWriter.appendSubscribe("\(prefix)\(inbox).*", as: 0, to: &socket!.output)
-        for number in 1..<(subscriptions.count + 1) { subscribe(number: number) }
+        for number in 1..<(subscriptions.count + 1) { sendSubscription(number: number) }
         NATSWriter.appendPing(to: &socket!.output)
         phase = .confirming
     }
@@ -492,21 +508,22 @@ public final class EngineLink {
     /// Reads all whole frames that are there.
     private func readSocket() {
         while socket != nil {
-            switch socket!.look(NATSFrame.parse) {
+            switch socket!.withUnreadBytes(NATSFrame.parse) {
             case .needMore: return
-            case .violation: return lose(why: "the server at that address is not NATS")
+            case .violation: return disconnect(reason: "the server at that address is not NATS")
             case .frame(let frame, let byteCount):
                 lastReceivedMs = nowMs
-                askedMs = 0
-                take(frame)
-                socket?.use(byteCount)
+                pingSentMs = 0
+                handle(frame)
+                socket?.consume(byteCount)
             }
         }
     }
 
-    private func take(_ frame: NATSFrame) {
+    private func handle(_ frame: NATSFrame) {
         switch frame {
-        case .info(let range): if phase == .greeting { greet(socket!.bytes(range)) }
+        case .info(let range):
+            if phase == .greeting { sendHandshake(serverInfo: socket!.bytes(in: range)) }
         case .ping: NATSWriter.appendPong(to: &socket!.output)
         case .pong:
             guard phase == .confirming else { return }
@@ -515,54 +532,57 @@ public final class EngineLink {
             events.append(.connected)
         case .ok: break
         case .refusal(let reason):
-            let why = "NATS says: \(socket!.text(reason))"
+            let reason = "NATS says: \(socket!.text(in: reason))"
             // Other errors, such as a subject without permission, leave the connection as it is.
-            if isConnected { trouble = why } else { lose(why: why) }
-        case .message(let message): take(message)
+            if isConnected { lastError = reason } else { disconnect(reason: reason) }
+        case .message(let message): handle(message)
         }
     }
 
-    private func take(_ message: NATSMessage) {
-        queueDelay.note(bytes: message.payload.count, at: Int64(nowMs))
-        let subject = String(socket!.text(message.subject).dropFirst(prefix.utf8.count))
+    private func handle(_ message: NATSMessage) {
+        queueDelay.recordMessage(bytes: message.payload.count, at: Int64(nowMs))
+        let subject = String(socket!.text(in: message.subject).dropFirst(prefix.utf8.count))
         if message.subscription == 0, let number = UInt64(subject.dropFirst(inbox.utf8.count + 1)) {
-            return answer(message, to: number)
+            return handleReply(message, to: number)
         }
-        if subject.hasPrefix("r."), let stored = stored(message) {
+        if subject.hasPrefix("r."), let stored = storedMessage(from: message) {
             events.append(.followed(subject: "s" + subject.dropFirst(), stored))
             return
         }
         let replyTo = message.replyTo.map {
-            String(socket!.text($0).dropFirst(prefix.utf8.count))
+            String(socket!.text(in: $0).dropFirst(prefix.utf8.count))
         }
         events.append(
-            .message(subject: subject, payload: socket!.bytes(message.payload), replyTo: replyTo))
+            .message(
+                subject: subject, payload: socket!.bytes(in: message.payload), replyTo: replyTo))
     }
 
     /// A message of a stream, with the headers that it was appended with and those of the server.
-    private func stored(_ message: NATSMessage) -> Stored? {
-        let places = socket!.look { bytes in
+    private func storedMessage(from message: NATSMessage) -> StoredMessage? {
+        let sequences = socket!.withUnreadBytes { bytes in
             (
                 NATSHeaders.number(of: "Nats-Sequence", in: bytes, headers: message.headers),
                 NATSHeaders.number(
                     of: "Nats-Expected-Last-Subject-Sequence", in: bytes, headers: message.headers)
             )
         }
-        guard let sequence = places.0, let previous = places.1 else { return nil }
-        return Stored(
-            sequence: sequence, previous: previous, payload: socket!.bytes(message.payload))
+        guard let sequence = sequences.0, let previous = sequences.1 else { return nil }
+        return StoredMessage(
+            sequence: sequence, previous: previous, payload: socket!.bytes(in: message.payload))
     }
 
-    // MARK: Answers
+    // MARK: Replies
 
-    private func answer(_ message: NATSMessage, to number: UInt64) {
+    private func handleReply(_ message: NATSMessage, to number: UInt64) {
         // Ignore a late reply to a request that was given up.
         guard var item = pending.removeValue(forKey: number) else { return }
-        let status = socket!.look { NATSHeaders.status(in: $0, headers: message.headers) }
+        let status = socket!.withUnreadBytes {
+            NATSHeaders.status(in: $0, headers: message.headers)
+        }
         if status == 503 {
             return fail(
                 item.request, sentMs: item.sentMs,
-                why: "no NATS server has this stream at the moment")
+                reason: "no NATS server has this stream at the moment")
         }
         if case .read(let ticket, var messages) = item.request {
             if endAttempts(ofRead: ticket), nowMs > item.sentMs + Self.readRepeatMs {
@@ -572,17 +592,17 @@ public final class EngineLink {
             item.request = .trim(ticket: ticket)
             switch status {
             case nil:
-                guard let stored = stored(message) else {
+                guard let stored = storedMessage(from: message) else {
                     return fail(
                         .read(ticket: ticket, []), sentMs: item.sentMs,
-                        why: "the stream has messages that no node wrote")
+                        reason: "the stream has messages that no node wrote")
                 }
                 messages.append(stored)
                 item.request = .read(ticket: ticket, messages)
                 item.dueMs = nowMs + readWaitMs
                 pending[number] = item
             case 204:
-                let left = socket!.look {
+                let left = socket!.withUnreadBytes {
                     NATSHeaders.number(of: "Nats-Num-Pending", in: $0, headers: message.headers)
                 }
                 events.append(.read(ticket: ticket, messages: messages, isWhole: left == 0))
@@ -590,50 +610,50 @@ public final class EngineLink {
             case .some(let status):
                 fail(
                     .read(ticket: ticket, []), sentMs: item.sentMs,
-                    why: "NATS answers with status \(status)")
+                    reason: "NATS answers with status \(status)")
             }
             return
         }
         // The reply may be a stored message. Then the caller wants only its sequence. With 404
         // there is no such message.
-        let stored = socket!.look {
+        let stored = socket!.withUnreadBytes {
             NATSHeaders.number(of: "Nats-Sequence", in: $0, headers: message.headers)
         }
-        let answer =
+        let reply =
             stored != nil || status == 404
             ? JetStreamReply(sequence: stored)
-            : JetStreamReply.parse(socket!.bytes(message.payload))
-        guard let answer else {
+            : JetStreamReply.parse(socket!.bytes(in: message.payload))
+        guard let reply else {
             return fail(
-                item.request, sentMs: item.sentMs, why: "the reply from NATS is not understood")
+                item.request, sentMs: item.sentMs, reason: "the reply from NATS is not understood")
         }
-        if answer.errorCode != 0, answer.errorCode != JetStreamReply.wrongSequence {
-            trouble = "\(answer.reason) (\(answer.errorCode))"
+        if reply.errorCode != 0, reply.errorCode != JetStreamReply.wrongSequence {
+            lastError = "\(reply.reason) (\(reply.errorCode))"
         }
         switch item.request {
         case .append(let ticket):
-            if let sequence = answer.sequence, answer.errorCode == 0 {
+            if let sequence = reply.sequence, reply.errorCode == 0 {
                 events.append(.appended(ticket: ticket, .stored(sequence)))
-            } else if let last = answer.lastSequence {
+            } else if let last = reply.lastSequence {
                 events.append(.appended(ticket: ticket, .refused(last: last)))
             } else {
-                let isContended = answer.errorCode == JetStreamReply.sequenceInFlight
+                let isContended = reply.errorCode == JetStreamReply.sequenceInFlight
                 fail(
-                    item.request, sentMs: item.sentMs, why: answer.reason,
+                    item.request, sentMs: item.sentMs, reason: reply.reason,
                     pauseMs: isContended ? Self.contentionPauseMs : Self.failurePauseMs)
             }
         case .task(let ticket, var task):
-            switch task.take(answer) {
-            case .goesOn: carryOn(task, ticket)
+            switch task.handle(reply) {
+            case .inProgress: sendNextRequest(of: task, ticket: ticket)
             case .done: events.append(.done(ticket: ticket, failure: nil))
             // The callers of tasks have pauses of their own.
-            case .failed(let why): events.append(.done(ticket: ticket, failure: why))
+            case .failed(let reason): events.append(.done(ticket: ticket, failure: reason))
             }
         case .trim(let ticket):
-            if answer.errorCode == 0 {
+            if reply.errorCode == 0 {
                 events.append(.done(ticket: ticket, failure: nil))
             } else {
-                fail(item.request, sentMs: item.sentMs, why: answer.reason)
+                fail(item.request, sentMs: item.sentMs, reason: reply.reason)
             }
         case .read: break
         }

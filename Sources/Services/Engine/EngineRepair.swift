@@ -6,39 +6,39 @@
 /// again. So two members never delete their copies at once.
 struct EngineRepair {
     enum Verdict: Equatable {
-        case leave
-        /// Restart the engine with its data, because the disk has room again.
+        case doNothing
+        /// Restart the engine with its data, because the disk has space again.
         case restart
         case stop
         /// Delete the engine's data, and start it under a new name.
-        case renew
+        case recreate
         /// Restart the engine with its data, because the others need it after all.
         case resume
         /// The engine is as sick as before it was made anew, so the cause is in the others' data.
         case incurable
     }
 
-    static let sickMs: UInt64 = 30_000
+    static let unhealthyMs: UInt64 = 30_000
     /// An engine that is still copying streams from the others also reports as unhealthy.
     static let busyMs: UInt64 = 1_800_000
-    static let restMs: UInt64 = 10_000
+    static let cooldownMs: UInt64 = 10_000
     /// The time between two restarts.
     static let restartMs: UInt64 = 5000
 
-    private var sickSinceMs: UInt64?
+    private var unhealthySinceMs: UInt64?
     private var busySinceMs: UInt64?
     private var sequences: [String: UInt64] = [:]
     private var hadGivenUp = false
     private var restartDueMs: UInt64 = 0
     private var stoppedMs: UInt64?
     /// The engine was made anew, and has not been well since.
-    private var wasRenewed: Bool
+    private var wasRecreated: Bool
 
-    init(wasRenewed: Bool = false) { self.wasRenewed = wasRenewed }
+    init(wasRecreated: Bool = false) { self.wasRecreated = wasRecreated }
 
     var isStopped: Bool { stoppedMs != nil }
 
-    mutating func judge(
+    mutating func chooseAction(
         _ health: EngineSupervisor.Health, areOthersHealthy: Bool, hasDiskSpace: Bool,
         at nowMs: UInt64
     ) -> Verdict {
@@ -47,39 +47,40 @@ struct EngineRepair {
                 self = EngineRepair()
                 return .resume
             }
-            guard nowMs >= stoppedMs + Self.restMs else { return .leave }
-            self = EngineRepair(wasRenewed: true)
-            return .renew
+            guard nowMs >= stoppedMs + Self.cooldownMs else { return .doNothing }
+            self = EngineRepair(wasRecreated: true)
+            return .recreate
         }
         // The other stream may go on while one is stuck.
         let isCopying = health.sequences.contains { stream, sequence in
-            health.why.contains("> \(stream)'") && sequence != sequences[stream]
+            health.reason.contains("> \(stream)'") && sequence != sequences[stream]
         }
         sequences = health.sequences
         // NATS says the same for a moment while it starts.
         let needsRestart = health.hasGivenUp && hadGivenUp
         hadGivenUp = health.hasGivenUp
 
-        let isSick = !health.isHealthy || health.isIdle
-        if !isSick { wasRenewed = false }
-        var isSickTooLong = false
-        // With new files, an engine that does not even answer has another trouble than its data.
-        if isSick, areOthersHealthy, hasDiskSpace, health.hasAnswered || !wasRenewed {
+        let isUnhealthy = !health.isHealthy || health.isIdle
+        if !isUnhealthy { wasRecreated = false }
+        var isUnhealthyTooLong = false
+        // With new files, an engine that does not even answer has a fault that is not in its data.
+        if isUnhealthy, areOthersHealthy, hasDiskSpace, health.hasReplied || !wasRecreated {
             let busySince = busySinceMs ?? nowMs
             busySinceMs = busySince
-            let sickSince = isCopying ? nowMs : sickSinceMs ?? nowMs
-            sickSinceMs = sickSince
-            isSickTooLong = nowMs >= min(sickSince + Self.sickMs, busySince + Self.busyMs)
-            if isSickTooLong, !wasRenewed {
+            let unhealthySince = isCopying ? nowMs : unhealthySinceMs ?? nowMs
+            unhealthySinceMs = unhealthySince
+            isUnhealthyTooLong =
+                nowMs >= min(unhealthySince + Self.unhealthyMs, busySince + Self.busyMs)
+            if isUnhealthyTooLong, !wasRecreated {
                 stoppedMs = nowMs
                 return .stop
             }
         } else {
-            (sickSinceMs, busySinceMs) = (nil, nil)
+            (unhealthySinceMs, busySinceMs) = (nil, nil)
         }
         // New streams need all engines, so they would take the others down with one that can't write.
-        if isSickTooLong, !health.hasGivenUp { return .incurable }
-        guard needsRestart, hasDiskSpace, nowMs >= restartDueMs else { return .leave }
+        if isUnhealthyTooLong, !health.hasGivenUp { return .incurable }
+        guard needsRestart, hasDiskSpace, nowMs >= restartDueMs else { return .doNothing }
         restartDueMs = nowMs + Self.restartMs
         hadGivenUp = false
         return .restart

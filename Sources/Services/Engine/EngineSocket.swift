@@ -4,11 +4,11 @@ import Safety
 
 /// A non-blocking TCP connection with input and output buffers.
 ///
-/// It is safe because it owns the room that it reads into, and lends its input only as a span.
+/// It is safe because it owns the buffer that it reads into, and lends its input only as a span.
 @safe final class EngineSocket {
     enum Progress: Equatable {
-        case goesOn
-        case closed(why: String)
+        case inProgress
+        case closed(reason: String)
     }
 
     /// The size of one read.
@@ -22,7 +22,7 @@ import Safety
     var output: [UInt8] = []
     private var outputStart = 0
 
-    private let room = UnsafeMutableRawPointer.allocate(byteCount: readBytes, alignment: 16)
+    private let readBuffer = UnsafeMutableRawPointer.allocate(byteCount: readBytes, alignment: 16)
 
     init(to address: SocketAddress) throws(SystemError) {
         fd = try address.startConnecting()
@@ -30,7 +30,7 @@ import Safety
 
     deinit {
         close(fd)
-        unsafe room.deallocate()
+        unsafe readBuffer.deallocate()
     }
 
     private var tls: EngineTLS?
@@ -41,26 +41,26 @@ import Safety
     var outputBytes: Int { output.count - outputStart }
 
     /// Does all I/O that is possible without blocking.
-    func proceed(canRead: Bool, canWrite: Bool) -> Progress {
+    func performIO(canRead: Bool, canWrite: Bool) -> Progress {
         if !isConnected {
-            guard canWrite || canRead else { return .goesOn }
+            guard canWrite || canRead else { return .inProgress }
             let code = SocketOption.takeError(of: fd)
-            guard code == 0 else { return .closed(why: SystemError.message(for: code)) }
+            guard code == 0 else { return .closed(reason: SystemError.message(for: code)) }
             isConnected = true
         }
-        let progress = canRead ? receive() : .goesOn
-        return progress == .goesOn ? send() : progress
+        let progress = canRead ? receive() : .inProgress
+        return progress == .inProgress ? flushOutput() : progress
     }
 
     /// Starts TLS on the connection. False: there is no memory for it.
-    func secure(host: String) -> Bool {
+    func startTLS(host: String) -> Bool {
         tls = EngineTLS(fd, host: host)
         return tls != nil
     }
 
-    func send() -> Progress {
-        guard isConnected else { return .goesOn }
-        if let tls { return send(through: tls) }
+    func flushOutput() -> Progress {
+        guard isConnected else { return .inProgress }
+        if let tls { return flushOutput(through: tls) }
         while outputStart < output.count {
             let count = unsafe output.withUnsafeBytes { bytes in
                 unsafe Glibc.send(
@@ -69,52 +69,53 @@ import Safety
             }
             if count < 0 {
                 if errno == EINTR { continue }
-                if errno == EAGAIN { return .goesOn }
-                return .closed(why: SystemError.message(for: errno))
+                if errno == EAGAIN { return .inProgress }
+                return .closed(reason: SystemError.message(for: errno))
             }
             outputStart += count
         }
-        forgetOutput()
-        return .goesOn
+        clearOutput()
+        return .inProgress
     }
 
-    private func send(through tls: EngineTLS) -> Progress {
+    private func flushOutput(through tls: EngineTLS) -> Progress {
         while outputStart < output.count {
             let outcome = unsafe output.withUnsafeBytes { bytes in
                 unsafe tls.write(
-                    bytes.baseAddress.unsafelyUnwrapped + outputStart, bytes.count - outputStart)
+                    bytes.baseAddress.unsafelyUnwrapped + outputStart,
+                    count: bytes.count - outputStart)
             }
             switch outcome {
             case .moved(let count): outputStart += count
             case .waits(let toRead):
                 waitsForPeer = toRead
-                return .goesOn
-            case .closed(let why): return .closed(why: why)
+                return .inProgress
+            case .closed(let reason): return .closed(reason: reason)
             }
         }
-        forgetOutput()
-        return .goesOn
+        clearOutput()
+        return .inProgress
     }
 
-    private func forgetOutput() {
+    private func clearOutput() {
         outputStart = 0
         // Free the buffer if a large message has made it grow.
         output.removeAll(keepingCapacity: output.capacity <= 1 << 20)
     }
 
     private func receive() -> Progress {
-        compact()
+        compactInput()
         if let tls { return receive(through: tls) }
         var count = 0
         repeat {
-            count = unsafe recv(fd, room, Self.readBytes, 0)
+            count = unsafe recv(fd, readBuffer, Self.readBytes, 0)
         } while count < 0 && errno == EINTR
-        if count == 0 { return .closed(why: "NATS closed the connection") }
+        if count == 0 { return .closed(reason: "NATS closed the connection") }
         if count < 0 {
-            return errno == EAGAIN ? .goesOn : .closed(why: SystemError.message(for: errno))
+            return errno == EAGAIN ? .inProgress : .closed(reason: SystemError.message(for: errno))
         }
-        unsafe input.append(contentsOf: UnsafeRawBufferPointer(start: room, count: count))
-        return .goesOn
+        unsafe input.append(contentsOf: UnsafeRawBufferPointer(start: readBuffer, count: count))
+        return .inProgress
     }
 
     /// Reads all available data: bytes that TLS has already decrypted do not make the socket
@@ -122,17 +123,17 @@ import Safety
     private func receive(through tls: EngineTLS) -> Progress {
         waitsForPeer = false
         while true {
-            switch unsafe tls.read(into: room, Self.readBytes) {
+            switch unsafe tls.read(into: readBuffer, count: Self.readBytes) {
             case .moved(let count):
                 unsafe input.append(
-                    contentsOf: UnsafeRawBufferPointer(start: room, count: count))
-            case .waits: return .goesOn
-            case .closed(let why): return .closed(why: why)
+                    contentsOf: UnsafeRawBufferPointer(start: readBuffer, count: count))
+            case .waits: return .inProgress
+            case .closed(let reason): return .closed(reason: reason)
             }
         }
     }
 
-    private func compact() {
+    private func compactInput() {
         guard inputStart > 0 else { return }
         input.removeFirst(inputStart)
         inputStart = 0
@@ -141,20 +142,20 @@ import Safety
     // MARK: What was received
 
     /// Passes the unread bytes to `body`. They are valid only during that call.
-    func look<Result>(_ body: (RawSpan) -> Result) -> Result {
+    func withUnreadBytes<Result>(_ body: (RawSpan) -> Result) -> Result {
         let received = input
         return body(received.bytes.extracting(droppingFirst: inputStart))
     }
 
-    func text(_ range: Range<Int>) -> String {
+    func text(in range: Range<Int>) -> String {
         String(
             decoding: input[(inputStart + range.lowerBound)..<(inputStart + range.upperBound)],
             as: UTF8.self)
     }
 
-    func bytes(_ range: Range<Int>) -> [UInt8] {
+    func bytes(in range: Range<Int>) -> [UInt8] {
         Array(input[(inputStart + range.lowerBound)..<(inputStart + range.upperBound)])
     }
 
-    func use(_ count: Int) { inputStart += count }
+    func consume(_ count: Int) { inputStart += count }
 }

@@ -9,7 +9,7 @@ public enum EngineSource: Sendable {
     /// Servers that an operator runs.
     case shared([EngineLink.Address])
 
-    private static let patienceMs: UInt64 = 5000
+    private static let timeoutMs: UInt64 = 5000
 
     public init(_ text: String?, isCommandLine: Bool) throws(EngineFailure) {
         if let text, text.contains("://") {
@@ -20,33 +20,35 @@ public enum EngineSource: Sendable {
     }
 
     /// Throws if a cluster cannot run on this engine. It may block for seconds.
-    public func check(directory: String) throws(EngineFailure) {
+    public func requireUsableEngine(directory: String) throws(EngineFailure) {
         switch self {
         case .own(let path): _ = try EngineBinary.find(path, directory: directory)
         case .shared(let addresses):
             let link = EngineLink(addresses, clusterID: "check", isShared: true)
-            let endMs = Clock.monotonicMs() + Self.patienceMs
+            let endMs = Clock.monotonicMs() + Self.timeoutMs
             while !link.isConnected, Clock.monotonicMs() < endMs {
-                _ = link.wait(timeoutMs: 100, alsoReadable: -1)
+                _ = link.waitForEvents(timeoutMs: 100, alsoReadable: -1)
             }
             guard link.isConnected else {
-                throw EngineFailure("no connection to NATS", hint: link.trouble ?? "")
+                throw EngineFailure("no connection to NATS", hint: link.lastError ?? "")
             }
-            guard Self.isUsable(link.greeting) else {
+            guard Self.isUsable(serverInfo: link.greeting) else {
                 throw EngineFailure(
                     "NATS does not meet the requirements",
-                    hint: "it needs version \(EngineBinary.text(EngineBinary.oldest)) or later, "
+                    hint:
+                        "it needs version \(EngineBinary.versionText(EngineBinary.minimumVersion)) or later, "
                         + "JetStream, and max_payload: 16MB")
             }
         }
     }
 
-    private static func isUsable(_ greeting: [UInt8]) -> Bool {
+    private static func isUsable(serverInfo greeting: [UInt8]) -> Bool {
         // A server without JetStream omits the field `jetstream`.
         guard case .found = JSONScanner.findMember("jetstream", in: greeting.bytes),
             let version = JetStreamReply.string("version", in: greeting.bytes),
             let bytes = JetStreamReply.number("max_payload", in: greeting.bytes)
         else { return false }
-        return EngineBinary.isRecent(version) && bytes >= EngineConfiguration.messageBytesMax
+        return EngineBinary.isSupported(version: version)
+            && bytes >= EngineConfiguration.messageBytesMax
     }
 }

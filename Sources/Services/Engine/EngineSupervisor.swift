@@ -47,9 +47,9 @@ public final class EngineSupervisor {
     public struct Health: Equatable, Sendable {
         /// The engine answers, knows a leader, and its streams are up to date.
         public var isHealthy = false
-        var hasAnswered = false
+        var hasReplied = false
         /// The reason if the engine is unhealthy.
-        public var why = ""
+        public var reason = ""
         /// The `nodeName` of the cluster's leader; empty while there is none.
         public var leader = ""
         public var memoryBytes = 0
@@ -63,7 +63,7 @@ public final class EngineSupervisor {
         /// NATS has met a write that failed, or has lost its files, and only a restart helps.
         var hasGivenUp: Bool {
             ["JetStream not enabled", "write error", "no space left", Self.filesGone].contains {
-                why.contains($0)
+                reason.contains($0)
             }
         }
     }
@@ -120,7 +120,7 @@ public final class EngineSupervisor {
             self.settings.nodeName = names.removeFirst()
             formerNames = names
         }
-        repair = EngineRepair(wasRenewed: !formerNames.isEmpty)
+        repair = EngineRepair(wasRecreated: !formerNames.isEmpty)
         address = EngineLink.Address(
             host: "127.0.0.1", port: 0, user: EngineConfiguration.user,
             password: settings.keys.accountPassword)
@@ -132,7 +132,7 @@ public final class EngineSupervisor {
     public func start() throws(EngineFailure) {
         guard child == 0 else { return }
         makeFolders()
-        endLeftover()
+        terminateLeftoverProcess()
         do throws(SystemError) {
             // The port is released before the engine binds it. If another process takes it first,
             // the engine exits and `supervise` tries another port.
@@ -142,7 +142,7 @@ public final class EngineSupervisor {
             throw EngineFailure("there is no free loopback port for NATS", hint: error.description)
         }
         try writeConfiguration()
-        try launch()
+        try spawnProcess()
     }
 
     private func makeFolders() {
@@ -151,15 +151,16 @@ public final class EngineSupervisor {
 
     private func writeConfiguration() throws(EngineFailure) {
         let own: (certificate: [UInt8], key: [UInt8])
-        own = try settings.keys.certify(names: EngineConfiguration.names(of: settings))
+        own = try settings.keys.makeCertificate(
+            names: EngineConfiguration.certificateNames(of: settings))
         try write(own.certificate, to: "node.pem")
         try write(own.key, to: "node.key")
         try write(settings.keys.authorityPEM, to: "authority.pem")
-        let text = EngineConfiguration.text(settings, folder: folder, clientPort: address.port)
+        let text = EngineConfiguration.render(settings, folder: folder, clientPort: address.port)
         try write(Array(text.utf8), to: "engine.conf")
     }
 
-    private func launch() throws(EngineFailure) {
+    private func spawnProcess() throws(EngineFailure) {
         let log = unsafe open(
             folder + "/engine.log", O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0o600)
         defer { close(log) }
@@ -167,7 +168,8 @@ public final class EngineSupervisor {
             "GOMEMLIMIT=\(settings.memoryBytes)", "GOGC=50", "GOMAXPROCS=\(processors)", "HOME=/",
         ]
         let id = EngineBinary.spawn(
-            settings.binary.path, ["-c", folder + "/engine.conf"], environment, output: log)
+            settings.binary.path, arguments: ["-c", folder + "/engine.conf"],
+            environment: environment, output: log)
         guard id > 0 else {
             throw EngineFailure(
                 "\(settings.binary.path) does not start: \(SystemError.message(for: errno))",
@@ -190,7 +192,7 @@ public final class EngineSupervisor {
         startedMs = 0
         guard child > 0 else { return }
         if !isGraceful { kill(child, SIGKILL) }
-        end(child) { isRunning == false }
+        terminate(process: child) { isRunning == false }
         if child > 0 {
             var status: Int32 = 0
             unsafe waitpid(child, &status, 0)
@@ -200,7 +202,7 @@ public final class EngineSupervisor {
     }
 
     /// Asks a process to end, waits, and finally kills it.
-    private func end(_ id: Int32, isOver: () -> Bool) {
+    private func terminate(process id: Int32, isOver: () -> Bool) {
         kill(id, settings.isTrial ? SIGKILL : SIGTERM)
         for _ in 0..<(Self.stopWaitMs / 10) {
             if isOver() { return }
@@ -210,18 +212,18 @@ public final class EngineSupervisor {
     }
 
     /// Ends an engine left over from a killed node. It may still hold the port and the files.
-    private func endLeftover() {
+    private func terminateLeftoverProcess() {
         guard let text = try? FileBytes.read(folder + "/engine.pid"),
             let id = Int32(String(decoding: text.prefix { $0 != 10 }, as: UTF8.self)), id > 1,
-            isEngine(id)
+            isEngine(process: id)
         else { return }
-        end(id) { !isEngine(id) }
+        terminate(process: id) { !isEngine(process: id) }
         // A killed process holds its files until the kernel has finished cleaning it up.
-        for _ in 0..<200 where isEngine(id) { usleep(10_000) }
+        for _ in 0..<200 where isEngine(process: id) { usleep(10_000) }
     }
 
     /// Whether a process is our own engine, and not another that has reused its process id since.
-    private func isEngine(_ id: Int32) -> Bool {
+    private func isEngine(process id: Int32) -> Bool {
         let line = (try? FileBytes.read("/proc/\(id)/cmdline")) ?? []
         let ours = Array((folder + "/engine.conf").utf8)
         return line.split(separator: 0).contains { Array($0) == ours }
@@ -265,7 +267,9 @@ public final class EngineSupervisor {
         // The failures on a full disk must not delay the next start.
         if hasDiskSpace, !findings.hasDiskSpace { restartMs = Self.restartMsMin }
         findings.hasDiskSpace = hasDiskSpace
-        if startedMs > 0 || repair.isStopped, let line = look(areOthersHealthy, nowMs) {
+        if startedMs > 0 || repair.isStopped,
+            let line = checkAndRepair(areOthersHealthy: areOthersHealthy, nowMs: nowMs)
+        {
             return line
         }
         guard startedMs > 0, !isRunning else { return nil }
@@ -274,7 +278,7 @@ public final class EngineSupervisor {
         restartMs =
             nowMs - startedMs > 2 * Self.restartMsMax
             ? Self.restartMsMin : min(2 * restartMs, Self.restartMsMax)
-        let reason = lastWords
+        let reason = exitReason
         do throws(EngineFailure) {
             try start()
             return "NATS exited and was restarted: \(reason)"
@@ -284,38 +288,40 @@ public final class EngineSupervisor {
         }
     }
 
-    private func look(_ areOthersHealthy: Bool, _ nowMs: UInt64) -> String? {
-        var health = repair.isStopped ? Health() : health()
-        noteStoring(health, at: nowMs)
+    private func checkAndRepair(areOthersHealthy: Bool, nowMs: UInt64) -> String? {
+        var health = repair.isStopped ? Health() : queryHealth()
+        recordStorageProgress(health, at: nowMs)
         health.isIdle = findings.storedMs.map { nowMs > $0 + Self.idleMs } ?? true
         findings.health = health
-        if health.isHealthy, let former = formerNames.last, (try? remove(nodeName: former)) != nil {
+        if health.isHealthy, let former = formerNames.last,
+            (try? removePeerEngine(named: former)) != nil
+        {
             formerNames.removeLast()
-            writeNames()
+            saveEngineNames()
         }
-        let verdict = repair.judge(
+        let verdict = repair.chooseAction(
             health, areOthersHealthy: areOthersHealthy, hasDiskSpace: findings.hasDiskSpace,
             at: nowMs)
         findings.isIncurable = verdict == .incurable
         switch verdict {
-        case .leave, .incurable: return nil
+        case .doNothing, .incurable: return nil
         case .restart:
             stop()
-            return startAgain("NATS had stopped storing and was restarted: \(health.why)")
+            return restart(logging: "NATS had stopped storing and was restarted: \(health.reason)")
         case .stop:
             stop()
-            let why = health.isHealthy ? "it stores nothing" : health.why
-            return "NATS is not healthy and was stopped: \(why)"
-        case .renew:
+            let reason = health.isHealthy ? "it stores nothing" : health.reason
+            return "NATS is not healthy and was stopped: \(reason)"
+        case .recreate:
             let base = nodeName.prefix { $0 != "+" }
-            wipe(newName: "\(base)+\(String(UInt32.random(in: 0 ... .max), radix: 36))")
-            return startAgain("NATS gets its data from the other nodes, as \(nodeName)")
-        case .resume: return startAgain("NATS was restarted: the other nodes need it")
+            wipeData(newName: "\(base)+\(String(UInt32.random(in: 0 ... .max), radix: 36))")
+            return restart(logging: "NATS gets its data from the other nodes, as \(nodeName)")
+        case .resume: return restart(logging: "NATS was restarted: the other nodes need it")
         }
     }
 
-    private func noteStoring(_ health: Health, at nowMs: UInt64) {
-        let sequence = health.sequences[StreamName.full("S", settings.clusterID + ".")]
+    private func recordStorageProgress(_ health: Health, at nowMs: UInt64) {
+        let sequence = health.sequences[StreamName.qualified("S", prefix: settings.clusterID + ".")]
         let hasGrown = sequence ?? 0 > strongSequence ?? .max
         strongSequence = sequence ?? strongSequence
         // In a large cluster, only some engines have a copy.
@@ -323,7 +329,7 @@ public final class EngineSupervisor {
         if health.isHealthy, hasGrown || needsNoCopy { findings.storedMs = nowMs }
     }
 
-    private func startAgain(_ line: String) -> String {
+    private func restart(logging line: String) -> String {
         findings.health = Health()
         do throws(EngineFailure) {
             try start()
@@ -336,7 +342,7 @@ public final class EngineSupervisor {
 
     /// The signal that killed the engine, or else its last logged error without the timestamp and
     /// the process id.
-    private var lastWords: String {
+    private var exitReason: String {
         if fatalSignal == SIGKILL { return "it was killed by SIGKILL, perhaps for lack of memory" }
         if fatalSignal != 0 { return "it was killed by signal \(fatalSignal)" }
         let text = String(
@@ -349,7 +355,7 @@ public final class EngineSupervisor {
 
     /// Sets the addresses of the other members' engines. A running engine connects to them at once.
     /// `advertise` is this engine's own address.
-    public func change(routes: [String], advertise: String) {
+    public func setRoutes(_ routes: [String], advertise: String) {
         guard routes != settings.routes || advertise != settings.advertise else { return }
         settings.advertise = advertise
         settings.routes = routes
@@ -359,10 +365,10 @@ public final class EngineSupervisor {
 
     /// Asks the engine for its health over loopback. This usually takes a millisecond, and at most
     /// a third of a second.
-    public func health() -> Health {
+    public func queryHealth() -> Health {
         var health = Health()
         guard isRunning else {
-            health.why = "it is not running"
+            health.reason = "it is not running"
             return health
         }
         let memory = (try? FileBytes.read("/proc/\(child)/statm")).flatMap {
@@ -370,22 +376,22 @@ public final class EngineSupervisor {
         }
         health.memoryBytes = (memory ?? 0) * Int(getpagesize())
         do throws(EngineFailure) {
-            let admin = try openAdmin()
-            try admin.fill(&health)
-            health.hasAnswered = true
+            let admin = try ensureAdminClient()
+            try admin.readHealth(into: &health)
+            health.hasReplied = true
             // NATS would go on writing to the files that it has open.
             if !health.sequences.isEmpty, !FileBytes.exists(folder + "/streams/jetstream") {
-                (health.isHealthy, health.why) = (false, Health.filesGone)
+                (health.isHealthy, health.reason) = (false, Health.filesGone)
             }
         } catch {
             self.admin = nil
             health.isHealthy = false
-            health.why = error.description
+            health.reason = error.description
         }
         return health
     }
 
-    private func openAdmin() throws(EngineFailure) -> EngineAdminClient {
+    private func ensureAdminClient() throws(EngineFailure) -> EngineAdminClient {
         if let admin { return admin }
         var own = address
         own.user = EngineConfiguration.systemUser
@@ -398,9 +404,9 @@ public final class EngineSupervisor {
     /// Removes an engine that is gone for good, so that it no longer counts for majorities. The
     /// call may need a retry: the engine refuses while it has no leader, or while it considers the
     /// other engine alive.
-    public func remove(nodeName: String) throws(EngineFailure) {
+    public func removePeerEngine(named nodeName: String) throws(EngineFailure) {
         do throws(EngineFailure) {
-            try openAdmin().remove(nodeName)
+            try ensureAdminClient().removeServer(named: nodeName)
         } catch {
             admin = nil
             throw error
@@ -410,13 +416,13 @@ public final class EngineSupervisor {
     /// Deletes all of the engine's data. Call after `stop`, when the data is damaged.
     /// To rejoin the same cluster, the engine needs a new name, because the others
     /// still rely on promises made under the old one. `supervise` removes the old name.
-    public func wipe(newName: String) {
+    public func wipeData(newName: String) {
         guard !isRunning else { return }
         // Save the new name first. After a power cut, the engine must not vote under the old one.
         formerNames.append(nodeName)
         settings.nodeName = newName
         makeFolders()
-        guard writeNames() else {
+        guard saveEngineNames() else {
             settings.nodeName = formerNames.removeLast()
             return
         }
@@ -424,11 +430,13 @@ public final class EngineSupervisor {
     }
 
     /// Deletes the files of an engine that does not run.
-    public static func wipe(directory: String) { FileBytes.removeAll(below: directory + "/engine") }
+    public static func wipeData(directory: String) {
+        FileBytes.removeAll(below: directory + "/engine")
+    }
 
     /// Saves the engine's current and former names. False: they may not be on the disk.
     @discardableResult
-    private func writeNames() -> Bool {
+    private func saveEngineNames() -> Bool {
         let lines = ([nodeName] + formerNames).joined(separator: "\n")
         return (try? FileBytes.replace(folder + "/names", with: Array(lines.utf8))) != nil
     }

@@ -9,9 +9,9 @@ internal import Glibc
 @safe public final class EngineTLS {
     public enum Outcome {
         case moved(Int)
-        /// The call must wait until the socket is readable (`readQueue`) or writable.
+        /// The call must wait until the socket is readable (if toRead is true) or writable.
         case waits(toRead: Bool)
-        case closed(why: String)
+        case closed(reason: String)
     }
 
     private let handle: OpaquePointer
@@ -52,33 +52,33 @@ internal import Glibc
 
     deinit { unsafe SSL_free(handle) }
 
-    public func read(into room: UnsafeMutableRawPointer, _ count: Int) -> Outcome {
+    public func read(into buffer: UnsafeMutableRawPointer, count: Int) -> Outcome {
         ERR_clear_error()
-        return outcome(unsafe SSL_read(handle, room, Int32(clamping: count)))
+        return outcome(ofResult: unsafe SSL_read(handle, buffer, Int32(clamping: count)))
     }
 
-    public func write(_ bytes: UnsafeRawPointer, _ count: Int) -> Outcome {
+    public func write(_ bytes: UnsafeRawPointer, count: Int) -> Outcome {
         ERR_clear_error()
-        return outcome(unsafe SSL_write(handle, bytes, Int32(clamping: count)))
+        return outcome(ofResult: unsafe SSL_write(handle, bytes, Int32(clamping: count)))
     }
 
-    private func outcome(_ result: Int32) -> Outcome {
+    private func outcome(ofResult result: Int32) -> Outcome {
         if result > 0 { return .moved(Int(result)) }
         switch unsafe SSL_get_error(handle, result) {
         case SSL_ERROR_WANT_READ: return .waits(toRead: true)
         case SSL_ERROR_WANT_WRITE: return .waits(toRead: false)
-        case SSL_ERROR_ZERO_RETURN: return .closed(why: "the \(peer) closed the connection")
+        case SSL_ERROR_ZERO_RETURN: return .closed(reason: "the \(peer) closed the connection")
         default:
             let refusal = unsafe SSL_get_verify_result(handle)
             if refusal != Int(X509_V_OK), unsafe SSL_get_verify_mode(handle) != SSL_VERIFY_NONE {
                 let reason = unsafe String(cString: X509_verify_cert_error_string(refusal))
-                return .closed(why: "the \(peer)'s certificate is refused: \(reason)")
+                return .closed(reason: "the \(peer)'s certificate is refused: \(reason)")
             }
             guard let reason = unsafe ERR_reason_error_string(ERR_get_error()) else {
-                return .closed(why: "the secure connection was interrupted")
+                return .closed(reason: "the secure connection was interrupted")
             }
             let text = unsafe String(cString: reason)
-            return .closed(why: "no secure connection: \(text)")
+            return .closed(reason: "no secure connection: \(text)")
         }
     }
 }

@@ -2,7 +2,7 @@ internal import Glibc
 public import Machine
 
 /// Runs an ``EngineSupervisor`` on a thread of its own. The supervisor waits for the engine's
-/// answers and for the disk, and the node's heartbeats must go on meanwhile.
+/// replies and for the disk, and the node's heartbeats must go on meanwhile.
 ///
 /// Only `start` and `stop` block.
 public final class EngineThread: Sendable {
@@ -11,7 +11,7 @@ public final class EngineThread: Sendable {
         public var address: EngineLink.Address
         public var nodeName: String
         public var findings = EngineSupervisor.Findings()
-        /// The last engine that `remove` has removed.
+        /// The last engine that `removePeerEngine` has removed.
         public var removed: String?
     }
 
@@ -43,12 +43,13 @@ public final class EngineThread: Sendable {
     /// Returns as soon as the engine's process runs. For `areOthersHealthy`, see
     /// ``EngineSupervisor/supervise(areOthersHealthy:)``.
     public static func start(
-        _ settings: EngineSupervisor.Settings, _ log: Logger,
+        _ settings: EngineSupervisor.Settings, log: Logger,
         areOthersHealthy: @escaping @Sendable () -> Bool
     ) throws(EngineFailure) -> EngineThread {
         let engine: EngineThread
         do throws(SystemError) {
-            engine = EngineThread(try Waker.make(), log, areOthersHealthy)
+            engine = EngineThread(
+                waker: try Waker.make(), log: log, areOthersHealthy: areOthersHealthy)
             _ = try Thread.start(name: "engine") { engine.run(EngineSupervisor(settings)) }
         } catch {
             throw EngineFailure("NATS cannot be supervised", hint: error.description)
@@ -58,8 +59,7 @@ public final class EngineThread: Sendable {
         return engine
     }
 
-    private init(_ waker: Waker, _ log: Logger, _ areOthersHealthy: @escaping @Sendable () -> Bool)
-    {
+    private init(waker: Waker, log: Logger, areOthersHealthy: @escaping @Sendable () -> Bool) {
         self.waker = waker
         self.log = log
         self.areOthersHealthy = areOthersHealthy
@@ -70,26 +70,26 @@ public final class EngineThread: Sendable {
     public var status: Status { state.withLock { $0.status! } }
 
     /// Sets the addresses of the other members' engines, and this engine's own.
-    public func change(routes: [String], advertise: String) {
-        request { $0.routes = (routes, advertise) }
+    public func setRoutes(_ routes: [String], advertise: String) {
+        submitRequest { $0.routes = (routes, advertise) }
     }
 
     /// Tries once to remove an engine that is gone for good. `status` shows a success.
-    public func remove(nodeName: String) { request { $0.removal = nodeName } }
+    public func removePeerEngine(named nodeName: String) { submitRequest { $0.removal = nodeName } }
 
     /// Returns when the engine has exited. See `EngineSupervisor.stop`.
     public func stop(isGraceful: Bool = true) {
-        request { ($0.stops, $0.stopsGracefully) = (true, isGraceful) }
+        submitRequest { ($0.stops, $0.stopsGracefully) = (true, isGraceful) }
         wait(until: \.hasEnded)
     }
 
-    private func request(_ change: (inout Requests) -> Void) {
+    private func submitRequest(_ change: (inout Requests) -> Void) {
         requests.withLock(change)
         waker.wake()
     }
 
-    private func wait(until holds: (State) -> Bool) {
-        while !state.withLock({ holds($0) }) { usleep(1000) }
+    private func wait(until predicate: (State) -> Bool) {
+        while !state.withLock({ predicate($0) }) { usleep(1000) }
     }
 
     // MARK: The thread
@@ -97,7 +97,7 @@ public final class EngineThread: Sendable {
     private func run(_ supervisor: EngineSupervisor) {
         do throws(EngineFailure) {
             try supervisor.start()
-            serve(supervisor)
+            runSupervisionLoop(supervisor)
         } catch {
             state.withLock { $0.failure = error }
         }
@@ -105,7 +105,7 @@ public final class EngineThread: Sendable {
         state.withLock { $0.hasEnded = true }
     }
 
-    private func serve(_ supervisor: EngineSupervisor) {
+    private func runSupervisionLoop(_ supervisor: EngineSupervisor) {
         var status = Status(address: supervisor.address, nodeName: supervisor.nodeName)
         let hurryUntilMs = Clock.monotonicMs() + Self.startingMs
         while true {
@@ -115,9 +115,11 @@ public final class EngineThread: Sendable {
             let wanted = requests.withLock { exchange(&$0, with: Requests()) }
             if wanted.stops { return supervisor.stop(isGraceful: wanted.stopsGracefully) }
             if let routes = wanted.routes {
-                supervisor.change(routes: routes.others, advertise: routes.advertise)
+                supervisor.setRoutes(routes.others, advertise: routes.advertise)
             }
-            if let name = wanted.removal, remove(name, by: supervisor) { status.removed = name }
+            if let name = wanted.removal, removePeerEngine(named: name, by: supervisor) {
+                status.removed = name
+            }
             if let line = supervisor.supervise(areOthersHealthy: areOthersHealthy()) {
                 log.warn("engine", ("event", line))
                 status = Status(address: supervisor.address, nodeName: supervisor.nodeName)
@@ -126,9 +128,9 @@ public final class EngineThread: Sendable {
         }
     }
 
-    private func remove(_ name: String, by supervisor: EngineSupervisor) -> Bool {
+    private func removePeerEngine(named name: String, by supervisor: EngineSupervisor) -> Bool {
         do throws(EngineFailure) {
-            try supervisor.remove(nodeName: name)
+            try supervisor.removePeerEngine(named: name)
             return true
         } catch {
             log.debug("engine not removed", ("name", name), ("error", error.description))

@@ -14,7 +14,7 @@ public final class EngineTrial {
         path: String?, directory: String, clusterID: String, keys: ClusterKeys, listen: String,
         advertise: String, routes: [String]
     ) throws(EngineFailure) {
-        try Self.checkFree(listen)
+        try Self.checkPortIsFree(at: listen)
         folder = directory + "/trial"
         var settings = EngineSupervisor.Settings(
             binary: try EngineBinary.find(path, directory: directory), directory: folder,
@@ -32,7 +32,7 @@ public final class EngineTrial {
         FileBytes.removeAll(below: folder)
     }
 
-    private static func checkFree(_ listen: String) throws(EngineFailure) {
+    private static func checkPortIsFree(at listen: String) throws(EngineFailure) {
         let port = listen.split(separator: ":").last.flatMap { UInt16($0) } ?? 0
         do throws(SystemError) {
             _ = try Listener.listen(
@@ -45,11 +45,11 @@ public final class EngineTrial {
     }
 
     /// Sends a heartbeat in the name of a member. Members answer that of 0 with their own.
-    public func beat(as origin: UInt8) { link.publish("l.\(origin)", []) }
+    public func sendHeartbeat(as origin: UInt8) { link.publish("l.\(origin)", []) }
 
     /// Waits for heartbeats, and returns the members that sent them.
-    public func listen(timeoutMs: Int) -> [UInt8] {
-        link.wait(timeoutMs: timeoutMs, alsoReadable: -1).compactMap {
+    public func receiveHeartbeats(timeoutMs: Int) -> [UInt8] {
+        link.waitForEvents(timeoutMs: timeoutMs, alsoReadable: -1).compactMap {
             guard case .message(let subject, _, _) = $0 else { return nil }
             return UInt8(subject.dropFirst(2))
         }

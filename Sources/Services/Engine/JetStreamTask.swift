@@ -4,12 +4,12 @@ internal import Wire
 /// A task made of several consecutive requests to the engine. It is safe to restart.
 protocol JetStreamTask: Sendable {
     /// The request's name in JetStream's API, and its body.
-    var question: (name: String, body: String) { get }
-    mutating func take(_ answer: JetStreamReply) -> JetStreamProgress
+    var nextRequest: (name: String, body: String) { get }
+    mutating func handle(_ reply: JetStreamReply) -> JetStreamProgress
 }
 
 enum JetStreamProgress: Equatable {
-    case goesOn
+    case inProgress
     case done
     case failed(String)
 }
@@ -24,21 +24,23 @@ enum StreamName {
     static let all = ["S", "E"]
 
     /// - Parameter prefix: the cluster's id and a dot; names of streams have no dots.
-    static func full(_ name: String, _ prefix: String) -> String { "\(prefix.dropLast())_\(name)" }
+    static func qualified(_ name: String, prefix: String) -> String {
+        "\(prefix.dropLast())_\(name)"
+    }
 }
 
 /// Creates the two streams, or changes their replica count.
 ///
 /// The engine never trims the streams by itself. If a subject lost its last message, every later
 /// append would be refused, because it expects a sequence that the engine has forgotten.
-struct Provision: JetStreamTask {
-    private enum Step { case look, create, change }
+struct ProvisionTask: JetStreamTask {
+    private enum Step { case inspect, create, change }
 
     private var replicas: Int
     private let mayBeFewer: Bool
     private let prefix: String
     private var names = StreamName.all
-    private var step = Step.look
+    private var step = Step.inspect
 
     init(replicas: Int, mayBeFewer: Bool = false, prefix: String) {
         self.replicas = replicas
@@ -46,42 +48,44 @@ struct Provision: JetStreamTask {
         self.prefix = prefix
     }
 
-    var question: (name: String, body: String) {
-        let stream = StreamName.full(names[0], prefix)
+    var nextRequest: (name: String, body: String) {
+        let stream = StreamName.qualified(names[0], prefix: prefix)
         switch step {
-        case .look: return ("STREAM.INFO.\(stream)", "")
+        case .inspect: return ("STREAM.INFO.\(stream)", "")
         case .create: return ("STREAM.CREATE.\(stream)", configuration)
         case .change: return ("STREAM.UPDATE.\(stream)", configuration)
         }
     }
 
-    private var configuration: String { Self.configuration(names[0], replicas, prefix) }
+    private var configuration: String {
+        Self.configuration(of: names[0], replicas: replicas, prefix: prefix)
+    }
 
-    static func configuration(_ name: String, _ replicas: Int, _ prefix: String) -> String {
-        let word = name.lowercased()
+    static func configuration(of name: String, replicas: Int, prefix: String) -> String {
+        let token = name.lowercased()
         // Only `S` is republished live. The changes in `E` are already sent live before they are
         // stored.
         let republish = JSONText(["src": "\(prefix)s.*", "dest": "\(prefix)r.{{wildcard(1)}}"])
         return JSONText([
-            "name": StreamName.full(name, prefix), "subjects": ["\(prefix)\(word).*"],
+            "name": StreamName.qualified(name, prefix: prefix), "subjects": ["\(prefix)\(token).*"],
             "num_replicas": replicas, "storage": "file", "retention": "limits", "discard": "old",
             "allow_direct": true, "republish": name == "S" ? republish : nil,
         ]).description
     }
 
-    mutating func take(_ answer: JetStreamReply) -> JetStreamProgress {
+    mutating func handle(_ reply: JetStreamReply) -> JetStreamProgress {
         switch step {
-        case .look where answer.errorCode == JetStreamReply.streamNotFound: step = .create
+        case .inspect where reply.errorCode == JetStreamReply.streamNotFound: step = .create
         // The operator of shared engines may have chosen another replica count.
-        case .look where answer.errorCode == 0 && answer.replicas != replicas && !mayBeFewer:
+        case .inspect where reply.errorCode == 0 && reply.replicas != replicas && !mayBeFewer:
             step = .change
-        case .create where mayBeFewer && replicas > 1 && answer.lacksServers: replicas -= 1
+        case .create where mayBeFewer && replicas > 1 && reply.lacksServers: replicas -= 1
         default:
-            guard answer.errorCode == 0 else { return .failed(answer.reason) }
+            guard reply.errorCode == 0 else { return .failed(reply.reason) }
             names.removeFirst()
-            step = .look
+            step = .inspect
         }
-        return names.isEmpty ? .done : .goesOn
+        return names.isEmpty ? .done : .inProgress
     }
 }
 
@@ -97,38 +101,42 @@ struct ReplicaCheck: JetStreamTask {
     /// The replicas of the stream that the engine lacks.
     var foundReplicas: Int?
 
-    var question: (name: String, body: String) {
-        let stream = StreamName.full(names[0], prefix)
+    var nextRequest: (name: String, body: String) {
+        let stream = StreamName.qualified(names[0], prefix: prefix)
         guard let replicas = foundReplicas else { return ("STREAM.INFO.\(stream)", "") }
         guard replicas >= wantedReplicas else {
             // For the leader of all engines. It refuses this once the stream has changed.
-            return ("STREAM.CREATE.\(stream)", Provision.configuration(names[0], replicas, prefix))
+            return (
+                "STREAM.CREATE.\(stream)",
+                ProvisionTask.configuration(of: names[0], replicas: replicas, prefix: prefix)
+            )
         }
         // For the stream's leader. No message has this subject.
         let body = JSONText(["filter": "\(prefix)\(names[0].lowercased()).none", "seq": 2])
         return ("STREAM.PURGE.\(stream)", body.description)
     }
 
-    mutating func take(_ answer: JetStreamReply) -> JetStreamProgress {
-        guard foundReplicas == nil, answer.currentServers.contains(engineName) else {
-            let isLast = foundReplicas != nil || answer.replicas == nil
-            foundReplicas = answer.replicas
-            return isLast ? .failed("\(engineName) has no current copy of \(names[0])") : .goesOn
+    mutating func handle(_ reply: JetStreamReply) -> JetStreamProgress {
+        guard foundReplicas == nil, reply.currentServers.contains(engineName) else {
+            let isLast = foundReplicas != nil || reply.replicas == nil
+            foundReplicas = reply.replicas
+            return isLast
+                ? .failed("\(engineName) has no current copy of \(names[0])") : .inProgress
         }
         names.removeFirst()
-        return names.isEmpty ? .done : .goesOn
+        return names.isEmpty ? .done : .inProgress
     }
 }
 
 /// Cuts old messages off `E`, and its oldest quarter when it has grown too large. A node that still
 /// needs those messages asks a member for a copy.
-struct Tidying: JetStreamTask {
-    private enum Step { case look, firstKept, last, trim }
+struct TrimChainsTask: JetStreamTask {
+    private enum Step { case inspect, firstKept, last, trim }
 
     private let prefix: String
     private let bytesMax: UInt64
     private let keptSinceS: Int
-    private var step = Step.look
+    private var step = Step.inspect
     private var subjects: [String] = []
     private var cut: UInt64 = 0
 
@@ -138,13 +146,13 @@ struct Tidying: JetStreamTask {
         self.prefix = prefix
     }
 
-    private var stream: String { StreamName.full("E", prefix) }
+    private var stream: String { StreamName.qualified("E", prefix: prefix) }
 
-    var question: (name: String, body: String) {
+    var nextRequest: (name: String, body: String) {
         let all = "\(prefix)e.*"
         let (name, body) =
             switch step {
-            case .look: ("STREAM.INFO", JSONText(["subjects_filter": all]))
+            case .inspect: ("STREAM.INFO", JSONText(["subjects_filter": all]))
             case .firstKept:
                 ("DIRECT.GET", JSONText(["start_time": keptSince, "next_by_subj": all]))
             case .last: ("DIRECT.GET", JSONText(["last_by_subj": subjects[0]]))
@@ -168,11 +176,11 @@ struct Tidying: JetStreamTask {
     private var last: UInt64 = 0
     private var from: UInt64 = 0
 
-    mutating func take(_ answer: JetStreamReply) -> JetStreamProgress {
-        guard answer.errorCode == 0 else { return .failed(answer.reason) }
+    mutating func handle(_ reply: JetStreamReply) -> JetStreamProgress {
+        guard reply.errorCode == 0 else { return .failed(reply.reason) }
         switch step {
-        case .look:
-            guard let state = answer.state else { return .done }
+        case .inspect:
+            guard let state = reply.state else { return .done }
             subjects = state.subjects
             first = state.firstSequence
             last = state.lastSequence
@@ -180,18 +188,18 @@ struct Tidying: JetStreamTask {
             step = .firstKept
         case .firstKept:
             // Without a sequence, all messages are old.
-            from = max(from, answer.sequence ?? last)
+            from = max(from, reply.sequence ?? last)
             guard from > first else { return .done }
             step = .last
         case .last:
             // Keep the last message of a subject, however old it is: it holds the subject's
             // sequence.
-            cut = min(from, answer.sequence ?? 0)
+            cut = min(from, reply.sequence ?? 0)
             if cut > 1 { step = .trim } else { subjects.removeFirst() }
         case .trim:
             subjects.removeFirst()
             step = .last
         }
-        return subjects.isEmpty ? .done : .goesOn
+        return subjects.isEmpty ? .done : .inProgress
     }
 }

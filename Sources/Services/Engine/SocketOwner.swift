@@ -10,15 +10,16 @@ enum SocketOwner {
 
     /// Why the peer must not get a password; nil if it runs as this user. Call it after the peer
     /// has sent something: a connection has no owner until it is accepted.
-    static func objection(toPeerOf fd: Int32, user: uid_t = geteuid()) -> String? {
-        guard let owner = ofPeer(fd) else {
+    static func reasonToDistrust(peerOf fd: Int32, user: uid_t = geteuid()) -> String? {
+        guard let owner = userID(ofPeer: fd) else {
             return "\(path) does not show who listens on the NATS port"
         }
         return owner == user ? nil : "another user (uid \(owner)) listens on the NATS port"
     }
 
-    private static func ofPeer(_ fd: Int32) -> uid_t? {
-        guard let own = unsafe column(fd, getsockname), let peer = unsafe column(fd, getpeername),
+    private static func userID(ofPeer fd: Int32) -> uid_t? {
+        guard let own = unsafe addressColumn(of: fd, using: getsockname),
+            let peer = unsafe addressColumn(of: fd, using: getpeername),
             let file = unsafe fopen(path, "re")
         else { return nil }
         defer { unsafe fclose(file) }
@@ -34,9 +35,10 @@ enum SocketOwner {
     }
 
     /// One end of an IPv4 connection, as the kernel prints it: `0100007F:1A04`.
-    private static func column(
-        _ fd: Int32,
-        _ name: (Int32, UnsafeMutablePointer<sockaddr>?, UnsafeMutablePointer<socklen_t>?) -> Int32
+    private static func addressColumn(
+        of fd: Int32,
+        using name: (Int32, UnsafeMutablePointer<sockaddr>?, UnsafeMutablePointer<socklen_t>?) ->
+            Int32
     ) -> String? {
         var any = sockaddr()
         var size = socklen_t(MemoryLayout<sockaddr>.size)

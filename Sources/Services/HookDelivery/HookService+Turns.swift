@@ -34,7 +34,7 @@ extension HookService {
         if handover != nil { return periodEndMs }
         var isQuiet =
             !store.isInCluster && !hasToSave && sweep == nil
-            && endsSeen == exchange.credentials.ends.changes && hookCount > 0
+            && endsSeen == exchange.credentials.revocations.changes && hookCount > 0
         if case .idle = saving {} else { isQuiet = false }
         let times = [queue.nextDueMs, recovery == nil ? queue.recoveryDueMs : nil, lateMs]
         let dueMs = times.compactMap { $0 }.min().map { max($0, pausedUntilMs) }

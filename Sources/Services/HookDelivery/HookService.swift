@@ -290,7 +290,7 @@ public final class HookService {
         let maker = stored.hook.maker
         let credentials = exchange.credentials
         let hasKey = maker.apiKey.map { credentials.keys.isInForce($0, atMs: UInt64(store.wallMs)) }
-        let era = credentials.ends.era(
+        let era = credentials.revocations.currentEra(
             of: maker.user, session: maker.session ?? maker.user,
             isPrivileged: Caller(.anonymous, Caller.Rights(rawValue: maker.rights)).isPrivileged,
             nowS: UInt64(store.wallMs / 1000))
@@ -328,7 +328,7 @@ public final class HookService {
     }
 
     func sweepEnded(_ store: inout Store) {
-        let ends = exchange.credentials.ends.changes
+        let ends = exchange.credentials.revocations.changes
         if sweep == nil, ends != endsSeen {
             sweep = []
             endsSeen = ends

@@ -174,9 +174,9 @@ public struct OperationsJSON {
             let status = isMe && snapshot.isDraining ? "draining" : health
             let weight = map?.weight(of: node.origin) ?? 1
             let details = JSONText([
-                "status": status, "last_heartbeat": node.lastHeardMs, "leader": node.isLeader,
+                "status": status, "last_heartbeat": node.lastSeenMs, "leader": node.isLeader,
                 "node_id": node.nodeID, "lag_ms": node.lagMs, "zone": node.zone, "weight": weight,
-                "groups": map?.served(by: node.origin).count,
+                "groups": map?.groups(servedBy: node.origin).count,
                 "problems": node.problems.map { JSONText(unchecked: "[\($0)]") },
             ])
             return (Array(node.address.utf8), details.addingFields(of: isMe ? ownDetails : nil))

@@ -146,7 +146,7 @@ public final class OutboxReader: @unchecked Sendable {
 
     private func connect() throws(Postgres.Failure) {
         try postgres.connect()
-        try Migrations.requireLatest(postgres)
+        try Migrations.requireLatestVersion(postgres)
         try postgres.run(
             """
             SET statement_timeout = \(Postgres.timeoutMs - 1000);
@@ -162,7 +162,7 @@ public final class OutboxReader: @unchecked Sendable {
         let askedMs = Clock.monotonicMs()
         let hadLease = state.hasLease
         let request = state.request(at: askedMs, mayRead: mayRead)
-        _ = try postgres.takeNotifications()
+        _ = try postgres.consumeNotifications()
         let failures = settlement.failures.map { "\"\($0.number)\":\(Logger.quoted($0.reason))" }
         let delayed = settlement.delayed.map { Logger.quoted(String(decoding: $0, as: UTF8.self)) }
         let rows = try postgres.run(
@@ -174,7 +174,7 @@ public final class OutboxReader: @unchecked Sendable {
             ])
         report(isRefused: rows.isEmpty)
         let row = rows.first ?? Self.rowWithoutLease
-        guard row.count == 5 else { throw postgres.unexpectedAnswer }
+        guard row.count == 5 else { throw postgres.unexpectedReply }
         settlement = Settlement()
         state.answered(
             request, askedMs: askedMs, leaseLeftMs: UInt64(row[0]) ?? 0, isBehind: row[2] == "t")
@@ -189,7 +189,7 @@ public final class OutboxReader: @unchecked Sendable {
             ["\(Self.callsMax)", "\(Self.bytesMax)", "\(valueBytesMax)"]
         ).map { row throws(Postgres.Failure) in
             guard row.count == 6, let number = UInt64(row[0]) else {
-                throw postgres.unexpectedAnswer
+                throw postgres.unexpectedReply
             }
             return OutboxRow(
                 number: number, verb: row[1], topic: Array(row[2].utf8), value: Array(row[3].utf8),
@@ -225,7 +225,7 @@ public final class OutboxReader: @unchecked Sendable {
         let pauseMs = state.pauseMs(at: Clock.monotonicMs())
         guard state.hasLease else { return waker.wait(timeoutMs: pauseMs) }
         // The last statement may have read a notification from the socket.
-        if try !postgres.takeNotifications() {
+        if try !postgres.consumeNotifications() {
             waker.wait(timeoutMs: pauseMs, orUntilReadable: postgres.socket)
         }
     }

@@ -9,13 +9,13 @@ public struct AppendMetrics: Sendable {
 
     public var averageMs: Double { Double(totalNs / max(1, count)) / 1e6 }
 
-    mutating func sent(atNs nowNs: UInt64) { sentNs = nowNs }
+    mutating func recordSend(atNs nowNs: UInt64) { sentNs = nowNs }
 
-    mutating func acknowledged(atNs nowNs: UInt64) {
+    mutating func recordAcknowledgement(atNs nowNs: UInt64) {
         totalNs += nowNs - sentNs
         count += 1
         isRetrying = false
     }
 
-    mutating func failed() { isRetrying = true }
+    mutating func recordFailure() { isRetrying = true }
 }

@@ -11,7 +11,7 @@ public struct ClusterBootstrap {
     /// The time limit for sending the last changes and stopping the engine.
     public static let stopMs: UInt64 = 7000
 
-    /// After `enter`, the options that cannot change have the cluster's values.
+    /// After `enterCluster`, the options that cannot change have the cluster's values.
     public private(set) var configuration: Configuration
     /// The rules in the cluster's file. CONFIG SET may have overridden some, so those are checked
     /// after loading.
@@ -19,7 +19,7 @@ public struct ClusterBootstrap {
     /// The file of a cluster's last survivor, which runs as a single node.
     public private(set) var alone: ClusterFile?
     /// The name that stays the same while a node grows into a cluster, or a cluster shrinks. A node
-    /// with a queue of unstored changes always has one.
+    /// with an outbox always has one.
     public private(set) var lineage: String?
     private let nodeID: String
     private let listener: Int32
@@ -30,7 +30,7 @@ public struct ClusterBootstrap {
     /// The fingerprint of the node's Pusher app as a rule, if it has one.
     private let pusherRules: [String]
     /// Why the `--token-keys` at a path or URL cannot be read; nil if they can.
-    private let whyUnreadable: (String) -> String?
+    private let loadFailureReason: (String) -> String?
     /// Kept for the cluster's thread, because deriving the keys is slow.
     private var keys: ClusterKeys?
     /// The cluster's file with the flags of this start. A start that fails must not save them.
@@ -39,7 +39,7 @@ public struct ClusterBootstrap {
     public init(
         _ configuration: Configuration, nodeID: String, listener: Int32, bound: SocketAddress,
         directory: String, log: Logger, pusherApp: String?,
-        whyUnreadable: @escaping (String) -> String?
+        loadFailureReason: @escaping (String) -> String?
     ) throws(SystemError) {
         do throws(EngineFailure) {
             engine = try EngineSource(
@@ -54,12 +54,12 @@ public struct ClusterBootstrap {
         self.directory = directory
         self.log = log
         pusherRules = pusherApp.map { [Self.pusherRuleStart + $0] } ?? []
-        self.whyUnreadable = whyUnreadable
+        self.loadFailureReason = loadFailureReason
     }
 
     /// Returns the node's cluster. A node without one first joins the configured cluster, if any.
-    public mutating func enter() throws(SystemError) -> ClusterFile? {
-        var known = try ClusterFile.read(directory)
+    public mutating func enterCluster() throws(SystemError) -> ClusterFile? {
+        var known = try ClusterFile.read(in: directory)
         if let refusal = known?.refusal, !refusal.isEmpty {
             throw SystemError("open \(directory)", ESTALE, hint: refusal)
         }
@@ -82,14 +82,14 @@ public struct ClusterBootstrap {
         if let conflict = configuration.applyClusterRules(savedRules, of: fixed) {
             throw SystemError("open \(directory)", EINVAL, hint: conflict)
         }
-        lineage = try findLineage(cluster ?? known)
+        lineage = try loadOrCreateLineage(cluster ?? known)
         return cluster
     }
 
-    private func findLineage(_ file: ClusterFile?) throws(SystemError) -> String? {
+    private func loadOrCreateLineage(_ file: ClusterFile?) throws(SystemError) -> String? {
         if let file { return String(ClusterID(file.clusterID).lineage) }
-        if let kept = try LineageFile.read(directory) { return kept }
-        return configuration.outboxURL == nil ? nil : try LineageFile.make(directory)
+        if let kept = try LineageFile.read(in: directory) { return kept }
+        return configuration.outboxURL == nil ? nil : try LineageFile.create(in: directory)
     }
 
     private mutating func rejoinOrJoin(_ known: ClusterFile?) throws(SystemError) -> ClusterFile? {
@@ -110,7 +110,7 @@ public struct ClusterBootstrap {
                     "JWT_SECRET", EINVAL,
                     hint: "the cluster uses a different one: leave it out here")
             }
-            if let conflict = engineConflict(known.rules) {
+            if let conflict = engineConflictReason(under: known.rules) {
                 throw SystemError("open \(directory)", EINVAL, hint: conflict)
             }
             // With another secret the node would reach no member, and take them all for dead.
@@ -131,22 +131,22 @@ public struct ClusterBootstrap {
         let hasData = FileBytes.exists(directory + "/" + FileNames.journals)
         if hasData, !isList { throw refusalForData }
         do throws(EngineFailure) {
-            try engine.check(directory: directory)
+            try engine.requireUsableEngine(directory: directory)
         } catch {
             throw SystemError(joinCall, 0, hint: "\(error)")
         }
         let keys = deriveKeys(from: secret)
         let name = JoinMessages.uniqueName()
         guard isList else {
-            return try join(first, as: name, keys, patienceMs: Joining.onlyMemberMs)
+            return try join(first, as: name, keys: keys, timeoutMs: JoinClient.onlyMemberMs)
         }
         let own = Introduction(hasData: hasData, name: name, first: "\(first)")
         let port = WaitingPort(listener: listener, own, keys)
-        return try port.serve { () throws(SystemError) in try foundOrJoin(as: own, keys) }
+        return try port.serve { () throws(SystemError) in try foundOrJoin(as: own, keys: keys) }
     }
 
     /// nil: the node starts alone, and the others of the list join it.
-    private mutating func foundOrJoin(as own: Introduction, _ keys: ClusterKeys) throws(SystemError)
+    private mutating func foundOrJoin(as own: Introduction, keys: ClusterKeys) throws(SystemError)
         -> ClusterFile?
     {
         let survey = JoinSurvey(
@@ -163,7 +163,8 @@ public struct ClusterBootstrap {
                 let member = members.randomElement().flatMap({ Address($0) })
             else { throw refusalForData }
             do throws(SystemError) {
-                return try join(member, as: own.name, keys, patienceMs: Joining.listedMemberMs)
+                return try join(
+                    member, as: own.name, keys: keys, timeoutMs: JoinClient.listedMemberMs)
             } catch {
                 guard error.code == ETIMEDOUT else { throw error }
             }
@@ -182,17 +183,18 @@ public struct ClusterBootstrap {
                 + "and import them afterwards")
     }
 
-    private func join(_ member: Address, as name: String, _ keys: ClusterKeys, patienceMs: UInt64)
+    private func join(_ member: Address, as name: String, keys: ClusterKeys, timeoutMs: UInt64)
         throws(SystemError) -> ClusterFile
     {
-        let joining = Joining(
-            member: member, objection: objection, keys: keys, directory: directory, log: log,
-            engine: engine, engineListen: engineListen, patienceMs: patienceMs)
+        let joining = JoinClient(
+            member: member, objection: incompatibilityReason, keys: keys, directory: directory,
+            log: log,
+            engine: engine, engineListen: engineListen, timeoutMs: timeoutMs)
         return try joining.join { local in
-            let host = advertisedHost(local)
+            let host = advertisedHost(local: local)
             return Membership.Member(
-                origin: 0, nodeID: nodeID, address: address(host),
-                engineAddress: Self.text(host, enginePort), engineName: name)
+                origin: 0, nodeID: nodeID, address: advertisedAddress(host: host),
+                engineAddress: Self.addressText(host: host, port: enginePort), engineName: name)
         }
     }
 
@@ -204,20 +206,21 @@ public struct ClusterBootstrap {
 
     /// Starts the cluster's thread, or lets the first node that joins start it. Called once the
     /// node has accepted all its options.
-    public func open(
-        _ exchange: ClusterExchange, _ cluster: ClusterFile?, signingKey: [UInt8],
+    public func prepareThread(
+        _ exchange: ClusterExchange, cluster: ClusterFile?, signingKey: [UInt8],
         turnNsMax: UInt64, journalEpoch: @escaping @Sendable () -> UInt64?,
         options: @escaping @Sendable () -> Configuration,
         spreadExceptions: @escaping @Sendable () -> Set<[UInt8]>
     ) throws(SystemError) {
-        try unsaved?.write(directory)
+        try unsaved?.write(in: directory)
         guard let secret = configuration.clusterSecret else { return }
         let saved = cluster.flatMap(Self.savedAddress)
         let isOpen = configuration.listen.isUnspecified && configuration.advertise == nil
-        let host = isOpen ? saved?.host ?? advertisedHost(nil) : advertisedHost(nil)
+        let host = isOpen ? saved?.host ?? advertisedHost(local: nil) : advertisedHost(local: nil)
         var settings = ClusterSettings(
-            directory: directory, nodeID: nodeID, address: address(host),
-            engineListen: engineListen, engineAddress: Self.text(host, enginePort),
+            directory: directory, nodeID: nodeID, address: advertisedAddress(host: host),
+            engineListen: engineListen,
+            engineAddress: Self.addressText(host: host, port: enginePort),
             engine: engine, signingKey: signingKey,
             rules: { [engineRule, pusherRules] in [engineRule] + pusherRules + options().sharedRules
             },
@@ -229,13 +232,17 @@ public struct ClusterBootstrap {
         settings.alone = alone
         settings.journalEpoch = journalEpoch
         settings.lineage = lineage
-        exchange.allow { [log, keys, settings] in
+        exchange.setThreadBody { [log, keys, settings] in
             let keys = keys ?? ClusterKeys(secret: secret.exposed)
             exchange.keys.withLock { $0 = keys }
-            var thread = ClusterThread(settings, keys, exchange, cluster, log)
-            while thread.run() { thread = ClusterThread(thread.settings, keys, exchange, nil, log) }
+            var thread = ClusterThread(
+                settings: settings, keys: keys, exchange: exchange, file: cluster, log: log)
+            while thread.runUntilStopped() {
+                thread = ClusterThread(
+                    settings: thread.settings, keys: keys, exchange: exchange, file: nil, log: log)
+            }
         }
-        if cluster != nil { _ = exchange.start() }
+        if cluster != nil { _ = exchange.startThread() }
     }
 
     // MARK: Rules
@@ -249,7 +256,7 @@ public struct ClusterBootstrap {
         if case .shared = engine { Self.engineRules[0] } else { Self.engineRules[1] }
     }
 
-    private func engineConflict(_ rules: [String]) -> String? {
+    private func engineConflictReason(under rules: [String]) -> String? {
         rules.first { Self.engineRules.contains($0) && $0 != engineRule }.map {
             "the cluster runs with \($0): start this node the same way"
         }
@@ -257,17 +264,17 @@ public struct ClusterBootstrap {
 
     /// Why this node cannot run with a cluster's rules; nil if it can. Checked before joining,
     /// because a member that never starts makes a majority harder to reach.
-    private func objection(to rules: [String]) -> String? {
-        var taken = configuration
+    private func incompatibilityReason(under rules: [String]) -> String? {
+        var adopted = configuration
         let rules = SharedOption.rulesWithLegacyDefaults(ofCluster: rules)
-        if let conflict = engineConflict(rules) ?? taken.applyClusterRules(rules) {
+        if let conflict = engineConflictReason(under: rules) ?? adopted.applyClusterRules(rules) {
             return conflict
         }
         guard rules.filter({ $0.hasPrefix(Self.pusherRuleStart) }) == pusherRules else {
             return "the nodes disagree about Pusher's app: give all of them the same PUSHER_ "
                 + "variables and --pusher-client-events, or none"
         }
-        guard let source = taken.tokenKeys, let reason = whyUnreadable(source) else {
+        guard let source = adopted.tokenKeys, let reason = loadFailureReason(source) else {
             return nil
         }
         return "this node cannot read the cluster's --token-keys: \(reason)"
@@ -288,16 +295,16 @@ public struct ClusterBootstrap {
         configuration.advertise = own
     }
 
-    /// An address with `host` in the place of 0.0.0.0 or `::`, which no other node can connect to.
-    static func reachable(_ address: String, at host: String) -> String {
+    /// An address with `host` instead of 0.0.0.0 or `::`, which no other node can connect to.
+    static func replacingWildcard(in address: String, with host: String) -> String {
         for any in ["0.0.0.0:", "[::]:"] where address.hasPrefix(any) {
-            return text(host, Int(address.dropFirst(any.count)) ?? 0)
+            return addressText(host: host, port: Int(address.dropFirst(any.count)) ?? 0)
         }
         return address
     }
 
-    static func moved(_ address: String, to host: String) -> String {
-        text(host, Int(Address(address)?.port ?? 0))
+    static func replacingHost(in address: String, with host: String) -> String {
+        addressText(host: host, port: Int(Address(address)?.port ?? 0))
     }
 
     /// Whether this machine still has the address.
@@ -310,7 +317,9 @@ public struct ClusterBootstrap {
         }
     }
 
-    private var engineListen: String { Self.text(Self.host(of: bound), enginePort) }
+    private var engineListen: String {
+        Self.addressText(host: Self.host(of: bound), port: enginePort)
+    }
 
     /// The node's port plus 10,000, or a lower port if that sum is out of range.
     private var enginePort: Int {
@@ -318,12 +327,13 @@ public struct ClusterBootstrap {
         return configuration.enginePort ?? (port + 10_000 <= 65_535 ? port + 10_000 : port - 10_000)
     }
 
-    private func address(_ host: String) -> String {
-        configuration.advertise.map { "\($0)" } ?? Self.text(host, Int(bound.port))
+    private func advertisedAddress(host: String) -> String {
+        configuration.advertise.map { "\($0)" }
+            ?? Self.addressText(host: host, port: Int(bound.port))
     }
 
     /// A node bound to 0.0.0.0 advertises the local address of its connection to the other node.
-    private func advertisedHost(_ local: SocketAddress?) -> String {
+    private func advertisedHost(local: SocketAddress?) -> String {
         if let advertise = configuration.advertise { return advertise.host }
         if configuration.listen.isUnspecified, let local { return Self.host(of: local) }
         return Self.host(of: bound)
@@ -335,7 +345,7 @@ public struct ClusterBootstrap {
         return String(host.filter { $0 != "[" && $0 != "]" })
     }
 
-    private static func text(_ host: String, _ port: Int) -> String {
+    private static func addressText(host: String, port: Int) -> String {
         "\(Address(host: host, port: UInt16(clamping: port)))"
     }
 }

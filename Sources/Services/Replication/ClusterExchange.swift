@@ -10,7 +10,7 @@ public import Synchronization
 ///
 /// A standalone node has an empty exchange: each shard checks only one flag per turn.
 public final class ClusterExchange: @unchecked Sendable {
-    public enum FlowNews: Sendable {
+    public enum FlowEvent: Sendable {
         case packets([FlowPacket], from: Origin)
         /// See `FlowLinks.Output.broke`.
         case broke(Origin, generation: UInt64)
@@ -25,9 +25,9 @@ public final class ClusterExchange: @unchecked Sendable {
         case open(after: Stamp)
         /// Records from other nodes, to be merged.
         case merge([Entry])
-        /// Later parcels wait until `fileWriter` has ended the write of this version.
+        /// Later messages wait until `fileWriter` has ended the write of this version.
         case awaitFile(number: UInt64)
-        /// Later parcels wait until this snapshot has ended. See `BackupCut`.
+        /// Later messages wait until this snapshot has ended. See `BackupCut`.
         case cut(snapshot: UInt64)
         /// The shard replies `synced` once all earlier changes are durable.
         case sync(number: UInt64)
@@ -35,55 +35,56 @@ public final class ClusterExchange: @unchecked Sendable {
         /// scan.
         case walk(ClusterWalk)
         case endWalk(number: UInt64)
-        /// Removes all records of spread tables in these groups, before any later parcel.
+        /// Removes all records of spread tables in these groups, before any later message.
         case drop(GroupSet, ClusterWalk)
         /// Every node has the deletions up to this stamp, so their tombstones can be dropped.
         case dropTombstones(upTo: Stamp)
         /// Accounts that another node created or changed, in their stored encoding. Sent to shard
         /// 0.
         case adopt([[UInt8]])
-        case answer(ticket: UInt64, body: [UInt8])
-        case refusal(ticket: UInt64, status: UInt16, why: String)
+        case reply(ticket: UInt64, body: [UInt8])
+        case refusal(ticket: UInt64, status: UInt16, reason: String)
         /// A message that was published on another node.
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
-        /// A message for the listeners of a key, from another shard or node.
+        /// A message for the subscribers of a key, from another shard or node.
         case message(TopicMessage)
-        /// Published messages of another node were lost. It overtakes the other parcels.
+        /// Published messages of another node were lost. It overtakes the other messages.
         case missed(MessageCounts)
-        /// `unfitness` has changed. It overtakes the other parcels.
-        case fitness
-        /// The shard answers with `passed` or `failed`.
+        /// `notReadyReason` has changed. It overtakes the other messages.
+        case readinessChanged
+        /// The shard answers with `barrierPassed` or `barrierFailed`.
         case barrier(Barrier, number: UInt64)
         /// This node is the leader until the next barrier `closed`. Its stamps come after this one.
         case lease(hasMajority: Bool, after: Stamp)
-        /// Why writes are held up; nil: they are not. It overtakes the other parcels.
+        /// Why writes are held up; nil: they are not. It overtakes the other messages.
         case block(WriteBlock?)
         /// What `lease` and `block` are for the leases of groups.
         case groupLeases(GroupSet, after: Stamp)
         case groupBlocks(slow: GroupSet, refused: GroupSet)
-        /// There is work for the hooks. Sent to shard 0, by any thread. It overtakes the other parcels.
+        /// There is work for the hooks. Sent to shard 0, by any thread. It overtakes the other
+        /// messages.
         case hooks
-        /// It overtakes the other parcels.
-        case flows(FlowNews)
+        /// It overtakes the other messages.
+        case flows(FlowEvent)
         /// See `WriteLease.Output.overtaken`. nil stands for the lease of the tables that are not
         /// spread.
         case overtaken(GroupSet?)
-        /// A member was last heard at this time of day, or is heard again.
+        /// A member was last seen at this time of day, or has returned.
         case silent(Origin, sinceMs: Int64)
         case returned(Origin, atMs: Int64)
         case receipts(number: UInt64, Receipts)
         case queryEnded(number: UInt64, Int?)
         case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, caller: Origin)
         /// Another member asks for this node's connections. Sent to shard 0.
-        case answerAdmin(AdminQuestion, id: UInt64, caller: Origin)
-        /// Ends a query for connections, with the answers that came in time.
+        case adminQuery(AdminQuestion, id: UInt64, caller: Origin)
+        /// Ends a query for connections, with the replies that came in time.
         case connectionsListed(number: UInt64, [Origin: ConnectionRows])
         /// The shard answers with `drafted`. `replicas`: how many other members make a majority.
         case draft(number: UInt64, after: Stamp, replicas: Int)
         /// The outcome of the shard's last draft: a majority has stored it, or the outcome will
         /// never be known.
-        case verdict(isAgreed: Bool)
-        /// The shard gives up all of its strong requests. It overtakes the other parcels.
+        case verdict(isCommitted: Bool)
+        /// The shard gives up all of its strong requests. It overtakes the other messages.
         case noMajority
         /// A member has joined, left, died or returned.
         case topology
@@ -92,7 +93,7 @@ public final class ClusterExchange: @unchecked Sendable {
         /// The shard answers `foundEmpty` if no node has a record of this table. Sent to shard 0.
         case checkEmpty(table: [UInt8])
         /// An audit found this record to differ here, with the stamp `seen`.
-        case mend(Entry, seen: Stamp, drops: Bool)
+        case repair(Entry, seen: Stamp, drops: Bool)
         /// The cluster thread had a slow turn. Shard 0 counts it.
         case slowTurn
         /// The node is a single node again. Nothing waits for the cluster any longer.
@@ -109,23 +110,23 @@ public final class ClusterExchange: @unchecked Sendable {
         /// A slice of a sweep is done. `isClean`: it has left no record of the swept groups.
         case swept(number: UInt64, isClean: Bool, isEnd: Bool)
         /// The shard is at its memory limit while the node gains groups.
-        case noRoom
+        case outOfMemory
         /// `CLUSTER RESHARD`, with the members' new weights.
         case reshard([Origin: Int])
         case foundEmpty(table: [UInt8])
         /// `POST /cluster/join`.
-        case asked(JoinCall, body: [UInt8])
+        case joinRequested(JoinCall, body: [UInt8])
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
         case message(TopicMessage)
         case flows([FlowPacket], to: Origin, generation: UInt64)
-        case passed(number: UInt64)
-        case failed(number: UInt64)
+        case barrierPassed(number: UInt64)
+        case barrierFailed(number: UInt64)
         case wantCut(snapshot: UInt64, GroupSet)
         case wantLease(anew: Bool)
         case wantGroupLease(Int, anew: Bool)
         case disk(shard: Int, isFull: Bool)
         case wantReceipts(ReceiptWait)
-        case askPeers(PeerQuery)
+        case queryPeers(PeerQuery)
         case sendMessage(PeerMessage, to: Origin)
         /// The member with this origin is gone for good.
         case forget(Origin, isForced: Bool)
@@ -138,7 +139,7 @@ public final class ClusterExchange: @unchecked Sendable {
     }
 
     private let shards: [Guarded<[ForShard]>]
-    @usableFromInline let hasParcels: ImmortalArray<Atomic<Bool>>
+    @usableFromInline let hasMessages: ImmortalArray<Atomic<Bool>>
     private let shardWakers: [Waker]
     private let thread = Guarded<[ForThread]>([])
     private let isThreadCalled = Atomic(false)
@@ -154,14 +155,14 @@ public final class ClusterExchange: @unchecked Sendable {
     public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
     public let lostWrites = Atomic<UInt64>(0)
-    /// The raw value of `unfitness`, or 0.
-    private let unfitnessCode = Atomic<UInt8>(0)
-    /// Until this monotonic time, the node refuses requests that other members pass to it.
+    /// The raw value of `notReadyReason`, or 0.
+    private let notReadyReasonCode = Atomic<UInt8>(0)
+    /// Until this monotonic time, the node refuses requests that other members forward to it.
     public let refusesUntilMs = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes. The shards' outboxes raise it.
     public let newestStamp = Immortal(Atomic<UInt64>(0))
     /// The stamp of the strong log after this node's last proposal.
-    public let agreedStamp = Atomic<UInt64>(0)
+    public let committedStamp = Atomic<UInt64>(0)
     /// See `Membership.keepsLogsStrong`. Unlike `view`, it is known from the start. `topology`
     /// follows each change.
     public let keepsLogsStrong: Atomic<Bool>
@@ -172,7 +173,7 @@ public final class ClusterExchange: @unchecked Sendable {
     public let view: Guarded<ClusterView?>
     /// What this node lacks of the bytes of files; nil: it knows of no file.
     let files = Guarded<OwnFiles?>(nil)
-    /// A sync of this member's disk has waited for so long that the node is not fit to serve.
+    /// A sync of this member's disk has waited for so long that the node is not ready to serve.
     public let isDiskStalled = Atomic(false)
     public let fileWriter = ClusterFileWriter()
     /// Set when the thread starts.
@@ -202,31 +203,33 @@ public final class ClusterExchange: @unchecked Sendable {
         }
         view = Guarded(first)
         shards = shardWakers.map { _ in Guarded([]) }
-        hasParcels = ImmortalArray(count: shardWakers.count) { _ in Atomic(false) }
+        hasMessages = ImmortalArray(count: shardWakers.count) { _ in Atomic(false) }
         waker = try Waker.make()
-        if let mapView = first?.mapView { sendAll(.placement(mapView)) }
+        if let mapView = first?.mapView { sendToAllShards(.placement(mapView)) }
     }
 
     public var shardCount: Int { shardWakers.count }
 
-    /// Why the node is not fit to serve; nil: it is. `ServingRule` decides.
-    public var unfitness: Unfitness? { Unfitness(rawValue: unfitnessCode.load(ordering: .relaxed)) }
+    /// Why the node is not ready to serve; nil: it is. `ServingRule` decides.
+    public var notReadyReason: NotReadyReason? {
+        NotReadyReason(rawValue: notReadyReasonCode.load(ordering: .relaxed))
+    }
 
-    func announce(_ unfitness: Unfitness?) {
-        unfitnessCode.store(unfitness?.rawValue ?? 0, ordering: .relaxed)
-        sendAll(.fitness)
+    func announce(notReady reason: NotReadyReason?) {
+        notReadyReasonCode.store(reason?.rawValue ?? 0, ordering: .relaxed)
+        sendToAllShards(.readinessChanged)
     }
 
     /// What `leaseUntilMs` is for the lease of a group.
-    public func groupLeaseUntilMs(of group: Int) -> UInt64 {
+    public func leaseDeadlineMs(of group: Int) -> UInt64 {
         groupLeasesUntilMs[group].load(ordering: .acquiring)
     }
 
-    func lendLease(of group: Int, untilMs: UInt64) {
+    func setLeaseDeadline(of group: Int, untilMs: UInt64) {
         groupLeasesUntilMs[group].store(untilMs, ordering: .releasing)
     }
 
-    public func report(logRules digest: [UInt8], of shard: Int) {
+    public func setLogRulesDigest(_ digest: [UInt8], of shard: Int) {
         logRules.withLock { $0[shard] = digest }
     }
 
@@ -237,10 +240,10 @@ public final class ClusterExchange: @unchecked Sendable {
     // MARK: The thread's life
 
     /// Allows the thread to start. `body` is its main function.
-    func allow(_ body: @escaping @Sendable () -> Void) { launch.withLock { $0 = body } }
+    func setThreadBody(_ body: @escaping @Sendable () -> Void) { launch.withLock { $0 = body } }
 
     /// Starts the thread unless it runs. False: this node takes no part in a cluster.
-    public func start() -> Bool {
+    public func startThread() -> Bool {
         launch.withLock { launch in
             guard let body = launch else { return isRunning.load(ordering: .acquiring) }
             isRunning.store(true, ordering: .releasing)
@@ -259,34 +262,36 @@ public final class ClusterExchange: @unchecked Sendable {
     }
 
     /// Ends the thread, and waits for that.
-    public func stop(withinMs: UInt64) {
-        send(.stop)
+    public func stopThread(withinMs: UInt64) {
+        sendToThread(.stop)
         let end = Clock.monotonicMs() + withinMs
         while isRunning.load(ordering: .acquiring), Clock.monotonicMs() < end { usleep(2000) }
     }
 
     // MARK: For shards
 
-    public func send(_ parcel: ForShard, to shard: Int) {
+    public func send(_ message: ForShard, to shard: Int) {
         invariant(shards.indices.contains(shard), "a parcel for shard \(shard) of \(shardCount)")
-        shards[shard].withLock { $0.append(parcel) }
-        if !hasParcels[shard].exchange(true, ordering: .acquiringAndReleasing) {
+        shards[shard].withLock { $0.append(message) }
+        if !hasMessages[shard].exchange(true, ordering: .acquiringAndReleasing) {
             shardWakers[shard].wake()
         }
     }
 
     /// The bytes that a published message adds to `mergingBytes` for each shard.
-    public static func publishedBytes(_ channel: [UInt8], _ message: [UInt8]) -> Int {
+    public static func publishedBytes(channel: [UInt8], message: [UInt8]) -> Int {
         channel.count + message.count + 128
     }
 
     /// Sends a published message to the subscribers on all shards.
-    public func deliver(_ channel: [UInt8], _ message: [UInt8], isSharded: Bool) {
-        mergingBytes.add(shardCount * Self.publishedBytes(channel, message), ordering: .relaxed)
-        sendAll(.published(channel: channel, message: message, isSharded: isSharded))
+    public func deliverToShards(channel: [UInt8], message: [UInt8], isSharded: Bool) {
+        mergingBytes.add(
+            shardCount * Self.publishedBytes(channel: channel, message: message), ordering: .relaxed
+        )
+        sendToAllShards(.published(channel: channel, message: message, isSharded: isSharded))
     }
 
-    public func deliver(_ message: TopicMessage, except sender: Int? = nil) {
+    public func deliverToShards(_ message: TopicMessage, except sender: Int? = nil) {
         for shard in shardWakers.indices where shard != sender {
             mergingBytes.add(message.byteCount, ordering: .relaxed)
             send(.message(message), to: shard)
@@ -294,45 +299,45 @@ public final class ClusterExchange: @unchecked Sendable {
     }
 
     /// Gives each shard the packets of its flows.
-    public func deliver(_ packets: [FlowPacket], from peer: Origin) {
+    public func deliverToShards(_ packets: [FlowPacket], from peer: Origin) {
         for (shard, own) in Dictionary(grouping: packets, by: { Int($0.shard) % shardCount }) {
             send(.flows(.packets(own, from: peer)), to: shard)
         }
     }
 
-    public func sendAll(_ parcel: ForShard) {
-        for shard in shardWakers.indices { send(parcel, to: shard) }
+    public func sendToAllShards(_ message: ForShard) {
+        for shard in shardWakers.indices { send(message, to: shard) }
     }
 
     @inlinable
-    public func hasParcels(for shard: Int) -> Bool {
-        hasParcels[shard].load(ordering: .acquiring)
+    public func hasMessages(for shard: Int) -> Bool {
+        hasMessages[shard].load(ordering: .acquiring)
     }
 
-    public func take(for shard: Int) -> [ForShard] {
-        _ = hasParcels[shard].exchange(false, ordering: .acquiringAndReleasing)
-        return shards[shard].withLock { parcels in
-            let taken = parcels
-            parcels = []
+    public func drainMessages(for shard: Int) -> [ForShard] {
+        _ = hasMessages[shard].exchange(false, ordering: .acquiringAndReleasing)
+        return shards[shard].withLock { messages in
+            let taken = messages
+            messages = []
             return taken
         }
     }
 
     // MARK: For the thread
 
-    public func send(_ parcel: ForThread) {
-        queue(parcel)
+    public func sendToThread(_ message: ForThread) {
+        enqueueForThread(message)
         wakeThread()
     }
 
     /// The caller has to call `wakeThread` later.
-    public func queue(_ parcel: ForThread) { thread.withLock { $0.append(parcel) } }
+    public func enqueueForThread(_ message: ForThread) { thread.withLock { $0.append(message) } }
 
     public func wakeThread() {
         if !isThreadCalled.exchange(true, ordering: .acquiringAndReleasing) { waker.wake() }
     }
 
-    func takeForThread() -> [ForThread] {
+    func drainThreadMessages() -> [ForThread] {
         if isThreadCalled.load(ordering: .acquiring) {
             // The shard that set the flag writes to the waker once, so this read returns soon. The
             // flag is cleared only afterwards. Otherwise one read could consume two writes, and the
@@ -341,9 +346,9 @@ public final class ClusterExchange: @unchecked Sendable {
             _ = unsafe read(waker.descriptor, &count, 8)
             _ = isThreadCalled.exchange(false, ordering: .acquiringAndReleasing)
         }
-        return thread.withLock { parcels in
-            let taken = parcels
-            parcels = []
+        return thread.withLock { messages in
+            let taken = messages
+            messages = []
             return taken
         }
     }
@@ -373,18 +378,18 @@ public struct ClusterView: Sendable {
         public var address: String
         public var nodeID: String
         public var isAlive: Bool
-        public var lastHeardMs: Int64
+        public var lastSeenMs: Int64
         public var isLeader: Bool
         /// The member's replication lag, in milliseconds.
         public var lagMs: Int64
         public var zone = ""
-        /// What another living member has last said in `PeerMessage.problems`.
+        /// What another living member has last reported in `PeerMessage.problems`.
         public var problems: String?
     }
 
     public var nodes: [Node] = []
     /// These members live, even if this node's link to them is broken.
-    public var heardByOthers: Set<Origin> = []
+    public var reachableByOthers: Set<Origin> = []
     /// nil: every node holds every record.
     public var mapView: MapView?
     public var copies = CopyCount()
@@ -395,7 +400,7 @@ public struct ClusterView: Sendable {
     /// The reason why the node has not caught up yet.
     public var waitsFor: StaticString = ""
     /// Why the node should get no clients, whether it has caught up or not.
-    public var trouble: StaticString?
+    public var notReadyMessage: StaticString?
     /// From this time of the kernel's monotonic clock on, the view is too old to be trusted.
     public var expiresNs = UInt64.max
     public var isClockFar = false

@@ -30,7 +30,7 @@ public struct ClusterFile: Equatable, Sendable {
     var epoch: UInt32 = 0
     /// The first full copy of the records has not arrived yet.
     public internal(set) var isNew = false
-    var owesRelay = false
+    var hasPendingRelay = false
     /// The last local change that is on the disk.
     var last = Mark(0, 0)
     /// The mark and the stamp up to which the engine has stored all local changes.
@@ -44,8 +44,8 @@ public struct ClusterFile: Equatable, Sendable {
     var copied = Stamp(rawValue: 0)
     var horizon = Stamp(rawValue: 0)
     /// The last message of the strong log that is on the disk. Later ones have greater stamps.
-    var agreed = LogPosition.start
-    var agreedStamp = Stamp(rawValue: 0)
+    var committed = LogPosition.start
+    var committedStamp = Stamp(rawValue: 0)
     /// The journals were synced up to here. The file would claim records that shorter ones lack.
     public internal(set) var journalEnds = JournalEnds()
     /// The members have started empty engines, and this node may still lack records of the others.
@@ -82,7 +82,7 @@ public struct ClusterFile: Equatable, Sendable {
         found.copied = copied
         found.horizon = horizon
         found.isNew = isNew
-        found.owesRelay = owesRelay || isNew && !cursors.isEmpty
+        found.hasPendingRelay = hasPendingRelay || isNew && !cursors.isEmpty
         found.repeats = !isNew && epoch > 1
         found.inventory = inventory
         return found
@@ -99,7 +99,7 @@ public struct ClusterFile: Equatable, Sendable {
         packer.put(membersSequence)
         packer.put(epoch)
         packer.put(isNew)
-        packer.put(owesRelay)
+        packer.put(hasPendingRelay)
         packer.put(last)
         packer.put(stored)
         packer.put(storedSequence)
@@ -110,23 +110,23 @@ public struct ClusterFile: Equatable, Sendable {
             packer.put(cursor)
         }
         for stamp in [claim, complete, reserved, copied, horizon] { packer.put(stamp) }
-        packer.put(agreed.sequence)
-        packer.put(agreedStamp)
+        packer.put(committed.sequence)
+        packer.put(committedStamp)
         packer.put(isRegrouping)
         packer.put(texts: rules)
         packer.put(lock)
         packer.put(refusal)
         packer.put(isAlone)
         packer.put(texts: formerEngines)
-        packer.put(agreed.hash)
+        packer.put(committed.hash)
         packer.put(journalEnds.epoch)
         packer.put(UInt32(journalEnds.positions.count))
         for position in journalEnds.positions { packer.put(position) }
         inventory?.pack(into: &packer)
-        return Self.sealed(Self.signature + packer.bytes)
+        return Self.appendingChecksum(to: Self.signature + packer.bytes)
     }
 
-    private static func sealed(_ bytes: [UInt8]) -> [UInt8] {
+    private static func appendingChecksum(to bytes: [UInt8]) -> [UInt8] {
         var packer = Packer()
         packer.bytes = bytes
         packer.put(checksum(of: bytes.bytes))
@@ -136,7 +136,9 @@ public struct ClusterFile: Equatable, Sendable {
     private init?(packed bytes: [UInt8]) {
         let isFirstFormat = bytes.starts(with: Self.firstSignature)
         let body = isFirstFormat ? bytes : Array(bytes.dropLast(MemoryLayout<UInt32>.size))
-        guard isFirstFormat || (body.starts(with: Self.signature) && Self.sealed(body) == bytes)
+        guard
+            isFirstFormat
+                || (body.starts(with: Self.signature) && Self.appendingChecksum(to: body) == bytes)
         else { return nil }
         var from = Unpacker(body[Self.signature.count...])
         clusterID = from.readText()
@@ -147,22 +149,22 @@ public struct ClusterFile: Equatable, Sendable {
         membersSequence = from.read(UInt64.self)
         epoch = from.read(UInt32.self)
         isNew = from.readFlag()
-        owesRelay = from.readFlag()
-        last = from.takeMark()
-        stored = from.takeMark()
+        hasPendingRelay = from.readFlag()
+        last = from.readMark()
+        stored = from.readMark()
         storedSequence = from.read(UInt64.self)
         storedStamp = from.readStamp()
         for _ in 0..<from.readCount(bytesMin: 41) {
             let origin = from.read(Origin.self)
-            cursors[origin] = from.takeCursor()
+            cursors[origin] = from.readCursor()
         }
         claim = from.readStamp()
         complete = from.readStamp()
         reserved = from.readStamp()
         copied = from.readStamp()
         horizon = from.readStamp()
-        agreed.sequence = from.read(UInt64.self)
-        agreedStamp = from.readStamp()
+        committed.sequence = from.read(UInt64.self)
+        committedStamp = from.readStamp()
         isRegrouping = from.readFlag()
         rules = from.readTexts()
         lock = from.readText()
@@ -170,7 +172,7 @@ public struct ClusterFile: Equatable, Sendable {
         isAlone = from.readFlag()
         if !isFirstFormat {
             formerEngines = from.readTexts()
-            agreed.hash = from.read(UInt64.self)
+            committed.hash = from.read(UInt64.self)
             journalEnds.epoch = from.read(UInt64.self)
             journalEnds.positions = (0..<from.readCount(bytesMin: 8)).map { _ in
                 from.read(UInt64.self)
@@ -186,7 +188,7 @@ public struct ClusterFile: Equatable, Sendable {
     init() {}
 
     /// nil: the node never belonged to a cluster.
-    public static func read(_ directory: String) throws(SystemError) -> ClusterFile? {
+    public static func read(in directory: String) throws(SystemError) -> ClusterFile? {
         let path = directory + "/" + name
         let bytes: [UInt8]
         do throws(SystemError) { bytes = try FileBytes.read(path, followsLink: false) } catch {
@@ -202,7 +204,7 @@ public struct ClusterFile: Equatable, Sendable {
     }
 
     /// Replaces the file. It is on the disk when this returns.
-    func write(_ directory: String) throws(SystemError) {
+    func write(in directory: String) throws(SystemError) {
         try FileBytes.replace(directory + "/" + Self.name, with: packed)
     }
 }

@@ -32,10 +32,14 @@ public final class ClusterFileWriter: Sendable {
     public var writingNumber: UInt64 { state.withLock { $0.writingNumber } }
 
     /// Whether this version is on the disk, or has failed.
-    public func hasEnded(_ number: UInt64) -> Bool { state.withLock { $0.endedNumber >= number } }
+    public func hasFinishedWriting(version number: UInt64) -> Bool {
+        state.withLock { $0.endedNumber >= number }
+    }
 
     /// `notify` is called after each new outcome.
-    func write(_ file: ClusterFile, in directory: String, notify: @escaping @Sendable () -> Void) {
+    func beginWriting(
+        _ file: ClusterFile, in directory: String, notify: @escaping @Sendable () -> Void
+    ) {
         let wasIdle = state.withLock { state in
             defer { state.lastNumber += 1 }
             state.waiting = (file, directory)
@@ -43,10 +47,10 @@ public final class ClusterFileWriter: Sendable {
         }
         guard wasIdle else { return }
         do throws(SystemError) {
-            _ = try Thread.start(name: "cluster-file") { self.writeAll(notify) }
+            _ = try Thread.start(name: "cluster-file") { self.writePendingVersions(notify: notify) }
         } catch {
             // At the limit of threads, a late heartbeat is better than no progress.
-            writeAll(notify)
+            writePendingVersions(notify: notify)
         }
     }
 
@@ -56,7 +60,7 @@ public final class ClusterFileWriter: Sendable {
         while !state.withLock({ $0.isIdle }) { usleep(500) }
     }
 
-    private func writeAll(_ notify: () -> Void) {
+    private func writePendingVersions(notify: () -> Void) {
         var isIdle = false
         while !isIdle {
             let (number, version) = state.withLock { state in
@@ -65,7 +69,7 @@ public final class ClusterFileWriter: Sendable {
             }
             var outcome = Outcome(number: number, file: version.file)
             do throws(SystemError) {
-                try version.file.write(version.directory)
+                try version.file.write(in: version.directory)
             } catch {
                 outcome.failure = error
             }

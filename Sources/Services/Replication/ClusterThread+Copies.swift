@@ -3,7 +3,7 @@ import Engine
 import Keyspace
 
 /// A scan of the records of all shards, one slice at a time.
-struct Walking {
+struct ActiveWalk {
     enum Purpose {
         /// Writes all records that other members may lack into this node's chain.
         case relay
@@ -20,14 +20,14 @@ struct Walking {
     var request: ClusterWalk
     var shard = 0
     /// A slice has been requested and has not arrived yet.
-    var isAsked = false
+    var isSliceRequested = false
     var usedMs: Int64 = 0
     /// What a copy promises to cover.
     var head: CopyHead?
 }
 
 /// A full copy that this node is receiving from another member.
-struct Copying {
+struct IncomingCopy {
     var from: Origin
     var number: UInt64
     /// Under a map: the groups that this node wants.
@@ -36,12 +36,12 @@ struct Copying {
     var next: UInt32?
     var repeatMs: Int64
     var endMs: Int64
-    /// The next chunk is requested only when the shards have room for it.
+    /// The next chunk is requested only when the shards have capacity for it.
     var isPaused = false
     /// The copy brings groups that are new to this node.
     var isGain = false
     /// How far the copy covers the strong log.
-    var agreed = GroupCopy(position: .start, entries: [])
+    var committed = GroupCopy(position: .start, entries: [])
 }
 
 /// Scans of all records: for members that need a full copy, and to resend records in this node's
@@ -63,17 +63,17 @@ extension ClusterThread {
     private enum Kind { static let begin: UInt8 = 1, piece: UInt8 = 2 }
 
     @discardableResult
-    func walk(_ purpose: Walking.Purpose, after stamp: Stamp, origin: Origin?) -> UInt64 {
+    func startWalk(for purpose: ActiveWalk.Purpose, after stamp: Stamp, origin: Origin?) -> UInt64 {
         lastTicket += 1
-        walks[lastTicket] = Walking(
+        walks[lastTicket] = ActiveWalk(
             purpose: purpose,
             request: ClusterWalk(number: lastTicket, after: stamp, origin: origin), usedMs: nowMs)
         return lastTicket
     }
 
-    private func askSlice(_ number: UInt64) {
-        guard var walk = walks[number], !walk.isAsked else { return }
-        walk.isAsked = true
+    private func requestSlice(ofWalk number: UInt64) {
+        guard var walk = walks[number], !walk.isSliceRequested else { return }
+        walk.isSliceRequested = true
         walks[number] = walk
         exchange.send(.walk(walk.request), to: walk.shard)
     }
@@ -82,43 +82,43 @@ extension ClusterThread {
         for (number, walk) in walks {
             if case .copy = walk.purpose {
                 if nowMs - walk.usedMs > Self.abandonedMs {
-                    exchange.sendAll(.endWalk(number: number))
+                    exchange.sendToAllShards(.endWalk(number: number))
                     walks[number] = nil
                 }
             } else if ownReplica.unstoredBytes < Self.unstoredBytesMax {
-                askSlice(number)
+                requestSlice(ofWalk: number)
             }
         }
     }
 
-    func walked(_ number: UInt64, _ entries: [Entry], isEnd: Bool) {
+    func receiveSlice(ofWalk number: UInt64, entries: [Entry], isEnd: Bool) {
         guard var walk = walks[number] else { return }
-        walk.isAsked = false
+        walk.isSliceRequested = false
         if isEnd { walk.shard += 1 }
         let isDone = walk.shard == exchange.shardCount
         walks[number] = walk
         switch walk.purpose {
         case .relay:
-            write(entries)
+            appendToChain(entries)
             guard isDone else { return }
             walks[number] = nil
-            ownReplica.relayed(&journal)
+            ownReplica.didWriteRelay(&journal)
         case .audit(let scan):
             if isDone { walks[number] = nil }
-            scanned(entries, for: scan, isDone: isDone)
+            handleScanned(entries, for: scan, isDone: isDone)
         case .sweep(let isClean):
             guard isDone else { return }
             walks[number] = nil
-            ownReplica.swept(isClean: isClean)
+            ownReplica.didSweep(isClean: isClean)
         case .repeating:
-            write(entries)
+            appendToChain(entries)
             guard isDone else { return }
             walks[number] = nil
-            ownReplica.repeated()
+            ownReplica.didRewriteLocalChanges()
             hasDroppedUnstored = false
         case .copy(let inbox, let next, _):
-            guard walk.head.map(ownReplica.mayGive) ?? true else {
-                exchange.sendAll(.endWalk(number: number))
+            guard walk.head.map(ownReplica.canContinueSendingCopy) ?? true else {
+                exchange.sendToAllShards(.endWalk(number: number))
                 walks[number] = nil
                 return
             }
@@ -128,32 +128,32 @@ extension ClusterThread {
             packer.put(number)
             packer.put(next)
             packer.put(isDone)
-            packer.put(entries.filter(fitsMessage))
+            packer.put(entries.filter(fitsInMessage))
             walks[number]!.purpose = .copy(inbox: inbox, next: next + 1, last: packer.bytes)
             link?.publish(inbox, packer.bytes)
         }
     }
 
-    // MARK: Giving a copy
+    // MARK: Sending a copy
 
-    func receiveRequest(_ payload: [UInt8], _ inbox: String) {
+    func receiveCopyRequest(_ payload: [UInt8], replyTo inbox: String) {
         var from = Unpacker(payload)
         guard replica != nil, !clock.isFar, from.read(UInt8.self) == Batch.format else { return }
         let kind = from.read(UInt8.self)
         let number = from.read(UInt64.self)
         if kind == Kind.begin {
             // Send the shards all records that the header covers before the scan reads any.
-            flush()
+            flushToShards()
             let request = from.remainingBytes > 0 ? CopyRequest(from: &from) : nil
             guard from.isValid,
-                let head = ownReplica.copyHead(for: request, sequence: journal.sequence)
+                let head = ownReplica.makeCopyHead(for: request, sequence: journal.sequence)
             else { return }
-            let walk = walk(
-                .copy(inbox: inbox, next: 0, last: []),
+            let walk = startWalk(
+                for: .copy(inbox: inbox, next: 0, last: []),
                 after: head.part?.after ?? Stamp(rawValue: 0), origin: nil)
             walks[walk]!.head = head
             if let part = head.part, let map = ownReplica.map {
-                walks[walk]!.request.scope = .copy(part.asked, withUnspread: !part.isGain, map)
+                walks[walk]!.request.scope = .copy(part.requested, withUnspread: !part.isGain, map)
             }
             var packer = Packer()
             packer.put(Batch.format)
@@ -161,8 +161,8 @@ extension ClusterThread {
             packer.put(number)
             packer.put(walk)
             head.pack(into: &packer)
-            packer.put(journal.next.agreed)
-            packer.put(journal.next.agreedStamp)
+            packer.put(journal.next.committed)
+            packer.put(journal.next.committedStamp)
             head.part?.pack(into: &packer)
             link?.publish(inbox, packer.bytes)
             return
@@ -173,24 +173,24 @@ extension ClusterThread {
         else { return }
         walks[number]!.usedMs = nowMs
         if wanted == next, walk.shard < exchange.shardCount {
-            askSlice(number)
+            requestSlice(ofWalk: number)
         } else if wanted + 1 == next {
             link?.publish(inbox, last)
         }
     }
 
-    // MARK: Taking a copy
+    // MARK: Receiving a copy
 
-    func askCopy(of origin: Origin, _ request: CopyRequest? = nil) {
+    func requestCopy(from origin: Origin, request: CopyRequest? = nil) {
         // The replica asks once a second, in the very turn in which an unanswered request ends.
         if let copying, copying.next != nil || nowMs < copying.endMs { return }
         lastTicket += 1
-        copying = Copying(
+        copying = IncomingCopy(
             from: origin, number: lastTicket, request: request ?? replica?.copyRequest,
             repeatMs: nowMs, endMs: nowMs + Self.repeatMs)
     }
 
-    private func askBegin(_ copying: Copying) {
+    private func requestCopyHead(_ copying: IncomingCopy) {
         guard isConnected else { return }
         self.copying!.repeatMs = nowMs + Self.repeatBeginMs
         var packer = Packer()
@@ -201,13 +201,13 @@ extension ClusterThread {
         link?.publish("n.\(copying.from)", packer.bytes, replyTo: inbox)
     }
 
-    private var takesPieces: Bool { !isCrowded && replica?.isSweeping != true }
+    private var acceptsCopyPieces: Bool { !isMergeBacklogFull && replica?.isSweeping != true }
 
-    private func askPiece() {
+    private func requestCopyPiece() {
         guard let copying, let next = copying.next else { return }
         self.copying!.repeatMs = nowMs + Self.repeatMs
-        self.copying!.isPaused = !takesPieces
-        guard takesPieces else { return }
+        self.copying!.isPaused = !acceptsCopyPieces
+        guard acceptsCopyPieces else { return }
         var packer = Packer()
         packer.put(Batch.format)
         packer.put(Kind.piece)
@@ -216,27 +216,29 @@ extension ClusterThread {
         link?.publish("n.\(copying.from)", packer.bytes, replyTo: inbox)
     }
 
-    func continueCopy() {
+    func pollIncomingCopy() {
         guard let copying else { return }
         if copying.isPaused {
             self.copying!.endMs = nowMs + Self.silenceMs
-            if takesPieces { askPiece() }
+            if acceptsCopyPieces { requestCopyPiece() }
         } else if nowMs >= copying.endMs {
             // The source member went silent. The replica will ask another member.
             self.copying = nil
         } else if nowMs >= copying.repeatMs {
-            if copying.next == nil { askBegin(copying) } else { askPiece() }
+            if copying.next == nil { requestCopyHead(copying) } else { requestCopyPiece() }
         }
     }
 
     /// A copy from a member that is further stands for a part of the strong log.
-    private func route(of copying: Copying) -> Entry.Route? {
+    private func route(of copying: IncomingCopy) -> Entry.Route? {
         if journal.next.isRegrouping { return relayRoute(from: copying.from) }
-        let isFurther = copying.agreed.entries.contains { $0.stamp > journal.next.agreedStamp }
+        let isFurther = copying.committed.entries.contains {
+            $0.stamp > journal.next.committedStamp
+        }
         return isFurther ? .strongLog : .chain
     }
 
-    func receiveCopy(_ payload: [UInt8]) {
+    func receiveCopyReply(_ payload: [UInt8]) {
         var from = Unpacker(payload)
         guard var copying, from.read(UInt8.self) == Batch.format else { return }
         let kind = from.read(UInt8.self)
@@ -244,12 +246,12 @@ extension ClusterThread {
         if kind == Kind.begin, copying.next == nil {
             copying.number = from.read(UInt64.self)
             var head = CopyHead(from: &from)
-            copying.agreed = GroupCopy(
-                position: from.takeLogPosition(),
+            copying.committed = GroupCopy(
+                position: from.readLogPosition(),
                 entries: [Entry(key: [], value: [], stamp: from.readStamp())])
             if from.remainingBytes > 0 { head.part = CopyHead.Part(from: &from) }
             defer { publishMapView() }
-            guard from.isValid, ownReplica.begin(head, &journal) else {
+            guard from.isValid, ownReplica.beginReceivingCopy(head, &journal) else {
                 self.copying = nil
                 return
             }
@@ -257,28 +259,28 @@ extension ClusterThread {
             copying.isGain = head.part?.isGain == true
             copying.endMs = nowMs + Self.silenceMs
             self.copying = copying
-            return askPiece()
+            return requestCopyPiece()
         }
         guard kind == Kind.piece, let next = copying.next, from.read(UInt32.self) == next else {
             return
         }
         let isLast = from.readFlag()
-        let entries = from.takeEntries()
+        let entries = from.readEntries()
         guard from.isValid, let route = route(of: copying) else { return }
         journal.laterRoute = route
         defer { journal.laterRoute = .chain }
         if copying.isGain { moves.copiedBytes += UInt64(payload.count) }
-        guard ownReplica.take(copied: entries, &journal) else {
+        guard ownReplica.merge(copied: entries, &journal) else {
             self.copying = nil
             return
         }
-        flush()
+        flushToShards()
         if isLast {
             self.copying = nil
-            ownReplica.finishCopy(&journal)
-            if !copying.isGain { tookCopy() }
-            if let agreed = ownReplica.agreed(copying.agreed) {
-                carryOut(strong: strong.group.take(agreed, &journal))
+            ownReplica.finishReceivingCopy(&journal)
+            if !copying.isGain { didReceiveCopy() }
+            if let committed = ownReplica.strongLogPosition(after: copying.committed) {
+                execute(strong: strong.group.applyCopy(committed, &journal))
             }
             // Clients wait until a sync confirms that the whole copy is here.
             nextSyncMs = 0
@@ -287,6 +289,6 @@ extension ClusterThread {
         copying.next = next + 1
         copying.endMs = nowMs + Self.silenceMs
         self.copying = copying
-        askPiece()
+        requestCopyPiece()
     }
 }

@@ -17,8 +17,8 @@ final class Elections {
 /// Has the engines elect a new leader when the strong log's leader is gone. See `EarlyElection`.
 extension ClusterThread {
     /// When the append in flight was first sent, if an election could help it.
-    private var unansweredSinceMs: Int64? {
-        guard let sinceMs = strong.group.unansweredSinceMs, isConnected, hasMajority else {
+    private var appendPendingSinceMs: Int64? {
+        guard let sinceMs = strong.group.pendingSinceMs, isConnected, hasMajority else {
             return nil
         }
         return sinceMs
@@ -26,7 +26,7 @@ extension ClusterThread {
 
     /// When `pollElection` has to run next, if an append waits.
     var electionDueMs: Int64? {
-        guard let elections, let sinceMs = unansweredSinceMs else { return nil }
+        guard let elections, let sinceMs = appendPendingSinceMs else { return nil }
         return sinceMs == elections.appendMs ? elections.dueMs : sinceMs + EarlyElection.tickMs
     }
 
@@ -37,7 +37,7 @@ extension ClusterThread {
         guard nowMs >= dueMs else { return }
         elections.dueMs = nowMs + EarlyElection.tickMs
         var reports = elections.link.takeReports()
-        guard let sinceMs = unansweredSinceMs, nowMs >= sinceMs + EarlyElection.tickMs else {
+        guard let sinceMs = appendPendingSinceMs, nowMs >= sinceMs + EarlyElection.tickMs else {
             elections.appendMs = nil
             return
         }
@@ -48,38 +48,39 @@ extension ClusterThread {
         }
         // If this turn is late, the time since `dueMs` does not count as a member's silence.
         for output in elections.rule.tick(reports, running: runningEngines(at: dueMs)) {
-            carryOut(output, elections)
+            execute(output, for: elections)
         }
-        elections.link.askForReports()
+        elections.link.requestReports()
     }
 
     /// A node's heartbeats pass through its engine, so they show that the engine runs.
     private func runningEngines(at timeMs: Int64) -> Set<String> {
         let silenceMs = 2 * settings.heartbeatMs + queueDelayMs
-        let heard = journal.next.membership.members.filter {
-            members.wasHeard($0.origin, since: timeMs - silenceMs)
+        let seen = journal.next.membership.members.filter {
+            members.wasSeen($0.origin, since: timeMs - silenceMs)
         }
-        return Set(heard.map { ElectionLink.id(ofEngine: $0.engineName) })
+        return Set(seen.map { ElectionLink.id(ofEngine: $0.engineName) })
     }
 
-    private func carryOut(_ output: EarlyElection.Output, _ elections: Elections) {
+    private func execute(_ output: EarlyElection.Output, for elections: Elections) {
         switch output {
         case .requestVotes(let term, let candidate):
             elections.link.requestVotes(term: term, candidate: candidate)
             watch.earlyElections += 1
             log.info("early election", ("term", term))
-        case .expectLeader: strong.group.expectHandover(at: nowMs)
-        case .repeatAppend(let isLeaderNew): strong.group.repeatAppend(evenIfLarge: isLeaderNew)
+        case .expectLeader: strong.group.expectEngineLeaderChange(at: nowMs)
+        case .repeatAppend(let isLeaderNew):
+            strong.group.scheduleAppendRetry(evenIfLarge: isLeaderNew)
         case .untested(let version):
             guard !elections.hasWarnedOfVersion else { return }
             elections.hasWarnedOfVersion = true
-            logSlowFailover(why: "NATS \(version) is not tested for them")
+            logSlowFailover(reason: "NATS \(version) is not tested for them")
         }
     }
 
-    func logSlowFailover(why: String) {
+    func logSlowFailover(reason: String) {
         log.info(
-            "no early elections", ("why", why),
+            "no early elections", ("why", reason),
             ("hint", "strong writes wait 4 to 9 s when the leader of NATS dies"))
     }
 }

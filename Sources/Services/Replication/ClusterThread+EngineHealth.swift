@@ -4,29 +4,29 @@ import Machine
 import Options
 import Synchronization
 
-/// Asks the other members whether their engines are healthy. The question goes to each node's own
+/// Asks the other members whether their engines are healthy. The request goes to each node's own
 /// port, because it matters only while this node's engine is sick or stopped.
 final class EngineSurvey: Sendable {
-    /// Shorter than the pause between stopping an engine and deleting its data. So the answers that
+    /// Shorter than the pause between stopping an engine and deleting its data. So the replies that
     /// allow the deletion were given after the stop.
     private static let validMs: UInt64 = 9000
 
-    private let isAsking = Atomic(false)
+    private let isRunning = Atomic(false)
     private let healthyUntilMs = Atomic<UInt64>(0)
 
     var areAllHealthy: Bool { Clock.monotonicMs() < healthyUntilMs.load(ordering: .relaxed) }
 
     /// Runs `areHealthy` on a thread of its own, because a member may take seconds to answer.
-    func ask(_ areHealthy: @escaping @Sendable () -> Bool) {
-        guard !isAsking.exchange(true, ordering: .acquiring) else { return }
+    func start(_ areHealthy: @escaping @Sendable () -> Bool) {
+        guard !isRunning.exchange(true, ordering: .acquiring) else { return }
         let untilMs = Clock.monotonicMs() + Self.validMs
         do throws(SystemError) {
             _ = try Thread.start(name: "survey") { [self] in
                 healthyUntilMs.store(areHealthy() ? untilMs : 0, ordering: .relaxed)
-                isAsking.store(false, ordering: .releasing)
+                isRunning.store(false, ordering: .releasing)
             }
         } catch {
-            isAsking.store(false, ordering: .releasing)
+            isRunning.store(false, ordering: .releasing)
         }
     }
 }
@@ -45,7 +45,7 @@ public struct EngineWatch: Sendable {
     /// When the engine was last seen to be healthy, and to have stored a message of the strong log.
     fileprivate var storedMs: Int64?
     fileprivate var dueMs: Int64 = 0
-    fileprivate var trouble: String?
+    fileprivate var lastError: String?
     fileprivate var port: UInt16 = 0
 }
 
@@ -76,45 +76,47 @@ extension ClusterThread {
         watch.isIncurable = status.findings.isIncurable
         if isEngineCurrent { watch.hasCausedRecovery = false }
         watch.memoryBytes = status.findings.health.memoryBytes
-        note(leader: status.findings.health.leader)
+        recordLeader(status.findings.health.leader)
         journal.next.formerEngines.removeAll { $0 == status.removed }
         if status.address.port != watch.port { connect(to: status.address) }
     }
 
     private func connect(to address: EngineLink.Address) {
         watch.port = address.port
-        link?.use([address])
-        elections?.link.use(address)
+        link?.setAddresses([address])
+        elections?.link.setAddress(address)
     }
 
     /// Called once a second.
     func pollEngine() {
-        guard let link else { return retryEngine() }
+        guard let link else { return retryEngineStart() }
         let status = supervisor?.status
         if let status { connect(to: status.address) }
         guard nowMs >= watch.dueMs else { return }
         // If the engine is not connected yet, check it again soon.
         if isConnected { watch.dueMs = nowMs + Self.watchEveryMs }
-        if let status { watchOwn(status) } else { watchShared(link) }
+        if let status { checkOwnEngine(status) } else { checkSharedEngines(link) }
     }
 
     /// The engine could not be started, as on a disk without space for its configuration.
-    private func retryEngine() {
+    private func retryEngineStart() {
         guard replica != nil, nowMs >= watch.dueMs else { return }
         watch.dueMs = nowMs + Self.watchEveryMs
         startEngine()
     }
 
-    private func watchOwn(_ status: EngineThread.Status) {
-        guard status.findings.health.isHealthy, !isEngineStalled else { return surveyOthers() }
+    private func checkOwnEngine(_ status: EngineThread.Status) {
+        guard status.findings.health.isHealthy, !isEngineStalled else {
+            return surveyOtherEngines()
+        }
         // A replaced engine has a new name, under which `CLUSTER FORGET` must remove it.
         var membership = journal.next.membership
         if membership.renameEngine(of: journal.next.origin, to: status.nodeName) {
-            append(membership, for: nil)
+            appendMembership(membership, for: nil)
         }
     }
 
-    private func surveyOthers() {
+    private func surveyOtherEngines() {
         // If the engine runs but a member is silent, the cause may be a partition, not damaged
         // data.
         guard others.count >= 2, !isConnected || alive.count == others.count else { return }
@@ -124,21 +126,23 @@ extension ClusterThread {
             }
         }
         let purpose = "health \(journal.next.clusterID)"
-        survey.ask { members.allSatisfy { $0?.ask("engine health", answeredFor: purpose) == [1] } }
+        survey.start {
+            members.allSatisfy { $0?.request("engine health", replyPurpose: purpose) == [1] }
+        }
     }
 
     /// Shared engines do not belong to any node, so the oldest live member counts as the leader.
-    private func watchShared(_ link: EngineLink) {
-        watch.isHealthy = isConnected && providedFor > 0
-        if !watch.isHealthy, let trouble = link.trouble, trouble != watch.trouble {
-            watch.trouble = trouble
-            log.warn("engine", ("error", trouble))
+    private func checkSharedEngines(_ link: EngineLink) {
+        watch.isHealthy = isConnected && provisionedFor > 0
+        if !watch.isHealthy, let error = link.lastError, error != watch.lastError {
+            watch.lastError = error
+            log.warn("engine", ("error", error))
         }
         let first = journal.next.membership.members.first { members.isAlive($0.origin, at: nowMs) }
-        note(leader: isConnected ? first?.engineName ?? "" : "")
+        recordLeader(isConnected ? first?.engineName ?? "" : "")
     }
 
-    private func note(leader name: String) {
+    private func recordLeader(_ name: String) {
         guard name != leader else { return }
         leader = name
         if !name.isEmpty { watch.leaderChanges += 1 }

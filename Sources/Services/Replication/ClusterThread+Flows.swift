@@ -15,24 +15,24 @@ extension ClusterThread {
     func receiveFlows(_ payload: [UInt8]) {
         guard let batch = FlowBatch(packed: payload), journal.next.membership[batch.origin] != nil
         else { return }
-        noteAlive(batch.origin)
-        carryOut(flows: flows.receive(batch, at: nowMs))
+        markAlive(batch.origin)
+        execute(flows: flows.receive(batch, at: nowMs))
     }
 
     func pollFlows() {
         let outputs = flows.tick(at: nowMs) {
             nowMs < doubtUntilMs || members.isAlive($0, at: nowMs)
         }
-        carryOut(flows: outputs)
+        execute(flows: outputs)
     }
 
-    private func carryOut(flows outputs: [FlowLinks.Output]) {
+    private func execute(flows outputs: [FlowLinks.Output]) {
         for output in outputs {
             switch output {
             case .send(let batch, let peer): link?.publish("f.\(peer)", batch.packed)
-            case .deliver(let packets, let peer): exchange.deliver(packets, from: peer)
+            case .deliver(let packets, let peer): exchange.deliverToShards(packets, from: peer)
             case .broke(let peer, let generation):
-                exchange.sendAll(.flows(.broke(peer, generation: generation)))
+                exchange.sendToAllShards(.flows(.broke(peer, generation: generation)))
             }
         }
     }

@@ -5,10 +5,10 @@ import Keyspace
 import Machine
 import Synchronization
 
-/// The trial engine of a single node, which a joining node must hear first. It has its own thread.
-final class FoundersTrial: Sendable {
+/// The trial engine of a single node, which a joining node must reach first. It has its own thread.
+final class FounderTrialEngine: Sendable {
     /// How long the engine waits for a node that has asked to meet it.
-    private static let patienceMs: UInt64 = 20_000
+    private static let timeoutMs: UInt64 = 20_000
 
     let clusterID = JoinMessages.uniqueName()
     let failure = Guarded<String?>(nil)
@@ -20,12 +20,12 @@ final class FoundersTrial: Sendable {
     func stop() { endMs.store(0, ordering: .relaxed) }
 
     /// Starts the engine, or lets it run longer.
-    func run(path: String?, _ settings: ClusterSettings, _ keys: ClusterKeys) {
-        endMs.store(Clock.monotonicMs() + Self.patienceMs, ordering: .relaxed)
+    func startOrExtend(path: String?, settings: ClusterSettings, keys: ClusterKeys) {
+        endMs.store(Clock.monotonicMs() + Self.timeoutMs, ordering: .relaxed)
         guard !running.exchange(true, ordering: .acquiring) else { return }
         do throws(SystemError) {
             _ = try Thread.start(name: "trial") { [self] in
-                beat(path: path, settings, keys)
+                sendHeartbeats(path: path, settings: settings, keys: keys)
                 running.store(false, ordering: .releasing)
             }
         } catch {
@@ -34,14 +34,14 @@ final class FoundersTrial: Sendable {
         }
     }
 
-    private func beat(path: String?, _ settings: ClusterSettings, _ keys: ClusterKeys) {
+    private func sendHeartbeats(path: String?, settings: ClusterSettings, keys: ClusterKeys) {
         do throws(EngineFailure) {
             let trial = try EngineTrial(
                 path: path, directory: settings.directory, clusterID: clusterID, keys: keys,
                 listen: settings.engineListen, advertise: settings.engineAddress, routes: [])
             while Clock.monotonicMs() < endMs.load(ordering: .relaxed) {
-                trial.beat(as: 1)
-                _ = trial.listen(timeoutMs: 50)
+                trial.sendHeartbeat(as: 1)
+                _ = trial.receiveHeartbeats(timeoutMs: 50)
             }
         } catch {
             failure.withLock { $0 = "\(error)" }
@@ -49,12 +49,12 @@ final class FoundersTrial: Sendable {
     }
 }
 
-/// The state of joins through this node, and of its way back to a single node.
+/// The state of joins through this node, and of its return to a single node.
 struct Admissions {
-    let trial = FoundersTrial()
+    let trial = FounderTrialEngine()
     /// New members that have sent nothing yet, each with its deadline.
     var awaited: [Origin: Int64] = [:]
-    /// The settings from before the founding, until this node has heard the second member.
+    /// The settings from before the founding, until this node has seen the second member.
     var before: ClusterSettings?
     /// `CLUSTER FORGET id FORCE` has left only this node.
     var isLastSurvivor = false
@@ -64,33 +64,34 @@ struct Admissions {
 
 /// How a single node becomes a cluster, and a member becomes a single node.
 extension ClusterThread {
-    static let firstWordMs: Int64 = 30_000
+    static let firstMessageTimeoutMs: Int64 = 30_000
 
     /// Creates a cluster of two nodes for the first join. No other member exists that must agree.
-    func found(with request: JoinRequest) {
+    func foundCluster(with request: JoinRequest) {
         do throws(EngineFailure) {
-            try settings.engine.check(directory: settings.directory)
+            try settings.engine.requireUsableEngine(directory: settings.directory)
         } catch {
-            return answer(request, .refused("\(settings.address) cannot: \(error)"))
+            return sendJoinReply(to: request, .refused("\(settings.address) cannot: \(error)"))
         }
         var founder = settings
-        founder.address = ClusterBootstrap.reachable(settings.address, at: request.call.host)
-        founder.engineAddress = ClusterBootstrap.reachable(
-            settings.engineAddress, at: request.call.host)
+        founder.address = ClusterBootstrap.replacingWildcard(
+            in: settings.address, with: request.call.host)
+        founder.engineAddress = ClusterBootstrap.replacingWildcard(
+            in: settings.engineAddress, with: request.call.host)
         var me = Membership.Member(
             origin: 1, nodeID: founder.nodeID, address: founder.address,
             engineAddress: founder.engineAddress, engineName: JoinMessages.uniqueName())
         if case .own(let path) = settings.engine {
             let trial = admissions.trial
             if let failure = trial.failure.withLock({ $0.take() }) {
-                return answer(request, .refused("\(founder.address) cannot: \(failure)"))
+                return sendJoinReply(to: request, .refused("\(founder.address) cannot: \(failure)"))
             }
             guard request.met.contains(me.engineAddress) else {
-                trial.run(path: path, founder, keys)
-                return answer(request, .meet(clusterID: trial.clusterID, [me]))
+                trial.startOrExtend(path: path, settings: founder, keys: keys)
+                return sendJoinReply(to: request, .meet(clusterID: trial.clusterID, [me]))
             }
             trial.stop()
-            if trial.isRunning { return answer(request, .wait("the engines have met")) }
+            if trial.isRunning { return sendJoinReply(to: request, .wait("the engines have met")) }
         }
         var file = ClusterFile()
         file.signingKey = settings.signingKey
@@ -105,7 +106,8 @@ extension ClusterThread {
         file.membership.members = [me]
         file.membership.number += 1
         guard let new = file.membership.add(request.member, at: wallMs) else {
-            return answer(request, .refused("the cluster has reached its limit of 255 nodes"))
+            return sendJoinReply(
+                to: request, .refused("the cluster has reached its limit of 255 nodes"))
         }
         let id = JoinMessages.uniqueName()
         if let alone = settings.alone {
@@ -115,22 +117,22 @@ extension ClusterThread {
         } else {
             file.clusterID = id
         }
-        EngineSupervisor.wipe(directory: settings.directory)
+        EngineSupervisor.wipeData(directory: settings.directory)
         admissions.before = settings
         settings = founder
         settings.alone = nil
         journal = ReplicaJournal(file, shards: exchange.shardCount)
         catchUp = .done
-        takePart()
-        admit(new, request)
+        beginParticipating()
+        admit(new, for: request)
     }
 
     /// Called at the end of a turn, because the turn must not go on once the node is alone.
     func pollAdmissions() {
-        if admissions.isLastSurvivor { return goOnAlone() }
+        if admissions.isLastSurvivor { return continueAsLastSurvivor() }
         guard replica != nil else { return }
         for (origin, dueMs) in admissions.awaited {
-            guard heard[origin] == nil, let member = journal.next.membership[origin] else {
+            guard lastSeen[origin] == nil, let member = journal.next.membership[origin] else {
                 admissions.awaited[origin] = nil
                 admissions.before = nil
                 continue
@@ -153,10 +155,10 @@ extension ClusterThread {
             _ = unsafe unlink(settings.directory + "/" + ClusterFile.name)
         }
         settings = before
-        becomeSingle()
+        becomeSingleNode()
     }
 
-    private func goOnAlone() {
+    private func continueAsLastSurvivor() {
         admissions.isLastSurvivor = false
         var file = journal.next
         for origin in others { file.membership.remove(origin, at: wallMs) }
@@ -164,26 +166,28 @@ extension ClusterThread {
         file.cursors = [:]
         file.isAlone = true
         file.inventory = nil
-        flush()
+        flushToShards()
         guard saveAndWait(file) else { return }
         settings.alone = file
-        becomeSingle()
+        becomeSingleNode()
         log.warn("members removed by force", ("left", 1))
     }
 
-    private func becomeSingle() {
-        for case .membership(_, let request?, _) in asked.values {
-            answer(request, .wait("the cluster has ended"))
+    private func becomeSingleNode() {
+        for case .membership(_, let request?, _) in engineRequests.values {
+            sendJoinReply(to: request, .wait("the cluster has ended"))
         }
         stopEngine()
-        EngineSupervisor.wipe(directory: settings.directory)
+        EngineSupervisor.wipeData(directory: settings.directory)
         reportProblems(nil)
         exchange.view.withLock { $0 = nil }
-        if journal.next.isNew || isClosed { exchange.sendAll(.open(after: journal.next.reserved)) }
-        if moves.mapView != nil { exchange.sendAll(.placement(nil)) }
-        exchange.sendAll(.alone)
-        standing = nil
-        exchange.sendAll(.topology)
+        if journal.next.isNew || isClosed {
+            exchange.sendToAllShards(.open(after: journal.next.reserved))
+        }
+        if moves.mapView != nil { exchange.sendToAllShards(.placement(nil)) }
+        exchange.sendToAllShards(.alone)
+        membershipBlock = nil
+        exchange.sendToAllShards(.topology)
         admissions.isOver = true
         log.info("single node")
     }

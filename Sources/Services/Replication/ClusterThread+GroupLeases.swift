@@ -7,97 +7,108 @@ import Safety
 extension ClusterThread {
     /// Call before anything that depends on the map's number.
     private func adoptMapForLeases() {
-        guard let replica, let map = replica.map, map.number != groupLeases.number else { return }
-        invariant(map.number > groupLeases.number, "the leases got an older map")
+        guard let replica, let map = replica.map, map.number != groupLeases.mapNumber else {
+            return
+        }
+        invariant(map.number > groupLeases.mapNumber, "the leases got an older map")
         let former = groupLeases.map
-        groupLeases.adopt(map, marks: replica.marks(of: nil), stamp: presentStamp, at: nowMs)
-        lendLeases(of: .all)
+        groupLeases.adoptMap(map, marks: replica.marks(of: nil), stamp: presentStamp, at: nowMs)
+        updateLeaseDeadlines(of: .all)
         let leaving =
-            former?.served(by: replica.origin).subtracting(map.served(by: replica.origin)) ?? []
+            former?.groups(servedBy: replica.origin).subtracting(
+                map.groups(servedBy: replica.origin)) ?? []
         if !leaving.isEmpty {
             // The next map drops this node once it reports this one, and its requests would fail.
             leavingCount += 1
-            setBarrier(.closed([])) { $0.setBarrier(.idle(leaving)) { $0.leavingCount -= 1 } }
+            awaitShardBarrier(.closed([])) {
+                $0.awaitShardBarrier(.idle(leaving)) { $0.leavingCount -= 1 }
+            }
         }
         guard former?.exceptions != map.exceptions else { return }
         // Writes of a table that is spread now may have been admitted by the common lease.
         drainingCount += 1
-        setBarrier(.closed([])) { $0.setBarrier(.drained) { $0.drainingCount -= 1 } }
+        awaitShardBarrier(.closed([])) { $0.awaitShardBarrier(.drained) { $0.drainingCount -= 1 } }
     }
 
     private var presentStamp: Stamp { Stamp(milliseconds: stampMs, counter: 0, origin: 0) }
 
-    /// `cluster` is the outlook of the common lease.
-    func advanceGroupLeases(_ cluster: WriteLease.Outlook, _ replica: Replica) {
+    /// `cluster` has the conditions of the common lease.
+    func advanceGroupLeases(cluster: WriteLease.Conditions, replica: Replica) {
         adoptMapForLeases()
-        guard groupLeases.number > 0 else { return }
-        if !replica.isRelaying { groupLeases.taken.relayed() }
+        guard groupLeases.mapNumber > 0 else { return }
+        if !replica.isRelaying { groupLeases.received.endRelay() }
         invariant(min(drainingCount, leavingCount) >= 0, "a barrier was passed twice")
         var cluster = cluster
         if drainingCount > 0 { cluster.hasUnchainedWrites = true }
         let blocks = (groupLeases.slow, groupLeases.refused)
-        let outputs = groupLeases.tick(at: nowMs, cluster, horizon: replica.horizon) {
+        let outputs = groupLeases.tick(at: nowMs, cluster: cluster, horizon: replica.horizon) {
             replica.marks(of: $0)
         }
-        lendLeases(of: outputs.ticked)
-        if !outputs.overtaken.isEmpty { exchange.sendAll(.overtaken(outputs.overtaken)) }
-        for origin in outputs.fetch { send(.askRelay, to: origin) }
-        for origin in outputs.passedOver { warnOfPassing(origin) }
-        for (origin, notes) in outputs.notes {
-            send(.groups(map: groupLeases.number, notes), to: origin)
+        updateLeaseDeadlines(of: outputs.ticked)
+        if !outputs.overtaken.isEmpty { exchange.sendToAllShards(.overtaken(outputs.overtaken)) }
+        for origin in outputs.fetch { send(.requestRelay, to: origin) }
+        for origin in outputs.skipped { warnOfSkippedMember(origin) }
+        for (origin, messages) in outputs.messages {
+            send(.groups(map: groupLeases.mapNumber, messages), to: origin)
         }
-        let kept = cut?.keepLeases(of: outputs.leave) ?? []
-        giveUpLeases(of: outputs.leave.subtracting(kept))
-        if !outputs.arrive.isEmpty {
-            let stamp = floor(afterMs: outputs.afterMs)
-            setBarrier(.merged) { $0.openLeases(of: outputs.arrive, after: stamp) }
+        let kept = cut?.deferLeaseRelease(of: outputs.release) ?? []
+        releaseLeases(of: outputs.release.subtracting(kept))
+        if !outputs.acquire.isEmpty {
+            let stamp = floorStamp(afterMs: outputs.afterMs)
+            awaitShardBarrier(.merged) { $0.activateLeases(of: outputs.acquire, after: stamp) }
         }
         if blocks != (groupLeases.slow, groupLeases.refused) {
-            exchange.sendAll(.groupBlocks(slow: groupLeases.slow, refused: groupLeases.refused))
+            exchange.sendToAllShards(
+                .groupBlocks(slow: groupLeases.slow, refused: groupLeases.refused))
         }
     }
 
-    func giveUpLeases(of groups: GroupSet) {
+    func releaseLeases(of groups: GroupSet) {
         guard !groups.isEmpty else { return }
-        setBarrier(.closed(groups)) { $0.setBarrier(.drained) { $0.groupLeases.left(groups) } }
+        awaitShardBarrier(.closed(groups)) {
+            $0.awaitShardBarrier(.drained) { $0.groupLeases.didRelease(groups) }
+        }
     }
 
-    private func openLeases(of groups: GroupSet, after stamp: Stamp) {
-        let here = groupLeases.arrived(groups)
+    private func activateLeases(of groups: GroupSet, after stamp: Stamp) {
+        let here = groupLeases.didAcquire(groups)
         guard !here.isEmpty else { return }
         arrivalCount += UInt64(here.count)
-        replica?.observe(stamp)
-        lendLeases(of: here)
-        exchange.sendAll(.groupLeases(here, after: stamp))
+        replica?.advanceClock(to: stamp)
+        updateLeaseDeadlines(of: here)
+        exchange.sendToAllShards(.groupLeases(here, after: stamp))
     }
 
     /// Sets the time until which the shards may act as the write leaders of these groups.
-    func lendLeases(of groups: GroupSet) {
-        for group in groups where groupLeases.number > 0 {
-            exchange.lendLease(
-                of: group, untilMs: groupLeases.leaseEndMs(of: group).map(lentUntilMs) ?? 0)
+    func updateLeaseDeadlines(of groups: GroupSet) {
+        for group in groups where groupLeases.mapNumber > 0 {
+            exchange.setLeaseDeadline(
+                of: group, untilMs: groupLeases.leaseEndMs(of: group).map(shardLeaseDeadlineMs) ?? 0
+            )
         }
     }
 
-    func receive(_ notes: [GroupNote], under map: UInt64, from sender: Origin) {
+    func receive(_ messages: [GroupMessage], under map: UInt64, from sender: Origin) {
         guard let replica else { return }
         if replica.isNew {
-            let answers = GroupLeases.answersOfNewNode(to: notes)
-            if !answers.isEmpty { send(.groups(map: map, answers), to: sender) }
+            let replies = GroupLeases.repliesOfNewNode(to: messages)
+            if !replies.isEmpty { send(.groups(map: map, replies), to: sender) }
             return
         }
         adoptMapForLeases()
         let checked = groupLeases.receive(
-            notes.filter { !comesFromFuture($0.note) }, under: map, from: sender, at: nowMs
+            messages.filter { !isFarInFuture($0.message) }, under: map, from: sender, at: nowMs
         ) { replica.marks(of: $0)[sender] }
         guard !checked.isEmpty else { return }
-        setBarrier(.merged) { $0.groupLeases.confirm(checked, for: sender, at: $0.nowMs) }
+        awaitShardBarrier(.merged) {
+            $0.groupLeases.sendReceipts(upTo: checked, to: sender, at: $0.nowMs)
+        }
     }
 
     // MARK: What a grant names
 
-    /// Notes which leases the changes belong to that `body` takes from a member's chain.
-    func taking(from origin: Origin, _ body: () -> Void) {
+    /// Records which leases the changes belong to that `body` receives from a member's chain.
+    func trackingChanges(from origin: Origin, _ body: () -> Void) {
         // A batch that is left out shows as a gap, and is read again.
         guard let route = relayRoute(from: origin) else { return }
         journal.newestMerged.removeAll(keepingCapacity: true)
@@ -106,19 +117,19 @@ extension ClusterThread {
         journal.laterRoute = .chain
         guard !journal.newestMerged.isEmpty, let mark = replica?.marks[origin] else { return }
         for (group, stamp) in journal.newestMerged {
-            groupLeases.taken.take(mark, of: origin, for: group, stamp: stamp)
+            groupLeases.received.record(mark, of: origin, for: group, stamp: stamp)
         }
     }
 
     /// Call after a copy that has moved the cursors.
-    func tookCopy() {
+    func didReceiveCopy() {
         guard let replica, replica.map != nil else { return }
-        groupLeases.taken.assume(replica.marks(of: nil), at: presentStamp)
+        groupLeases.received.recordForAllLeases(replica.marks(of: nil), at: presentStamp)
     }
 
-    func relayForLease() {
-        guard replica?.map != nil, groupLeases.taken.beginRelay() else { return }
+    func relaySilentMembersChanges() {
+        guard replica?.map != nil, groupLeases.received.beginRelay() else { return }
         log.info("a silent member's last changes are relayed")
-        replica?.oweRelay(&journal)
+        replica?.scheduleRelay(&journal)
     }
 }

@@ -11,7 +11,7 @@ struct MemberHealth {
     var isDiskStalled = false
     var behindSinceMs: Int64?
     var own = Health.well
-    var ballot = Ballot(isFit: false)
+    var ballot = Ballot(isReady: false)
     var sendDueMs: Int64 = 0
     var others: [Origin: Health] = [:]
     /// When each entry of `others` last changed.
@@ -44,7 +44,7 @@ extension ClusterThread {
     }
 
     /// Called at the beginning of a turn.
-    func readClocks() {
+    func updateClocks() {
         nowMs = Int64(Clock.monotonicMs())
         let systemMs = Int64(Clock.wallMs())
         let wasFar = clock.isFar
@@ -65,19 +65,19 @@ extension ClusterThread {
     }
 
     /// Whether following this stamp would take the node's clock far ahead.
-    func isFarAhead(ms: Int64) -> Bool { ms - stampMs > HybridClock.driftMaxMs }
+    func isFarInFuture(ms: Int64) -> Bool { ms - stampMs > HybridClock.driftMaxMs }
 
     /// Whether other members may follow this node's stamps.
     var hasTrustedClock: Bool { nowMs >= health.clockCheckedMs && !clock.isFar }
 
     /// Such a batch waits until its time has come.
-    func isFarAhead(_ batch: Batch) -> Bool {
-        isFarAhead(ms: batch.entries.reduce(batch.claim) { max($0, $1.stamp) }.milliseconds)
+    func isFarInFuture(_ batch: Batch) -> Bool {
+        isFarInFuture(ms: batch.entries.reduce(batch.claim) { max($0, $1.stamp) }.milliseconds)
     }
 
     /// Whether a live batch has to wait. Warns of the first one.
-    func holdsBack(_ batch: Batch) -> Bool {
-        guard isFarAhead(batch) else {
+    func shouldHoldBack(_ batch: Batch) -> Bool {
+        guard isFarInFuture(batch) else {
             health.heldBack.remove(batch.origin)
             return false
         }
@@ -95,64 +95,71 @@ extension ClusterThread {
     private var ownHealth: Health {
         if health.cannotWrite { return .diskFull }
         if clock.isFar { return .clock }
-        if lease.isOverdue(at: nowMs) || groupLeases.isOverdue(at: nowMs) { return .overdue }
+        if lease.isGrantOverdue(at: nowMs) || groupLeases.isGrantOverdue(at: nowMs) {
+            return .overdue
+        }
         return health.behindSinceMs.map { nowMs - $0 >= Self.behindMs } == true ? .behind : .well
     }
 
     /// Heartbeats go on during a stall. So the node has to say that it is sick, or the other members
     /// would wait for it.
-    func watchDisk() {
+    func checkDiskStall() {
         let isStalled = exchange.isDiskStalled.load(ordering: .relaxed)
-        if health.isDiskStalled, !isStalled { fallBehind() }
+        if health.isDiskStalled, !isStalled { markFallenBehind() }
         health.isDiskStalled = isStalled
     }
 
     func sendHealth() {
         guard let replica else { return }
         let isBehind =
-            isCrowded || !health.heldBack.isDisjoint(with: alive)
+            isMergeBacklogFull || !health.heldBack.isDisjoint(with: alive)
             || (!isClosed && !replica.isCaughtUp(with: alive))
         health.behindSinceMs = isBehind ? health.behindSinceMs ?? nowMs : nil
         let own = ownHealth
         guard own != health.own || nowMs >= health.sendDueMs else { return }
-        if own != .well, health.own == .well { refuseFlows() }
+        if own != .well, health.own == .well { refuseFlowsTemporarily() }
         health.own = own
         health.sendDueMs = nowMs + settings.heartbeatMs
         health.ballot = ballot
         let clocks = ClusterClock.Reading(
             systemMs: Int64(Clock.wallMs()), usedMs: wallMs, stampMs: stampMs)
         for origin in others {
-            // The others must pass their publishes and listeners to a replica that is fit to serve.
-            let isAway = fitness.missed.contains(origin) || exchange.unfitness != nil
-            let said = own == .well && isAway ? .catchingUp : own
-            sendServing(to: origin)
+            // The others must forward their publishes and subscribers to a replica that is ready to
+            // serve.
+            let isAway = readiness.missed.contains(origin) || exchange.notReadyReason != nil
+            let reported = own == .well && isAway ? .catchingUp : own
+            sendServingReport(to: origin)
             send(.strongLog(logReport), to: origin)
-            send(.health(said, clocks, health.ballot), to: origin)
+            send(.health(reported, clocks, health.ballot), to: origin)
         }
     }
 
-    func note(_ reported: Health, of origin: Origin) {
-        if reported == .well { fitness.well.insert(origin) } else { fitness.well.remove(origin) }
+    func recordHealth(_ reported: Health, of origin: Origin) {
+        if reported == .well {
+            readiness.well.insert(origin)
+        } else {
+            readiness.well.remove(origin)
+        }
         // Every member that returns catches up, so that is worth no warning.
         let shown = reported == .catchingUp ? .well : reported
         guard health.others.updateValue(shown, forKey: origin) ?? .well != shown else { return }
         health.changedMs[origin] = nowMs
         let address = ("addr", journal.next.membership[origin]?.address ?? "")
-        let why: String
+        let reason: String
         switch reported {
         case .well, .catchingUp: return log.info("member", address, ("status", "well"))
-        case .behind: why = "it applies changes too slowly, or cannot get them"
-        case .diskFull: why = "its disk refuses writes, or has stalled"
-        case .clock: why = "its clock is wrong"
-        case .overdue: why = "it does not hand over the write lease: is a script running there?"
+        case .behind: reason = "it applies changes too slowly, or cannot get them"
+        case .diskFull: reason = "its disk refuses writes, or has stalled"
+        case .clock: reason = "its clock is wrong"
+        case .overdue: reason = "it does not hand over the write lease: is a script running there?"
         }
-        log.warn("member falls behind", address, ("why", why))
+        log.warn("member falls behind", address, ("why", reason))
     }
 
     /// The age of the member's last sync, or the time for which it has said that it lacks changes.
     /// Its `complete` stamp would not do, because one slow member holds that back on all.
     func lagMs(of origin: Origin) -> Int64 {
-        let claimMs = heard[origin]?.claim.milliseconds ?? 0
+        let claimMs = lastSeen[origin]?.claim.milliseconds ?? 0
         let unsyncedMs = claimMs == 0 ? 0 : max(0, wallMs - claimMs)
         guard health.others[origin] == .behind, let sinceMs = health.changedMs[origin] else {
             return unsyncedMs
@@ -163,9 +170,9 @@ extension ClusterThread {
     // MARK: Warnings
 
     /// A member has died or returned. The shards learn for how long it was out of reach.
-    func noteChange(of member: Membership.Member, isAlive: Bool) {
-        let sinceMs = heard[member.origin]?.atMs ?? wallMs
-        exchange.sendAll(
+    func recordLivenessChange(of member: Membership.Member, isAlive: Bool) {
+        let sinceMs = lastSeen[member.origin]?.atMs ?? wallMs
+        exchange.sendToAllShards(
             isAlive
                 ? .returned(member.origin, atMs: wallMs) : .silent(member.origin, sinceMs: sinceMs)
         )
@@ -180,16 +187,16 @@ extension ClusterThread {
             ("hint", "start it, or remove it with CLUSTER FORGET \(member.nodeID)"))
     }
 
-    /// `hasHeardAll`: the members have had the time to answer since this node's start.
-    func warn(hasHeardAll: Bool) {
-        if hasHeardAll, !health.hasNamedAbsent { warnOfAbsentMembers() }
+    /// `hasSeenAll`: the members have had the time to answer since this node's start.
+    func logWarnings(hasSeenAll: Bool) {
+        if hasSeenAll, !health.hasNamedAbsent { warnOfAbsentMembers() }
         warnOfLosses()
     }
 
     private func warnOfAbsentMembers() {
         health.hasNamedAbsent = true
-        for origin in others where heard[origin] == nil && !alive.contains(origin) {
-            exchange.sendAll(.silent(origin, sinceMs: wallMs - (nowMs - startedMs)))
+        for origin in others where lastSeen[origin] == nil && !alive.contains(origin) {
+            exchange.sendToAllShards(.silent(origin, sinceMs: wallMs - (nowMs - startedMs)))
             if let member = journal.next.membership[origin] { warnOfDeath(member) }
         }
     }

@@ -53,56 +53,57 @@ extension ClusterThread {
 
     /// Once a turn.
     func advanceMoves() {
-        if journal.hasLeftovers { ownReplica.noteLeftovers() }
+        if journal.hasLeftovers { ownReplica.markLeftovers() }
         journal.hasLeftovers = false
         if ownReplica.map != nil {
             if !health.fullShards.isEmpty { refuseGains() }
             let steps = ownReplica.advanceMoves(
                 at: nowMs, living: living, reports: moves.reports, sequence: journal.sequence,
                 &journal)
-            for step in steps { carryOut(step) }
+            for step in steps { execute(step) }
             publishMapView()
         }
         guard nowMs >= moves.planDueMs else { return }
         moves.planDueMs = nowMs + Self.planEveryMs
         let needsMap = needsMap(members: others.count + 1)
         let files = exchange.files.withLock { $0 }
-        if files?.lacksRoom == true, let mapView = moves.mapView,
+        if files?.lacksSpace == true, let mapView = moves.mapView,
             ownReplica.report?.isFull == false,
             mapView.map.groups.contains(where: { $0.roles[mapView.me] == .gains })
         {
-            reportNoRoom()
+            reportOutOfSpace()
         }
         var report = leavingCount > 0 ? moves.reports[ownReplica.origin] : ownReplica.report
         report?.files = files?.counts
         // The last count may be from the time when this node was away.
-        if fitness.isReturning { report?.files?.heard = nil }
-        sendStanding(report)
+        if readiness.isReturning { report?.files?.reachable = nil }
+        sendMapStatus(report)
         moves.wantsRound = false
         guard needsMap else { return }
-        noteSilence()
-        checkTablesToGather()
-        moves.wantsRound = plan() != nil || owesMap
+        updateSilentMembers()
+        checkTablesToStopSpreading()
+        moves.wantsRound = planNextMap() != nil || mustRepeatMap
     }
 
-    private func carryOut(_ move: Move) {
+    private func execute(_ move: Move) {
         switch move {
-        case .copy(let request, let origin): askCopy(of: origin, request)
+        case .copy(let request, let origin): requestCopy(from: origin, request: request)
         case .sweep(let groups, let stamp):
-            flush()
+            flushToShards()
             publishMapView()
-            let number = walk(.sweep(isClean: true), after: Stamp(rawValue: 0), origin: nil)
+            let number = startWalk(
+                for: .sweep(isClean: true), after: Stamp(rawValue: 0), origin: nil)
             walks[number]!.request.scope = .sweep(groups, upTo: stamp)
         case .sync: nextSyncMs = 0
         }
     }
 
-    /// The node has no room for the groups that it is copying.
+    /// The node has no space for the groups that it is copying.
     func refuseGains() {
-        if copying?.isGain == true { reportNoRoom() }
+        if copying?.isGain == true { reportOutOfSpace() }
     }
 
-    private func reportNoRoom() {
+    private func reportOutOfSpace() {
         if copying?.isGain == true { copying = nil }
         replica?.refuseGains(at: nowMs)
         log.warn(
@@ -117,34 +118,37 @@ extension ClusterThread {
     }
 
     /// Gives the replica the maps that the strong log has brought.
-    func adoptMaps() {
+    func adoptPendingMaps() {
         guard !journal.maps.isEmpty else { return }
         let maps = journal.maps
         journal.maps = []
         let old = ownReplica.map
-        for map in maps { ownReplica.adopt(map, &journal) }
+        for map in maps { ownReplica.adoptMap(map, &journal) }
         // A node that catches up reads old maps.
-        if !fitness.wasAway, let old, let map = ownReplica.map, map.number > old.number {
-            moves.pace.note(map, after: old, at: nowMs)
+        if !readiness.wasAway, let old, let map = ownReplica.map, map.number > old.number {
+            moves.pace.recordChange(to: map, from: old, at: nowMs)
         }
         moves.planDueMs = 0
         moves.wantsRound = false
         publishMapView()
     }
 
-    /// Tells the shards of a new map, or that a member has died, returned or changed its fitness.
+    /// Tells the shards of a new map, or that a member has died, returned or changed its readiness.
     func publishMapView() {
         guard let map = replica?.map else { return }
         let before = moves.mapView
-        let heard = fitness.heard
-        let unfit = heard.subtracting(fitness.well).union(isFit ? [] : [journal.next.origin])
-        guard map.number != before?.map.number || heard != before?.living || unfit != before?.unfit
+        let reachable = readiness.reachable
+        let notReady = reachable.subtracting(readiness.well).union(
+            isReady ? [] : [journal.next.origin])
+        guard
+            map.number != before?.map.number || reachable != before?.living
+                || notReady != before?.notReady
         else { return }
-        let mapView = MapView(map, me: journal.next.origin, living: heard, unfit: unfit)
+        let mapView = MapView(map, me: journal.next.origin, living: reachable, notReady: notReady)
         moves.mapView = mapView
-        flush()
+        flushToShards()
         exchange.view.withLock { $0?.mapView = mapView }
-        exchange.sendAll(.placement(mapView))
+        exchange.sendToAllShards(.placement(mapView))
         guard map.number != before?.map.number else { return }
         log.info(
             "map", ("number", Int(map.number)), ("held", mapView.served.count),
@@ -182,7 +186,7 @@ extension ClusterThread {
         return count
     }
 
-    private func sendStanding(_ report: Report?) {
+    private func sendMapStatus(_ report: Report?) {
         let me = journal.next.origin
         guard isConnected, report != moves.reports[me] || nowMs >= moves.reportDueMs else { return }
         let zone = settings.options().zone ?? ""
@@ -190,12 +194,12 @@ extension ClusterThread {
         moves.reports[me] = report
         let isForPlanner = report != nil && needsMap(members: others.count + 1)
         moves.reportDueMs = nowMs + (isForPlanner ? settings.heartbeatMs : Self.announceEveryMs)
-        for origin in others { send(.standing(zone: zone, report), to: origin) }
+        for origin in others { send(.mapStatus(zone: zone, report), to: origin) }
         // The trial engine of a joining node listens here, where no batch goes under a map.
         if replica?.map != nil { link?.publish("l.\(me)", []) }
     }
 
-    func noteStanding(of origin: Origin, zone: String, _ report: Report?) {
+    func recordMapStatus(of origin: Origin, zone: String, report: Report?) {
         if moves.announced.updateValue((zone, nowMs), forKey: origin) == nil {
             moves.reportDueMs = 0
             viewDueMs = 0
@@ -207,30 +211,33 @@ extension ClusterThread {
 
     var ballot: Ballot {
         var ballot = Ballot(
-            of: journal.next.origin, isFit: isFit && hasMajority, heard: fitness.ballots)
+            of: journal.next.origin, isReady: isReady && hasMajority, reachable: readiness.ballots)
         ballot.givenUp = moves.givenUp
         return ballot
     }
 
-    /// A member that has just returned has no ballot yet, so its fitness is not known.
-    private var plans: Bool {
-        fitness.heard.allSatisfy { fitness.ballots[$0] != nil }
-            && ballot.elects(journal.next.origin, heard: fitness.ballots, members: others.count + 1)
+    /// A member that has just returned has no ballot yet, so its readiness is not known.
+    private var isPlanner: Bool {
+        readiness.reachable.allSatisfy { readiness.ballots[$0] != nil }
+            && ballot.electsAsPlanner(
+                journal.next.origin, reachable: readiness.ballots, members: others.count + 1)
     }
 
-    func reshard(_ weights: [Origin: Int]) {
+    func requestReshard(weights: [Origin: Int]) {
         moves.weights.merge(weights) { $1 }
         moves.givenUp.formUnion(others.filter { !alive.contains($0) })
         moves.planDueMs = 0
     }
 
-    private func noteSilence() {
+    private func updateSilentMembers() {
         for origin in others {
             let sinceMs = moves.silentSinceMs[origin] ?? nowMs
             moves.silentSinceMs[origin] = alive.contains(origin) ? nil : sinceMs
         }
         guard let map = replica?.map else { return }
-        moves.givenUp = moves.givenUp.filter { !alive.contains($0) && !map.kept(by: $0).isEmpty }
+        moves.givenUp = moves.givenUp.filter {
+            !alive.contains($0) && !map.groups(keptBy: $0).isEmpty
+        }
         moves.weights = moves.weights.filter {
             Int(map.weights[$0.key] ?? Placement.defaultWeight) != $0.value
         }
@@ -238,7 +245,7 @@ extension ClusterThread {
 
     private var planner: Planner {
         let options = settings.options()
-        let ballots = fitness.ballots.merging([journal.next.origin: ballot]) { $1 }
+        let ballots = readiness.ballots.merging([journal.next.origin: ballot]) { $1 }
         var planner = Planner(
             replicas: options.replicas.replicaCount(forMembers: others.count + 1),
             exceptions: settings.spreadExceptions())
@@ -246,36 +253,38 @@ extension ClusterThread {
             let silentMs = nowMs - (moves.silentSinceMs[origin] ?? nowMs)
             let isGivenUp = ballots.values.contains { $0.givenUp.contains(origin) }
             let isLost = silentMs >= options.healAfterMs || isGivenUp
-            let isLiving = origin == journal.next.origin || fitness.heard.contains(origin)
+            let isLiving = origin == journal.next.origin || readiness.reachable.contains(origin)
             planner.members[origin] = Planner.Member(
                 state: isLiving ? .living : isLost ? .lost : .silent,
                 zone: moves.announced[origin]?.zone ?? "", report: moves.reports[origin])
-            planner.members[origin]?.isFit = ballots[origin]?.isFit == true
+            planner.members[origin]?.isReady = ballots[origin]?.isReady == true
         }
         planner.weights = moves.weights
         planner.emptyTables = Set(moves.emptyMs.keys)
         return planner
     }
 
-    private func plan() -> Placement? {
+    private func planNextMap() -> Placement? {
         // Until the node has caught up, its options and its rules of tables may be old.
-        guard catchUp == .done, hasMajority, !awaitsMembers, moves.pace.allowsMap(at: nowMs)
+        guard catchUp == .done, hasMajority, !awaitsMembers, moves.pace.allowsNewMap(at: nowMs)
         else { return nil }
         // After a regrouping, another member may have maps that this node never saw.
         let number = replica?.map?.number
         guard alive.allSatisfy({ moves.reports[$0]?.number ?? 0 <= number ?? 0 }) else {
             return nil
         }
-        guard plans else { return moves.weights.isEmpty ? nil : planner.reweigh(replica?.map) }
+        guard isPlanner else {
+            return moves.weights.isEmpty ? nil : planner.reweightedMap(after: replica?.map)
+        }
         let planner = planner
         if moves.plan?.planner != planner || moves.plan?.number != number {
-            moves.plan = (planner, number, planner.step(replica?.map))
+            moves.plan = (planner, number, planner.nextMap(after: replica?.map))
         }
         return moves.plan?.next
     }
 
     /// After a regrouping the strong log is empty, and a member may lack the last map.
-    private var owesMap: Bool {
+    private var mustRepeatMap: Bool {
         guard let number = replica?.map?.number, nowMs >= moves.repeatDueMs,
             ClusterID(journal.next.clusterID).generation > 0
         else { return false }
@@ -285,18 +294,18 @@ extension ClusterThread {
     /// The map for a proposal on the present sequence of the strong log.
     func mapToPropose() -> Placement? {
         guard moves.wantsRound else { return nil }
-        if let map = plan() { return map }
+        if let map = planNextMap() { return map }
         moves.wantsRound = false
-        guard owesMap else { return nil }
+        guard mustRepeatMap else { return nil }
         moves.repeatDueMs = nowMs + Self.announcementMs
         return replica?.map
     }
 
     /// A table stops being spread only if it is still empty.
-    private func checkTablesToGather() {
+    private func checkTablesToStopSpreading() {
         moves.emptyMs = moves.emptyMs.filter { nowMs - $0.value < Self.emptyForMs }
-        guard nowMs >= moves.emptyDueMs, plans, let map = replica?.map else { return }
-        for table in planner.tablesToGather(map) {
+        guard nowMs >= moves.emptyDueMs, isPlanner, let map = replica?.map else { return }
+        for table in planner.tablesToStopSpreading(map) {
             moves.emptyDueMs = nowMs + Self.emptyForMs
             exchange.send(.checkEmpty(table: table), to: 0)
         }

@@ -1,7 +1,7 @@
 public import Cluster
 public import Keyspace
 
-/// A question to other members, on behalf of a shard.
+/// A query to other members, on behalf of a shard.
 public struct PeerQuery: Sendable {
     public enum Subject: Sendable {
         /// Waits until this node has the writes of the stamp's origin, up to the stamp.
@@ -22,7 +22,7 @@ public struct PeerQuery: Sendable {
         case problems
     }
 
-    /// Short, because syncs and moves of the lease wait for the answer.
+    /// Short, because syncs and moves of the lease wait for the reply.
     public static let versionsTimeoutMs: Int64 = 500
 
     var subject: Subject
@@ -33,7 +33,7 @@ public struct PeerQuery: Sendable {
     var repeatMs: Int64 = 0
     var counts: [Origin: Int] = [:]
     var connections: [Origin: ConnectionRows] = [:]
-    /// The end of each origin's chain of changes, as reported at some time after the question.
+    /// The end of each origin's chain of changes, as reported at some time after the request.
     var marks: [Origin: Mark] = [:]
     /// How far each member had applied the strong log then.
     var sequences: [Origin: UInt64] = [:]
@@ -53,70 +53,70 @@ extension ClusterThread {
     private static let crowdedMs: Int64 = 100
     private static let repeatQueryMs: Int64 = 200
     /// A person waits for the list of connections. Making one takes a member milliseconds, so the
-    /// question is repeated only once.
+    /// request is repeated only once.
     private static let connectionsMs: Int64 = 2000
 
     func begin(_ query: PeerQuery) {
         var query = query
         query.beganMs = nowMs
-        // The id is random, so that a late answer from before a restart cannot match.
+        // The id is random, so that a late reply from before a restart cannot match.
         queries[UInt64.random(in: 0 ... .max)] = query
     }
 
-    func expireQueries() {
+    func pollPeerQueries() {
         for (id, query) in queries {
             let waitMs = queries.count > Self.crowdedCount ? Self.crowdedMs : Self.queryMs
             var isLate = nowMs >= query.beganMs + waitMs
-            let question: PeerMessage
+            let request: PeerMessage
             var silent: [Origin] = []
             var repeatMs = Self.repeatQueryMs
             let result: Int?
             switch query.subject {
             case .writes(let stamp) where stamp.origin == 0:
-                question = .askEnd(id: id)
-                result = journal.next.agreedStamp >= stamp ? 0 : nil
+                request = .requestEnd(id: id)
+                result = journal.next.committedStamp >= stamp ? 0 : nil
             case .writes(let stamp):
-                // On a full disk, the member's shards would answer only when there is room again.
-                question = .askEnd(id: id, isPrompt: health.others[stamp.origin] == .diskFull)
+                // On a full disk, the member's shards would answer only when there is space again.
+                request = .requestEnd(id: id, isPrompt: health.others[stamp.origin] == .diskFull)
                 let mark = query.marks[stamp.origin]
                 if mark == nil { silent = [stamp.origin] }
-                result = replica?.has(stamp, before: mark) == true ? 0 : nil
+                result = replica?.hasWrites(upTo: stamp, before: mark) == true ? 0 : nil
             case .allWrites:
-                question = .askEnd(id: id)
+                request = .requestEnd(id: id)
                 silent = living.filter { query.marks[$0] == nil }
-                result = hasAllWrites(of: living, query) ? 0 : nil
+                result = hasAllWrites(of: living, for: query) ? 0 : nil
             case .logRules(let digest):
-                question = .askLogRules(id: id, digest: digest)
+                request = .requestLogRules(id: id, digest: digest)
                 repeatMs = Self.soonMs
                 isLate = nowMs >= query.beganMs + Self.queryMs
                 // A member that has just joined has written nothing, and may not listen yet.
                 let writers = living.filter { replica?.marks[$0]?.epoch ?? 0 > 0 }
                 silent = writers.filter { query.marks[$0] == nil }
-                result = hasAllWrites(of: writers, query) ? 0 : nil
+                result = hasAllWrites(of: writers, for: query) ? 0 : nil
             case .spread(let table, let rule):
-                question = .askEnd(id: id)
+                request = .requestEnd(id: id)
                 result = replica?.map?.isSpread(.shared, table: table) ?? rule == rule ? 0 : nil
             case .subscribers(let table, let key):
-                question = .askSubscribers(id: id, table: table, key: key)
+                request = .requestSubscribers(id: id, table: table, key: key)
                 silent = living.filter { query.counts[$0] == nil }
                 let isOver = silent.isEmpty || isLate
                 result = isOver ? query.counts.values.reduce(0, +) : nil
             case .versions(let versions):
                 let map = replica?.map?.number ?? 0
-                question = .askVersions(id: id, versions, map: map)
-                silent = replicas(of: versions).filter { query.counts[$0] == nil }
+                request = .requestVersions(id: id, versions, map: map)
+                silent = otherReplicas(of: versions).filter { query.counts[$0] == nil }
                 isLate =
                     nowMs - query.beganMs >= PeerQuery.versionsTimeoutMs
                     || !responsive.isSuperset(of: silent)
-                    || replica?.confirmsSplices(underMap: map) == false
+                    || replica?.mayConfirmSplices(underMap: map) == false
                 result = silent.isEmpty ? 0 : nil
             case .clients, .problems:
                 var member: Origin?
-                if case .clients(let only, let asked) = query.subject {
+                if case .clients(let only, let question) = query.subject {
                     member = only
-                    question = .askAboutClients(id: id, asked)
+                    request = .requestClients(id: id, question)
                 } else {
-                    question = .askProblems(id: id)
+                    request = .requestProblems(id: id)
                 }
                 silent = living.filter { $0 == member ?? $0 && query.connections[$0] == nil }
                 if silent.isEmpty || nowMs - query.beganMs >= Self.connectionsMs {
@@ -131,26 +131,26 @@ extension ClusterThread {
             }
             if result != nil || isLate {
                 queries[id] = nil
-                setBarrier(.merged) {
+                awaitShardBarrier(.merged) {
                     $0.exchange.send(.queryEnded(number: query.number, result), to: query.shard)
                 }
             } else if nowMs >= query.repeatMs {
                 queries[id]?.repeatMs = nowMs + repeatMs
-                for origin in silent { send(question, to: origin) }
+                for origin in silent { send(request, to: origin) }
             }
         }
     }
 
-    private func hasAllWrites(of origins: Set<Origin>, _ query: PeerQuery) -> Bool {
-        hasApplied(query.sequences)
+    private func hasAllWrites(of origins: Set<Origin>, for query: PeerQuery) -> Bool {
+        hasAppliedStrongLog(upTo: query.sequences)
             && origins.allSatisfy { origin in
                 let latest = Stamp(rawValue: ~0xFF | UInt64(origin))
-                return replica?.has(latest, before: query.marks[origin]) == true
+                return replica?.hasWrites(upTo: latest, before: query.marks[origin]) == true
             }
     }
 
     /// The other members that keep any of these records.
-    private func replicas(of entries: [Entry]) -> [Origin] {
+    private func otherReplicas(of entries: [Entry]) -> [Origin] {
         guard let map = replica?.map else { return others }
         var groups: GroupSet = []
         for entry in entries {
@@ -160,16 +160,16 @@ extension ClusterThread {
         return others.filter { origin in groups.contains { map.groups[$0].roles[origin] != nil } }
     }
 
-    func sendEnd(_ id: UInt64, to caller: Origin) {
-        setBarrier(.sent) { thread in
+    func sendChainEndAfterBarrier(id: UInt64, to caller: Origin) {
+        awaitShardBarrier(.sent) { thread in
             // While the replica resends its writes from earlier runs, its chain is incomplete.
             guard let replica = thread.replica, !replica.isRepeating else { return }
-            thread.send(end: replica.end, id, to: caller)
+            thread.sendChainEnd(replica.end, id: id, to: caller)
         }
     }
 
-    func send(end: Mark, _ id: UInt64, to caller: Origin) {
-        send(.agreed(id: id, sequence: journal.sequence), to: caller)
+    func sendChainEnd(_ end: Mark, id: UInt64, to caller: Origin) {
+        send(.applied(id: id, sequence: journal.sequence), to: caller)
         send(.end(id: id, end), to: caller)
     }
 }

@@ -17,12 +17,14 @@ struct SharedProblems {
 extension ClusterThread {
     /// A member confirms changes within three seconds. deploy/alerts.yaml has the same bound.
     private static let lagMsMax: Int64 = 30_000
-    /// A node that starts has no engine and hears nobody at first. It is not ready meanwhile.
+    /// A node that starts has no engine and reaches nobody at first. It is not ready meanwhile.
     private static let startingMs: Int64 = 10_000
 
     /// `newest` is nil once the node runs alone.
     func reportProblems(_ newest: ClusterView?) {
-        if let newest, newest.trouble != nil || !newest.isCaughtUp { problems.scheduleCheck() }
+        if let newest, newest.notReadyMessage != nil || !newest.isCaughtUp {
+            problems.scheduleCheck()
+        }
         let isStarting = newest?.isCaughtUp == false && nowMs < startedMs + Self.startingMs
         let view = isStarting ? nil : newest
         problems.raiseOrClear(
@@ -34,12 +36,12 @@ extension ClusterThread {
         problems.raiseOrClear(
             .groupsUnreachable,
             lost == 0 ? nil : "No live node holds \(lost) of 128 groups. Their keys get 503.")
-        let isRestless = view != nil && moves.pace.keepsChanging(at: nowMs)
+        let keepsChanging = view != nil && moves.pace.isMapStillChanging(at: nowMs)
         problems.raiseOrClear(
-            .mapKeepsChanging, isRestless ? "The cluster map keeps changing." : nil)
+            .mapKeepsChanging, keepsChanging ? "The cluster map keeps changing." : nil)
         let nodes = view?.nodes ?? []
         let dead = nodes.filter { !$0.isAlive && !$0.isMe }
-        report(.memberDead, dead, "unreachable")
+        report(.memberDead, nodes: dead, state: "unreachable")
         let lacksThird = nodes.count == 2 && journal.next.membership.keepsLogsStrong
         problems.raiseOrClear(
             .twoMembers,
@@ -48,11 +50,11 @@ extension ClusterThread {
         let behind = nodes.filter { dead.isEmpty && $0.lagMs > Self.lagMsMax }
         let full = nodes.filter { health.others[$0.origin] == .diskFull }
         if full.isEmpty {
-            report(.memberBehind, behind, "over 30 s behind")
+            report(.memberBehind, nodes: behind, state: "over 30 s behind")
         } else {
-            report(.memberBehind, full, "unable to write to disk")
+            report(.memberBehind, nodes: full, state: "unable to write to disk")
         }
-        reportCopies(view?.copies)
+        reportCopyProblems(view?.copies)
     }
 
     private var stallMessage: String? {
@@ -64,7 +66,7 @@ extension ClusterThread {
             ? "The node has applied no strong write for over 5 s." : nil
     }
 
-    private func reportCopies(_ copies: CopyCount?) {
+    private func reportCopyProblems(_ copies: CopyCount?) {
         var isWatching = moves.counted.progress != nil
         if copies != moves.counted.copies {
             let groups = copies?.shortGroups.count ?? 0
@@ -86,7 +88,7 @@ extension ClusterThread {
             problems.raiseOrClear(
                 .filesMissing,
                 groups > 0 || files == 0 ? nil : "Files with too few copies: \(files).")
-            isWatching = copies?.isMoveWatched(by: journal.next.origin) ?? false
+            isWatching = copies?.mustWatchForStalledMove(as: journal.next.origin) ?? false
         }
         let pieces = exchange.files.withLock { $0?.fetchedPieces ?? 0 }
         let progress: [UInt64]? =
@@ -99,7 +101,7 @@ extension ClusterThread {
         moves.counted = (copies, progress)
     }
 
-    private func report(_ problem: Problem, _ nodes: [ClusterView.Node], _ state: String) {
+    private func report(_ problem: Problem, nodes: [ClusterView.Node], state: String) {
         guard !nodes.isEmpty else { return problems.clear(problem) }
         let names = nodes.map(\.address).joined(separator: ", ")
         problems.raise(problem, "\(names) \(nodes.count == 1 ? "is" : "are") \(state).")
@@ -107,7 +109,7 @@ extension ClusterThread {
 
     func reportIfSlow(_ turn: TurnCheck) {
         guard
-            let ms = turn.slowMs(
+            let ms = turn.durationMsIfSlow(
                 atNs: Clock.kernelMonotonicNs(), processorNs: Clock.threadCPUTimeNs())
         else { return }
         exchange.send(.slowTurn, to: 0)
@@ -117,7 +119,7 @@ extension ClusterThread {
             forMs: Problem.recentMs)
     }
 
-    func shareProblems() {
+    func sendProblemsToMembers() {
         let rows = String(Problems.jsonRows(problems.all, node: settings.address).dropLast())
         guard rows != sharedProblems.own || nowMs >= sharedProblems.repeatDueMs else { return }
         sharedProblems.own = rows
@@ -126,7 +128,7 @@ extension ClusterThread {
         for origin in others { send(.problems(rows), to: origin) }
     }
 
-    func sendProblems(_ id: UInt64, to caller: Origin) {
+    func replyWithProblems(id: UInt64, to caller: Origin) {
         let all = problems.all
         let text = Array(Problems.jsonRows(all, node: settings.address).utf8)
         send(.connections(id: id, ConnectionRows(count: all.count, text: text)), to: caller)

@@ -25,11 +25,11 @@ extension ClusterThread {
         logWatch.file?.close()
         logWatch = LogWatch(
             monitor: LogMonitor(file.origin, silenceMaxMs: settings.silenceMaxMs),
-            furthest: file.agreed, progressMs: nowMs)
+            furthest: file.committed, progressMs: nowMs)
         let saved = PositionFile.read(in: settings.directory, clusterID: file.clusterID)
-        if let saved, saved.sequence > file.agreed.sequence {
+        if let saved, saved.sequence > file.committed.sequence {
             logWatch.furthest = saved
-            carryOut(strong: strong.group.note(saved, of: file.origin, &journal))
+            execute(strong: strong.group.recordPosition(saved, of: file.origin, &journal))
         }
         do throws(SystemError) {
             logWatch.file = try PositionFile(
@@ -42,9 +42,9 @@ extension ClusterThread {
     // MARK: Positions
 
     /// Call when the journal's position has advanced.
-    func noteStrongProgress() {
+    func recordStrongProgress() {
         logWatch.progressMs = nowMs
-        logWatch.monitor.noteProgress(of: .strongLog)
+        logWatch.monitor.recordProgress(of: .strongLog)
         guard journal.sequence > logWatch.furthest.sequence else { return }
         logWatch.furthest = journal.position
         logWatch.file?.write(journal.position)
@@ -52,35 +52,37 @@ extension ClusterThread {
 
     var logReport: LogReport {
         var report = LogReport(
-            position: logWatch.furthest, stamp: journal.next.agreedStamp,
+            position: logWatch.furthest, stamp: journal.next.committedStamp,
             membershipNumber: journal.next.membership.number)
         report.fault = logWatch.monitor.fault
         report.wantsRecovery = logWatch.monitor.wantsRecovery
-        report.isSick = isTooSickToRecover
+        report.isUnhealthy = isTooUnhealthyToRecover
         report.isEngineCurrent = isEngineCurrent
         return report
     }
 
     /// The journals have reserved their space, so NATS may be the first to find the disk full.
-    private var isTooSickToRecover: Bool {
+    private var isTooUnhealthyToRecover: Bool {
         health.cannotWrite || !watch.hasDiskSpace || clock.isFar
     }
 
-    var logReports: [Origin: LogReport] { logWatch.monitor.reports(of: others, at: nowMs) }
+    var logReports: [Origin: LogReport] { logWatch.monitor.recentReports(of: others, at: nowMs) }
 
     func receive(_ report: LogReport, from sender: Origin) {
         logWatch.monitor.receive(report, from: sender, at: nowMs)
-        if journal.next.isRegrouping { relayRoutes.note(report.stamp, of: sender) }
-        carryOut(strong: strong.group.note(report.position, of: sender, &journal))
-        reviewMajority()
+        if journal.next.isRegrouping { relayRoutes.recordLastLogStamp(report.stamp, of: sender) }
+        execute(strong: strong.group.recordPosition(report.position, of: sender, &journal))
+        updateStrongLogMajority()
     }
 
-    /// Call before a turn takes any message: the reports may have become old meanwhile.
-    func reviewMajority() {
+    /// Call before a turn handles any message: the reports may have become old meanwhile.
+    func updateStrongLogMajority() {
         guard replica != nil else { return }
         // The survivors of a majority must still apply the last write that it has acknowledged.
-        let hears = logWatch.monitor.hearsMajority(of: others, at: nowMs) || regroupPlan != nil
-        carryOut(strong: strong.group.note(hearsMajority: hears, &journal))
+        let reachesMajority =
+            logWatch.monitor.hasRecentReportsFromMajority(of: others, at: nowMs)
+            || regroupPlan != nil
+        execute(strong: strong.group.update(reachesMajority: reachesMajority, &journal))
     }
 
     // MARK: Faults
@@ -90,47 +92,48 @@ extension ClusterThread {
     func probeStrongLog() {
         guard nowMs - logWatch.progressMs >= Self.probeAfterMs else { return }
         let known = max(strong.group.known, journal.sequence)
-        link?.askLastSequence(of: StrongLog.subject, ticket: ticket(for: .probe(known: known)))
+        link?.requestLastSequence(
+            of: StrongLog.subject, ticket: makeTicket(for: .probe(known: known)))
     }
 
-    /// Takes the reply to an append that has expected this sequence.
-    func note(_ result: Appended, of subject: LogMonitor.Subject, expected: UInt64) {
+    /// Records the reply to an append that has expected this sequence.
+    func recordAppendResult(_ result: Appended, of subject: LogMonitor.Subject, expected: UInt64) {
         switch result {
-        case .stored: logWatch.monitor.noteProgress(of: subject)
+        case .stored: logWatch.monitor.recordProgress(of: subject)
         case .refused(let last):
-            logWatch.monitor.noteEnd(of: subject, last: last, known: expected, at: nowMs)
+            logWatch.monitor.recordLastSequence(of: subject, last: last, known: expected, at: nowMs)
         case .unknown: break
         }
     }
 
-    func judgeStrongLog() {
+    func checkStrongLogHealth() {
         guard replica != nil else { return }
         var conditions = LogMonitor.Conditions(
             others: others, membershipNumber: journal.next.membership.number)
         conditions.isForked = strong.group.isForked
-        conditions.isSick = isTooSickToRecover
+        conditions.isUnhealthy = isTooUnhealthyToRecover
         conditions.isEngineIncurable = watch.isIncurable && !watch.hasCausedRecovery
         // In a large cluster, the silent members may be most of those that have the streams.
         let mayLackReplicas = 2 * (others.count - logReports.count) > EngineLink.replicasMax
         // New streams would not help while shared engines are down.
         conditions.expectsProgress =
-            supervisor != nil && takesProposals && copying == nil && !mayLackReplicas
+            supervisor != nil && acceptsProposals && copying == nil && !mayLackReplicas
         conditions.hasFollowedLog = logWatch.hasFollowed
         let before = logWatch.monitor.fault
-        logWatch.monitor.judge(conditions, at: nowMs)
+        logWatch.monitor.updateFaultState(conditions, at: nowMs)
         if logWatch.monitor.fault != before { health.sendDueMs = 0 }
         guard logWatch.monitor.beginsRecovery, regroupPlan == nil else { return }
         var membership = journal.next.membership
         // The new cluster id is made from this number.
         membership.number += 1
-        regroup(as: membership)
+        planRegrouping(as: membership)
     }
 
     /// Whether the strong log has brought this node nothing for some seconds.
     var isLogStalled: Bool { nowMs - logWatch.progressMs > Self.stalledMs }
 
     /// Why the strong log keeps this node from being ready; nil: it does not.
-    var logTrouble: StaticString? {
+    var logNotReadyMessage: StaticString? {
         if logWatch.monitor.fault != nil { return "The data of NATS is damaged" }
         if journal.next.isRegrouping {
             return "The cluster is rebuilding the data of NATS, and waits for all of its nodes"

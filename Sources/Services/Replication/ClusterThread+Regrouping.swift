@@ -30,26 +30,26 @@ extension ClusterThread {
     }
 
     func regroup(without gone: [Origin]) {
-        guard journal.next.origin > 0, standing != .removed else { return }
+        guard journal.next.origin > 0, membershipBlock != .removed else { return }
         if replica == nil {
             // The engine may have strong writes that the shards lack.
-            takePart()
-            standing = standing ?? .unconfirmed
+            beginParticipating()
+            membershipBlock = membershipBlock ?? .unconfirmed
         }
         // The operator's plan replaces one that would wait for the members that are gone.
         var membership = regroupPlan?.membership ?? journal.next.membership
         membership.removeByForce(gone, at: wallMs)
-        regroup(as: membership)
+        planRegrouping(as: membership)
     }
 
     /// Makes a plan, which the other members take over.
-    func regroup(as membership: Membership) {
+    func planRegrouping(as membership: Membership) {
         let id = ClusterID(journal.next.clusterID).next(
             for: membership, tag: "\(membership.origins[0])")
-        regroup(as: membership, clusterID: id)
+        planRegrouping(as: membership, clusterID: id)
     }
 
-    func regroup(as membership: Membership, clusterID: String) {
+    func planRegrouping(as membership: Membership, clusterID: String) {
         guard replica != nil, membership[journal.next.origin] != nil,
             membership.number > regroupPlan?.membership.number ?? 0
         else { return }
@@ -61,11 +61,11 @@ extension ClusterThread {
     }
 
     func advanceRegrouping() {
-        if journal.next.isRegrouping { endRegroupingIfSettled() }
+        if journal.next.isRegrouping { endRegroupingIfComplete() }
         guard let plan = regroupPlan, nowMs >= plan.repeatMs else { return }
         regroupPlan?.repeatMs = nowMs + Self.announceEveryMs
         if nowMs >= plan.dueMs, dropLostGroups(plan) {
-            guard plan.membership.members.count == 1 else { return refound(plan) }
+            guard plan.membership.members.count == 1 else { return rebuildCluster(plan) }
             admissions.isLastSurvivor = true
         }
         for origin in others {
@@ -76,18 +76,20 @@ extension ClusterThread {
     /// See `RelayRoutes.route`.
     func relayRoute(from origin: Origin) -> Entry.Route? {
         guard journal.next.isRegrouping, others.contains(origin) else { return .chain }
-        return relayRoutes.route(from: origin, own: journal.next.agreedStamp, others: others)
+        return relayRoutes.route(from: origin, own: journal.next.committedStamp, others: others)
     }
 
-    private func endRegroupingIfSettled() {
-        // Once the replica is settled, every member has sent all its records.
+    private func endRegroupingIfComplete() {
+        // Once the replica has recovered its lost changes, every member has sent all its records.
         let reports = logReports
-        guard replica?.isSettled == true, reports.count == others.count else { return }
+        guard replica?.hasRecoveredLostChanges == true, reports.count == others.count else {
+            return
+        }
         journal.next.isRegrouping = false
         // No strong write may get a stamp up to which a member counts itself complete.
         // A member that has begun the new log has seen to that, and its stamp comes with the log.
         for report in reports.values where report.position == .start {
-            journal.next.agreedStamp = max(journal.next.agreedStamp, report.stamp)
+            journal.next.committedStamp = max(journal.next.committedStamp, report.stamp)
         }
         logWatch.progressMs = nowMs
         log.info("regrouped", ("members", others.count + 1))
@@ -107,45 +109,48 @@ extension ClusterThread {
             ("hint", "no remaining node has them, so they start empty: restore a backup"))
         // A copy that is under way would lose its first records.
         ownReplica.refuseGains(at: nowMs)
-        flush()
+        flushToShards()
         lastTicket += 1
-        exchange.sendAll(.drop(lost, ClusterWalk(number: lastTicket, after: Stamp(rawValue: 0))))
+        exchange.sendToAllShards(
+            .drop(lost, ClusterWalk(number: lastTicket, after: Stamp(rawValue: 0))))
         regroupPlan?.dropSync = lastSync + 1
         nextSyncMs = 0
         return false
     }
 
-    private func refound(_ plan: RegroupPlan) {
+    private func rebuildCluster(_ plan: RegroupPlan) {
         let membership = plan.membership
-        flush()
+        flushToShards()
         relayRoutes = RelayRoutes()
-        for (origin, report) in logReports { relayRoutes.note(report.stamp, of: origin) }
+        for (origin, report) in logReports {
+            relayRoutes.recordLastLogStamp(report.stamp, of: origin)
+        }
         link = nil
         isConnected = false
         supervisor?.stop(isGraceful: false)
-        EngineSupervisor.wipe(directory: settings.directory)
+        EngineSupervisor.wipeData(directory: settings.directory)
         let removesMembers = journal.next.membership.origins.contains { membership[$0] == nil }
         let file = journal.next.regrouped(as: membership, clusterID: plan.clusterID)
         guard saveAndWait(file) else { return }
         warnIfLogsBecomeEventual(under: membership)
         journal = ReplicaJournal(file, shards: exchange.shardCount)
         regroupPlan = nil
-        for number in walks.keys { exchange.sendAll(.endWalk(number: number)) }
-        exchange.sendAll(.verdict(isAgreed: false))
+        for number in walks.keys { exchange.sendToAllShards(.endWalk(number: number)) }
+        exchange.sendToAllShards(.verdict(isCommitted: false))
         walks = [:]
-        asked = [:]
+        engineRequests = [:]
         copying = nil
-        providedFor = 0
+        provisionedFor = 0
         leader = ""
         if watch.isIncurable { watch.hasCausedRecovery = true }
         watch.isIncurable = false
         alive.formIntersection(membership.origins)
-        readClocks()
+        updateClocks()
         startedMs = nowMs
         if removesMembers {
             log.warn("members removed by force", ("left", membership.members.count))
         }
-        enter()
+        startEpochAndEngine()
     }
 }
 
@@ -160,8 +165,8 @@ extension ClusterFile {
         file.stored = Mark(0, 0)
         file.storedSequence = 0
         file.cursors = [:]
-        file.owesRelay = true
-        file.agreed = .start
+        file.hasPendingRelay = true
+        file.committed = .start
         file.isRegrouping = true
         file.inventory = inventory?.regrouped
         return file

@@ -7,7 +7,7 @@ import Synchronization
 
 /// The thread's state of the log in which all members agree on strong writes.
 public struct StrongLog {
-    /// The shards keep the requests. The group's only operation is a round, and its answer names
+    /// The shards keep the requests. The group's only operation is a round, and its reply names
     /// the shards whose drafts are in the proposal.
     typealias Group = StrongGroup<Void, [Int]>
 
@@ -20,7 +20,7 @@ public struct StrongLog {
     }
 
     static let subject = "s.strong"
-    /// Room for the largest value plus some small ones. This size fits in one engine message.
+    /// Space for the largest value plus some small ones. This size fits in one engine message.
     public static let proposalBytesMax = Keyspace.clusterValueBytesMax + (1 << 20)
 
     var group = Group(0, epoch: 0)
@@ -38,8 +38,8 @@ public struct StrongLog {
     /// When a read of the log last brought messages.
     var lastReadMs: Int64 = 0
     /// The last sequence that `LogWatch` knows to be applied.
-    var notedSequence: UInt64 = 0
-    /// Requests are refused, because the node hears no majority or can't trust the log.
+    var recordedSequence: UInt64 = 0
+    /// Requests are refused, because the node reaches no majority or can't trust the log.
     var isRefusing = false
     /// The last sequence of the log that each member has on its disk.
     var synced: [Origin: UInt64] = [:]
@@ -59,16 +59,16 @@ extension ClusterThread {
     /// Above this size, a live but lagging member no longer prevents trimming the log.
     private static let untrimmedBytesMax = 1 << 30
 
-    func beginStrong() {
+    func beginStrongLog() {
         strong = StrongLog(group: .init(journal.next.origin, epoch: journal.next.epoch))
         strong.wanting = Set(0..<exchange.shardCount)
-        strong.notedSequence = journal.sequence
+        strong.recordedSequence = journal.sequence
     }
 
     // MARK: Proposing
 
     func pollStrongLog() {
-        refuseHopelessRequests()
+        refuseStrongRequestsIfUnavailable()
         guard replica?.isNew == false, isConnected else { return }
         // The members wait for different times, so that usually one of them appends.
         let rank = journal.next.membership.members.firstIndex { $0.origin == journal.next.origin }
@@ -78,47 +78,47 @@ extension ClusterThread {
             strong.group.submit((), ticket: 0)
         }
         var group = strong.group
-        let outputs = group.tick(at: nowMs, journal) { _ in decide() }
+        let outputs = group.tick(at: nowMs, journal) { _ in combineDrafts() }
         strong.group = group
-        carryOut(strong: outputs)
+        execute(strong: outputs)
     }
 
     /// Ends the requests at once, so that their clients can try another node.
-    private func refuseHopelessRequests() {
+    private func refuseStrongRequestsIfUnavailable() {
         let all = journal.next.membership.members
-        let heardCount = all.count {
+        let reachableCount = all.count {
             members.isAlive($0.origin, at: nowMs) || admissions.awaited[$0.origin] != nil
         }
-        // A node that could not receive gives the members `--ttl` to be heard. `hasMajority` doubts
-        // for longer, because going on without a member is dangerous, and a refusal is not.
-        let hasListened = nowMs >= min(doubtUntilMs, doubtSinceMs + settings.silenceMaxMs)
+        // A node that could not receive gives the members `--ttl` to send a message. `hasMajority`
+        // doubts for longer, because going on without a member is dangerous, and a refusal is not.
+        let hasWaited = nowMs >= min(doubtUntilMs, doubtSinceMs + settings.silenceMaxMs)
         let wasRefusing = strong.isRefusing
         let awaitsRecovery = logWatch.monitor.fault != nil && regroupPlan == nil
-        strong.isRefusing = (2 * heardCount <= all.count && hasListened) || awaitsRecovery
+        strong.isRefusing = (2 * reachableCount <= all.count && hasWaited) || awaitsRecovery
         guard strong.isRefusing, !wasRefusing || !strong.wanting.isEmpty else { return }
         strong.wanting = []
-        exchange.sendAll(.noMajority)
+        exchange.sendToAllShards(.noMajority)
     }
 
     /// Combines the shards' drafts into one proposal. nil: the drafts for the current records are
     /// not ready yet.
-    private func decide() -> StrongLog.Group.Decision? {
+    private func combineDrafts() -> StrongLog.Group.Decision? {
         guard let round = strong.round, round.sequence == journal.sequence else {
-            beginRound()
+            beginStrongRound()
             return nil
         }
         guard round.drafts.count == exchange.shardCount else { return nil }
         strong.round = nil
         var entries: [Entry] = []
         var shards: [Int] = []
-        var room = StrongLog.proposalBytesMax
+        var freeBytes = StrongLog.proposalBytesMax
         for (shard, draft) in round.drafts.shuffled() {
             let bytes = StrongLog.bytes(of: draft)
-            guard bytes <= room else {
+            guard bytes <= freeBytes else {
                 strong.wanting.insert(shard)
                 continue
             }
-            room -= bytes
+            freeBytes -= bytes
             entries += draft
             shards.append(shard)
         }
@@ -126,148 +126,158 @@ extension ClusterThread {
         // The last entry carries only a stamp. All later strong writes have greater stamps.
         var clock = HybridClock(
             origin: journal.next.origin,
-            last: entries.reduce(journal.next.agreedStamp) { max($0, $1.stamp) })
+            last: entries.reduce(journal.next.committedStamp) { max($0, $1.stamp) })
         entries.append(Entry(key: [], value: [], stamp: clock.next(at: wallMs)))
-        return .init(entries: entries, answers: [shards])
+        return .init(entries: entries, replies: [shards])
     }
 
-    private func beginRound() {
+    private func beginStrongRound() {
         // Without a majority, start no round. Clients can then get a definite error: nothing was
         // changed.
         guard let since = strong.waitingSince, hasMajority, hasTrustedClock,
             regroupPlan == nil, !journal.next.isRegrouping, logWatch.monitor.fault != .forked,
             strong.round.map({ $0.drafts.count == exchange.shardCount }) ?? true
         else { return }
-        let isTurn = strong.turns.isTurn(of: journal.next.origin, since: since, at: nowMs)
+        let isTurn = strong.turns.isTurnToAppend(of: journal.next.origin, since: since, at: nowMs)
         if !isTurn || since < journal.sequence, strong.claimedAt != journal.sequence {
             strong.claimedAt = journal.sequence
             for origin in others { send(.awaitsTurn(since: since), to: origin) }
         }
         guard isTurn else { return }
-        flush()
+        flushToShards()
         lastTicket += 1
         strong.round = StrongLog.Round(number: lastTicket, sequence: journal.sequence)
-        exchange.sendAll(
+        exchange.sendToAllShards(
             .draft(
-                number: lastTicket, after: journal.next.agreedStamp,
+                number: lastTicket, after: journal.next.committedStamp,
                 replicas: min(others.count + 1, EngineLink.replicasMax) / 2))
     }
 
-    func drafted(_ number: UInt64, _ entries: [Entry], by shard: Int) {
+    func receiveDraft(round number: UInt64, entries: [Entry], from shard: Int) {
         guard strong.round?.number == number else { return }
         strong.wanting.remove(shard)
         strong.round?.drafts.append((shard, entries))
     }
 
-    func carryOut(strong outputs: [StrongLog.Group.Output]) {
-        if journal.sequence > strong.notedSequence {
-            strong.notedSequence = journal.sequence
-            noteStrongProgress()
+    func execute(strong outputs: [StrongLog.Group.Output]) {
+        if journal.sequence > strong.recordedSequence {
+            strong.recordedSequence = journal.sequence
+            recordStrongProgress()
         }
-        adoptMaps()
+        adoptPendingMaps()
         for output in outputs {
             switch output {
             case .append(let proposal, let expected):
-                strong.ticket = ticket(for: .strong(proposal.id, sentMs: nowMs))
+                strong.ticket = makeTicket(for: .strong(proposal.id, sentMs: nowMs))
                 link?.append(
                     StrongLog.subject, proposal.packed, expecting: expected, ticket: strong.ticket)
-            case .read: readStrong()
-            case .askCopy: if let origin = living.randomElement() { askCopy(of: origin) }
-            case .answer(_, let outcome):
+            case .read: readStrongLog()
+            case .requestCopy: if let origin = living.randomElement() { requestCopy(from: origin) }
+            case .reply(_, let outcome):
                 invariant(strong.waitingSince != nil, "a strong round was answered twice")
                 strong.waitingSince = nil
                 strong.lastMessageMs = nowMs
-                flush()
-                guard case .answered(let shards) = outcome else {
-                    exchange.sendAll(.verdict(isAgreed: false))
+                flushToShards()
+                guard case .completed(let shards) = outcome else {
+                    exchange.sendToAllShards(.verdict(isCommitted: false))
                     continue
                 }
-                exchange.agreedStamp.store(journal.next.agreedStamp.rawValue, ordering: .releasing)
-                for shard in shards { exchange.send(.verdict(isAgreed: true), to: shard) }
+                exchange.committedStamp.store(
+                    journal.next.committedStamp.rawValue, ordering: .releasing)
+                for shard in shards { exchange.send(.verdict(isCommitted: true), to: shard) }
             }
         }
     }
 
-    func strongAppended(_ id: Proposal.ID, _ result: Appended, tookMs: Int64) {
+    func handleStrongAppendResult(of id: Proposal.ID, _ result: Appended, tookMs: Int64) {
         if case .stored = result {
             logWatch.hasFollowed = true
-            strong.turns.noteOwnAppend(tookMs: tookMs)
+            strong.turns.recordOwnAppend(tookMs: tookMs)
         }
-        carryOut(strong: strong.group.appended(id, result, &journal))
+        execute(strong: strong.group.handleAppendResult(of: id, result, in: &journal))
     }
 
     // MARK: Following
 
     /// After a regrouping, the first proposal rests on the records of all members.
-    var takesProposals: Bool { replica?.isNew == false && !isCrowded && !journal.next.isRegrouping }
+    var acceptsProposals: Bool {
+        replica?.isNew == false && !isMergeBacklogFull && !journal.next.isRegrouping
+    }
 
-    func follow(_ message: Stored) {
-        guard takesProposals, let proposal = Proposal(packed: message.payload) else { return }
+    func receiveProposal(_ message: StoredMessage) {
+        guard acceptsProposals, let proposal = Proposal(packed: message.payload) else { return }
         strong.lastMessageMs = nowMs
         logWatch.hasFollowed = true
-        strong.turns.appended(by: proposal.id.origin, sequence: message.sequence)
-        carryOut(
-            strong: strong.group.take(proposal, message.sequence, after: message.previous, &journal)
+        strong.turns.recordAppend(by: proposal.id.origin, sequence: message.sequence)
+        execute(
+            strong: strong.group.receive(
+                proposal, sequence: message.sequence, after: message.previous, &journal)
         )
     }
 
     /// Whether this node has come as far in the log as these members.
-    func hasApplied(_ sequences: [Origin: UInt64]) -> Bool {
+    func hasAppliedStrongLog(upTo sequences: [Origin: UInt64]) -> Bool {
         sequences.values.allSatisfy { $0 <= journal.sequence }
     }
 
-    func readStrong() {
+    func readStrongLog() {
         // Keep only one read in flight. Under load, every live message would start another.
-        guard !asked.values.contains(where: { if case .proposals = $0 { true } else { false } })
+        guard
+            !engineRequests.values.contains(where: {
+                if case .proposals = $0 { true } else { false }
+            })
         else { return }
-        let end = strong.group.end(of: journal).sequence
-        link?.read(StrongLog.subject, after: end, ticket: ticket(for: .proposals))
+        let end = strong.group.endPosition(of: journal).sequence
+        link?.requestMessages(StrongLog.subject, after: end, ticket: makeTicket(for: .proposals))
     }
 
-    func haveRead(proposals messages: [Stored], isWhole: Bool) {
+    func didReadProposals(_ messages: [StoredMessage], isWhole: Bool) {
         let proposals = messages.compactMap { message in
             Proposal(packed: message.payload).map {
                 (sequence: message.sequence, previous: message.previous, proposal: $0)
             }
         }
-        guard takesProposals, !proposals.isEmpty else { return }
+        guard acceptsProposals, !proposals.isEmpty else { return }
         strong.lastReadMs = nowMs
-        let before = strong.group.end(of: journal).sequence
-        if proposals[0].previous > before { ownReplica.noteTrimmed(upTo: proposals[0].previous) }
-        carryOut(strong: strong.group.read(proposals, &journal))
-        if !isWhole, strong.group.end(of: journal).sequence > before { readStrong() }
+        let before = strong.group.endPosition(of: journal).sequence
+        if proposals[0].previous > before {
+            ownReplica.recordStrongLogTrim(upTo: proposals[0].previous)
+        }
+        execute(strong: strong.group.receiveStoredProposals(proposals, &journal))
+        if !isWhole, strong.group.endPosition(of: journal).sequence > before { readStrongLog() }
     }
 
     /// Called once a second. Reads the log if no message has arrived lately, which works without a
     /// majority. Trims the log if it has grown large.
-    func maintainStrong() {
-        if takesProposals, nowMs - strong.lastMessageMs > 2 * Self.idleMs { readStrong() }
-        let own = journal.written.agreed.sequence
+    func maintainStrongLog() {
+        if acceptsProposals, nowMs - strong.lastMessageMs > 2 * Self.idleMs { readStrongLog() }
+        let own = journal.written.committed.sequence
         for origin in others { send(.synced(sequence: own), to: origin) }
         let waitsForAll = journal.untrimmedBytes < Self.untrimmedBytesMax
         guard journal.untrimmedBytes >= Self.trimEveryBytes,
-            var sequence = Trim.before(
+            var sequence = Trim.firstToKeep(
                 synced: [own] + living.map { strong.synced[$0] ?? 0 }, members: others.count + 1,
                 waitsForAll: waitsForAll)
         else { return }
         if let map = replica?.map {
             var synced = strong.synced.filter { living.contains($0.key) }
             synced[journal.next.origin] = own
-            sequence = min(sequence, map.trimmable(synced: synced, waitsForAll: waitsForAll))
+            sequence = min(
+                sequence, map.firstSequenceToKeep(synced: synced, waitsForAll: waitsForAll))
         }
         guard sequence >= journal.trimmableSequence else { return }
         journal.untrimmedBytes = 0
         log.info("strong log trimmed", ("before", Int(sequence)))
-        link?.trim(StrongLog.subject, before: sequence, ticket: ticket(for: .tidying))
+        link?.trim(StrongLog.subject, before: sequence, ticket: makeTicket(for: .trim))
     }
 }
 
 extension ReplicaJournal: GroupRecords {
-    var position: LogPosition { next.agreed }
+    var position: LogPosition { next.committed }
 
     mutating func apply(_ proposal: Proposal, at position: LogPosition) {
         for entry in proposal.entries.dropLast() {
-            if let map = entry.map { maps.append(map) } else { merge(agreed: entry) }
+            if let map = entry.map { maps.append(map) } else { merge(committed: entry) }
         }
         if untrimmedBytes < ClusterThread.trimEveryBytes { trimmableSequence = position.sequence }
         // The engine stores a subject and headers with each message.
@@ -279,7 +289,7 @@ extension ReplicaJournal: GroupRecords {
     /// of all tables.
     mutating func replace(with copy: GroupCopy) {
         invariant(copy.sequence > sequence, "the strong log was applied twice")
-        next.agreed = copy.position
-        for entry in copy.entries { next.agreedStamp = max(next.agreedStamp, entry.stamp) }
+        next.committed = copy.position
+        for entry in copy.entries { next.committedStamp = max(next.committedStamp, entry.stamp) }
     }
 }

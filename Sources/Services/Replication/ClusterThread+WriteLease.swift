@@ -24,7 +24,7 @@ public struct ReceiptWait: Sendable {
 }
 
 /// The cluster thread's part in moving the lease (see `WriteLease`) and in collecting
-/// acknowledgements. It exchanges notes with other members and sets barriers for the shards.
+/// acknowledgements. It exchanges messages with other members and sets barriers for the shards.
 extension ClusterThread {
     /// How long a node that has received no messages assumes that all members are alive.
     static let doubtMs: Int64 = 10_000
@@ -34,19 +34,19 @@ extension ClusterThread {
     // MARK: Who is alive
 
     /// Assumes for a while that silent members are alive, because this node could not receive.
-    func beginDoubt() {
+    func beginLivenessGracePeriod() {
         doubtSinceMs = nowMs
         doubtUntilMs = nowMs + Self.doubtMs
         awaitsContact = true
         exchange.leaseUntilMs.store(0, ordering: .releasing)
-        lease.doubt(at: nowMs)
-        groupLeases.doubt(at: nowMs)
-        lendLeases(of: .all)
+        lease.markInDoubt(at: nowMs)
+        groupLeases.markInDoubt(at: nowMs)
+        updateLeaseDeadlines(of: .all)
     }
 
-    func noteAlive(_ origin: Origin) {
-        members.noteAlive(origin, at: nowMs)
-        if !alive.contains(origin), members.isAlive(origin, at: nowMs) { noteReturn(of: origin) }
+    func markAlive(_ origin: Origin) {
+        members.markAlive(origin, at: nowMs)
+        if !alive.contains(origin), members.isAlive(origin, at: nowMs) { recordReturn(of: origin) }
         doubtUntilMs = min(doubtUntilMs, nowMs + 2 * settings.silenceMaxMs)
         guard awaitsContact else { return }
         awaitsContact = false
@@ -54,8 +54,8 @@ extension ClusterThread {
         health.clockCheckedMs = min(health.clockCheckedMs, nowMs + settings.silenceMaxMs)
         // Until now no member could answer, and this node could not see which changes it lacks.
         // So its request for the lease starts again, with the whole timeout.
-        lease.doubt(at: nowMs)
-        groupLeases.doubt(at: nowMs)
+        lease.markInDoubt(at: nowMs)
+        groupLeases.markInDoubt(at: nowMs)
     }
 
     var others: [Origin] { journal.next.membership.origins.filter { $0 != journal.next.origin } }
@@ -67,12 +67,12 @@ extension ClusterThread {
     var hasMajority: Bool { 2 * (living.count + 1) > others.count + 1 }
 
     /// Whether the lease needs a majority. With two members it would stop when either one does.
-    var needsMajority: Bool { others.count >= 2 && !takesMinorityWrites }
+    var needsMajority: Bool { others.count >= 2 && !acceptsMinorityWrites }
 
-    private var healthy: Set<Origin> { living.filter { health.others[$0]?.isSick != true } }
+    private var healthy: Set<Origin> { living.filter { health.others[$0]?.isUnhealthy != true } }
 
     /// The members that are worth waiting for.
-    var responsive: Set<Origin> { healthy.subtracting(lease.passedOver.keys) }
+    var responsive: Set<Origin> { healthy.subtracting(lease.skipped.keys) }
 
     /// Whether this node has acknowledged writes that its chain may lack. After a restart, only a
     /// majority lets it add them. A minority must keep working, so it does not wait for that.
@@ -85,97 +85,106 @@ extension ClusterThread {
     private var leaseMs: UInt64 { UInt64(max(250, settings.silenceMaxMs / 2)) }
 
     /// Called at the beginning of a turn.
-    func noticeStall() {
+    func detectStall() {
         let before = turnMs
         turnMs = UInt64(nowMs)
         guard turnMs >= before + leaseMs else { return }
-        beginDoubt()
-        if Int64(turnMs - before) + settings.heartbeatMs > settings.silenceMaxMs { fallBehind() }
+        beginLivenessGracePeriod()
+        if Int64(turnMs - before) + settings.heartbeatMs > settings.silenceMaxMs {
+            markFallenBehind()
+        }
     }
 
-    private func lendLease() {
+    private func updateLeaseDeadline() {
         guard lease.isHere else { return }
-        exchange.leaseUntilMs.store(lentUntilMs(lease.leaseEndMs), ordering: .releasing)
+        exchange.leaseUntilMs.store(
+            shardLeaseDeadlineMs(leaseEndMs: lease.leaseEndMs), ordering: .releasing)
     }
 
-    func lentUntilMs(_ leaseEndMs: Int64) -> UInt64 {
+    func shardLeaseDeadlineMs(leaseEndMs: Int64) -> UInt64 {
         min(turnMs + leaseMs, UInt64(max(0, leaseEndMs)))
     }
 
-    // MARK: Notes
+    // MARK: Messages
 
-    func send(_ note: PeerMessage, to origin: Origin) {
-        if note.namesOwnMark { carryOut(replica?.catchUp(origin) ?? []) }
-        link?.publish("h.\(origin)", note.packed(from: journal.next.origin))
+    func send(_ message: PeerMessage, to origin: Origin) {
+        if message.namesOwnMark { execute(replica?.sendUnsentChanges(to: origin) ?? []) }
+        link?.publish("h.\(origin)", message.packed(from: journal.next.origin))
     }
 
     /// The stamps of a node with a wrong clock would become those of the next write leader.
-    func comesFromFuture(_ note: PeerMessage) -> Bool {
-        switch note {
-        case .ask(let ask), .renew(let ask): isFarAhead(ms: ask.stampMs)
+    func isFarInFuture(_ message: PeerMessage) -> Bool {
+        switch message {
+        case .requestLease(let request), .renew(let request): isFarInFuture(ms: request.stampMs)
         default: false
         }
     }
 
-    func receiveMessage(_ payload: [UInt8]) {
-        guard let (sender, note) = PeerMessage.unpack(payload),
+    func receivePeerMessage(_ payload: [UInt8]) {
+        guard let (sender, message) = PeerMessage.unpack(payload),
             journal.next.membership[sender] != nil
         else { return }
-        noteAlive(sender)
-        if comesFromFuture(note) { return }
-        if let answer = lease.receive(note, from: sender, at: nowMs) { send(answer, to: sender) }
-        switch note {
-        case .ask, .grant, .renew, .renewed: break
-        case .groups(let map, let notes): receive(notes, under: map, from: sender)
-        case .askRelay: relayForLease()
-        case .serving(let report, let tallies): receive(report, tallies, from: sender)
+        markAlive(sender)
+        if isFarInFuture(message) { return }
+        if let reply = lease.receive(message, from: sender, at: nowMs) { send(reply, to: sender) }
+        switch message {
+        case .requestLease, .grant, .renew, .renewed: break
+        case .groups(let map, let messages): receive(messages, under: map, from: sender)
+        case .requestRelay: relaySilentMembersChanges()
+        case .serving(let report, let senderCounts):
+            receive(report, counts: senderCounts, from: sender)
         case .health(let reported, let clocks, let ballot):
-            fitness.ballots[sender] = ballot
-            clock.note(clocks, of: sender, at: nowMs)
+            readiness.ballots[sender] = ballot
+            clock.record(clocks, of: sender, at: nowMs)
             health.clockCheckedMs = min(health.clockCheckedMs, nowMs + 1)
-            self.note(reported, of: sender)
+            self.recordHealth(reported, of: sender)
         case .check(let wanted):
             guard let mark = replica?.marks(of: nil)[sender], mark >= wanted else { return }
-            setBarrier(.merged) {
-                $0.send($0.lease.receipt(mark, for: sender, at: $0.nowMs), to: sender)
+            awaitShardBarrier(.merged) {
+                $0.send($0.lease.makeReceipt(upTo: mark, for: sender, at: $0.nowMs), to: sender)
             }
         case .receipt(let mark, _): receipts[sender] = max(mark, receipts[sender] ?? mark)
         case .farewell:
             members.add(sender, at: nil)
-            groupLeases.farewell(of: sender, at: nowMs)
-            strong.group.expectHandover(at: nowMs)
-        case .resend(let mark): carryOut(replica?.resend(after: mark, to: sender) ?? [])
+            groupLeases.receiveFarewell(from: sender, at: nowMs)
+            strong.group.expectEngineLeaderChange(at: nowMs)
+        case .resend(let mark): execute(replica?.resendChanges(after: mark, to: sender) ?? [])
         case .awaitsTurn(let since):
-            strong.turns.waits(sender, since: since, at: nowMs, delayMs: queueDelayMs)
+            strong.turns.recordWait(by: sender, since: since, at: nowMs, delayMs: queueDelayMs)
         case .synced(let sequence): strong.synced[sender] = sequence
         case .strongLog(let report): receive(report, from: sender)
-        case .regroup(let membership, let id): regroup(as: membership, clusterID: id)
-        case .askEnd(let id, isPrompt: false): sendEnd(id, to: sender)
-        case .askLogRules(let id, let digest):
-            if exchange.allShardsHave(logRules: digest) { sendEnd(id, to: sender) }
-        case .askEnd(let id, isPrompt: true): sendEndPromptly(id, to: sender)
-        case .end(let id, let mark) where id == fitness.round?.id:
-            fitness.round?.ends[sender] = mark
+        case .regroup(let membership, let id): planRegrouping(as: membership, clusterID: id)
+        case .requestEnd(let id, isPrompt: false): sendChainEndAfterBarrier(id: id, to: sender)
+        case .requestLogRules(let id, let digest):
+            if exchange.allShardsHave(logRules: digest) {
+                sendChainEndAfterBarrier(id: id, to: sender)
+            }
+        case .requestEnd(let id, isPrompt: true): sendChainEndPromptly(id: id, to: sender)
+        case .end(let id, let mark) where id == readiness.round?.id:
+            readiness.round?.ends[sender] = mark
         case .end(let id, let mark): queries[id]?.marks[sender] = mark
-        case .agreed(let id, let sequence) where id == fitness.round?.id:
-            fitness.round?.sequences[sender] = sequence
-        case .agreed(let id, let sequence): queries[id]?.sequences[sender] = sequence
-        case .askSubscribers(let id, let table, let key):
-            exchange.sendAll(.countSubscribers(table: table, key: key, id: id, caller: sender))
+        case .applied(let id, let sequence) where id == readiness.round?.id:
+            readiness.round?.sequences[sender] = sequence
+        case .applied(let id, let sequence): queries[id]?.sequences[sender] = sequence
+        case .requestSubscribers(let id, let table, let key):
+            exchange.sendToAllShards(
+                .countSubscribers(table: table, key: key, id: id, caller: sender))
         case .subscribers(let id, let count): queries[id]?.counts[sender] = Int(count)
-        case .askAboutClients(let id, let question):
-            exchange.send(.answerAdmin(question, id: id, caller: sender), to: 0)
-        case .askProblems(let id): sendProblems(id, to: sender)
+        case .requestClients(let id, let question):
+            exchange.send(.adminQuery(question, id: id, caller: sender), to: 0)
+        case .requestProblems(let id): replyWithProblems(id: id, to: sender)
         case .problems(let rows): sharedProblems.others[sender] = rows
         case .connections(let id, let rows):
-            // A repeated question finds the connection closed, so the first answer counts.
+            // A repeated request finds the connection closed, so the first reply counts.
             if queries[id]?.connections[sender] == nil { queries[id]?.connections[sender] = rows }
-        case .standing(let zone, let report): noteStanding(of: sender, zone: zone, report)
-        case .askVersions(let id, let versions, let map):
-            guard !isClosed, !isCrowded, replica?.confirmsSplices(underMap: map) == true else {
+        case .mapStatus(let zone, let report):
+            recordMapStatus(of: sender, zone: zone, report: report)
+        case .requestVersions(let id, let versions, let map):
+            guard !isClosed, !isMergeBacklogFull, replica?.mayConfirmSplices(underMap: map) == true
+            else {
                 return
             }
-            setBarrier(.stored(versions)) { $0.send(.hasVersions(id: id), to: sender) }
+            awaitShardBarrier(.stored(versions)) { $0.send(.hasVersions(id: id), to: sender) }
         case .hasVersions(let id): queries[id]?.counts[sender] = 1
         }
     }
@@ -183,14 +192,14 @@ extension ClusterThread {
     // MARK: Barriers
 
     /// Calls `next` once every shard has passed the barrier.
-    func setBarrier(_ barrier: Barrier, then next: @escaping (ClusterThread) -> Void) {
-        flush()
+    func awaitShardBarrier(_ barrier: Barrier, then next: @escaping (ClusterThread) -> Void) {
+        flushToShards()
         lastTicket += 1
         barriers[lastTicket] = (exchange.shardCount, next)
-        exchange.sendAll(.barrier(barrier, number: lastTicket))
+        exchange.sendToAllShards(.barrier(barrier, number: lastTicket))
     }
 
-    func passed(_ number: UInt64) {
+    func shardDidPassBarrier(_ number: UInt64) {
         barriers[number]?.left -= 1
         guard barriers[number]?.left == 0 else { return }
         barriers.removeValue(forKey: number)?.next(self)
@@ -199,79 +208,87 @@ extension ClusterThread {
     // MARK: The lease
 
     func advanceLease() {
-        let trouble: WriteBlock? =
-            standing ?? (clock.isFar ? .clock : health.cannotWrite ? .diskFull : nil)
+        let ownBlock: WriteBlock? =
+            membershipBlock ?? (clock.isFar ? .clock : health.cannotWrite ? .diskFull : nil)
         if let replica {
-            let outlook = outlook(replica, isSick: trouble != nil)
-            advanceGroupLeases(outlook, replica)
-            for output in lease.tick(at: nowMs, commonOutlook(outlook, replica)) {
-                carryOut(output)
+            let conditions = leaseConditions(of: replica, isSick: ownBlock != nil)
+            advanceGroupLeases(cluster: conditions, replica: replica)
+            for output in lease.tick(
+                at: nowMs, conditions: commonLeaseConditions(from: conditions, replica: replica))
+            {
+                execute(output)
             }
-            lendLease()
+            updateLeaseDeadline()
         }
-        let block = trouble ?? lease.block
+        let block = ownBlock ?? lease.block
         guard block != health.block else { return }
         health.block = block
-        exchange.sendAll(.block(block))
+        exchange.sendToAllShards(.block(block))
         viewDueMs = 0
     }
 
-    private func commonOutlook(_ cluster: WriteLease.Outlook, _ replica: Replica)
-        -> WriteLease.Outlook
+    private func commonLeaseConditions(from cluster: WriteLease.Conditions, replica: Replica)
+        -> WriteLease.Conditions
     {
         guard replica.map != nil else { return cluster }
-        var outlook = cluster
-        outlook.named = groupLeases.taken.named(
-            for: nil, replica.origin, cluster.marks, horizon: replica.horizon)
-        return outlook
+        var conditions = cluster
+        conditions.grantMarks = groupLeases.received.marksForGrant(
+            of: nil, me: replica.origin, marks: cluster.marks, horizon: replica.horizon)
+        return conditions
     }
 
-    private func outlook(_ replica: Replica, isSick: Bool) -> WriteLease.Outlook {
+    private func leaseConditions(of replica: Replica, isSick isUnhealthy: Bool)
+        -> WriteLease.Conditions
+    {
         let healthy = healthy
-        var outlook = WriteLease.Outlook(
+        var conditions = WriteLease.Conditions(
             living: healthy, marks: replica.marks(of: nil),
             isCaughtUp: replica.isCaughtUp(with: healthy))
-        outlook.hasUnchainedWrites = hasUnchainedWrites
-        outlook.isSick = isSick
-        outlook.stampMs = stampMs
-        guard needsMajority else { return outlook }
-        outlook.needsMajority = true
-        outlook.isCaughtUp = outlook.isCaughtUp && unread.isEmpty
+        conditions.hasUnchainedWrites = hasUnchainedWrites
+        conditions.isUnhealthy = isUnhealthy
+        conditions.stampMs = stampMs
+        guard needsMajority else { return conditions }
+        conditions.needsMajority = true
+        conditions.isCaughtUp = conditions.isCaughtUp && unread.isEmpty
         // A relay brings back the writes that this node confirmed, and their origin lost in a crash.
         // A long one follows a long absence, during which a write leader has fetched them.
         relayingSinceMs = replica.isRelaying ? relayingSinceMs ?? nowMs : nil
         if nowMs - (relayingSinceMs ?? .min / 2) < Self.relayWaitMs {
-            outlook.hasUnchainedWrites = true
+            conditions.hasUnchainedWrites = true
         }
-        outlook.owing = replica.owing
-        return outlook
+        conditions.membersWithLostChanges = replica.membersWithLostChanges
+        return conditions
     }
 
-    private func carryOut(_ output: WriteLease.Output) {
+    private func execute(_ output: WriteLease.Output) {
         switch output {
-        case .send(let note, let origin): send(note, to: origin)
-        case .arrive(let hasMajority, let afterMs):
+        case .send(let message, let origin): send(message, to: origin)
+        case .acquire(let hasMajority, let afterMs):
             unread = []
-            let stamp = floor(afterMs: afterMs)
-            setBarrier(.merged) { $0.openLease(hasMajority: hasMajority, after: stamp) }
-        case .leave: if cut?.keepCommonLease() != true { giveUpLease() }
+            let stamp = floorStamp(afterMs: afterMs)
+            awaitShardBarrier(.merged) { $0.activateLease(hasMajority: hasMajority, after: stamp) }
+        case .release: if cut?.deferCommonLeaseRelease() != true { releaseLease() }
         case .fetch(let origin):
-            if replica?.map == nil { askCopy(of: origin) } else { send(.askRelay, to: origin) }
-        case .overtaken: exchange.sendAll(.overtaken(nil))
-        case .passedOver(let origin): warnOfPassing(origin)
+            if replica?.map == nil {
+                requestCopy(from: origin)
+            } else {
+                send(.requestRelay, to: origin)
+            }
+        case .overtaken: exchange.sendToAllShards(.overtaken(nil))
+        case .skipped(let origin): warnOfSkippedMember(origin)
         }
     }
 
-    func giveUpLease() {
-        setBarrier(.closed(nil)) { $0.setBarrier(.drained) { $0.lease.left() } }
+    func releaseLease() {
+        awaitShardBarrier(.closed(nil)) { $0.awaitShardBarrier(.drained) { $0.lease.didRelease() } }
     }
 
     /// The stamp after which a new write leader writes.
-    func floor(afterMs: Int64) -> Stamp {
-        Stamp(milliseconds: isFarAhead(ms: afterMs) ? 0 : afterMs, counter: 0, origin: 0)
+    func floorStamp(afterMs: Int64) -> Stamp {
+        Stamp(milliseconds: isFarInFuture(ms: afterMs) ? 0 : afterMs, counter: 0, origin: 0)
     }
 
-    func warnOfPassing(_ origin: Origin) {
+    func warnOfSkippedMember(_ origin: Origin) {
         log.warn(
             "member passed over", ("addr", journal.next.membership[origin]?.address ?? ""),
             (
@@ -280,19 +297,19 @@ extension ClusterThread {
             ))
     }
 
-    private func openLease(hasMajority: Bool, after stamp: Stamp) {
-        guard lease.arrived() else { return }
+    private func activateLease(hasMajority: Bool, after stamp: Stamp) {
+        guard lease.didAcquire() else { return }
         arrivalCount += 1
-        replica?.observe(stamp)
-        lendLease()
-        exchange.sendAll(.lease(hasMajority: hasMajority, after: stamp))
+        replica?.advanceClock(to: stamp)
+        updateLeaseDeadline()
+        exchange.sendToAllShards(.lease(hasMajority: hasMajority, after: stamp))
     }
 
     // MARK: Receipts
 
     func begin(_ wait: ReceiptWait) {
         let endMs = nowMs + wait.timeoutMs
-        setBarrier(.sent) { thread in
+        awaitShardBarrier(.sent) { thread in
             thread.receiptWaits.append((wait, nil, endMs))
             thread.checkDueMs = 0
         }
@@ -304,8 +321,8 @@ extension ClusterThread {
         let living = responsive
         // For each member and lease, the lowest mark that a client waits for.
         var wanted: [Origin: [Int?: Mark]] = [:]
-        for place in receiptWaits.indices where !hasUnchainedWrites {
-            receiptWaits[place].mark = receiptWaits[place].mark ?? replica?.end
+        for index in receiptWaits.indices where !hasUnchainedWrites {
+            receiptWaits[index].mark = receiptWaits[index].mark ?? replica?.end
         }
         receiptWaits = receiptWaits.filter { wait, mark, endMs in
             let mark = mark ?? Mark(.max, .max)
@@ -313,7 +330,7 @@ extension ClusterThread {
             var isEnough = true
             for group in wait.groups.isEmpty ? [nil] : wait.groups.map(Optional.some) {
                 let (all, missing) =
-                    group.map { groupLeases.replicas(of: $0, upTo: mark) }
+                    group.map { groupLeases.replicaConfirmations(of: $0, upTo: mark) }
                     ?? (others, others.filter { receipts[$0] ?? Mark(0, 0) < mark })
                 let count = all.count - missing.count
                 if count < fewest?.count ?? .max {
@@ -337,9 +354,10 @@ extension ClusterThread {
         checkDueMs = nowMs + Self.checkEveryMs
         for (origin, marks) in wanted {
             if let mark = marks[nil] { send(.check(mark), to: origin) }
-            let notes = marks.compactMap { group, mark in group.map { GroupNote($0, .check(mark)) }
+            let messages = marks.compactMap { group, mark in
+                group.map { GroupMessage($0, .check(mark)) }
             }
-            if !notes.isEmpty { send(.groups(map: groupLeases.number, notes), to: origin) }
+            if !messages.isEmpty { send(.groups(map: groupLeases.mapNumber, messages), to: origin) }
         }
     }
 }

@@ -44,8 +44,8 @@ struct ClusterSettings: Sendable {
 
 /// The extra thread of a cluster node. It owns the replica, the engine and the engine link.
 ///
-/// It sends the shards' changes to other nodes and passes remote changes to the shards. Only
-/// requests for keys that this node does not hold pass through it.
+/// It sends the shards' changes to other nodes and delivers remote changes to the shards. Only
+/// requests for keys that this node does not hold go through it.
 final class ClusterThread {
     var settings: ClusterSettings
     let exchange: ClusterExchange
@@ -74,7 +74,7 @@ final class ClusterThread {
     var isConnected = false
 
     /// A pending request to the engine, keyed by the ticket of its reply.
-    enum Asked {
+    enum EngineRequest {
         case batch(expected: UInt64)
         case end
         case chain(Origin)
@@ -82,13 +82,13 @@ final class ClusterThread {
         case membership(Membership, JoinRequest?, expected: UInt64)
         case provision(members: Int)
         case replicaCheck
-        case tidying
+        case trim
         case strong(Proposal.ID, sentMs: Int64)
         /// Where the strong log ends. `known` is the highest sequence that this node knew of.
         case probe(known: UInt64)
         case proposals
     }
-    var asked: [UInt64: Asked] = [:]
+    var engineRequests: [UInt64: EngineRequest] = [:]
     var lastTicket: UInt64 = 0
     /// The monotonic time of this turn, for all timers.
     var nowMs: Int64 = 0
@@ -96,13 +96,13 @@ final class ClusterThread {
     var wallMs: Int64 = 0
     var clock = ClusterClock(systemMs: 0, at: 0)
     /// Why this node may not act as a member: it is starting, is an unconfirmed copy, or was removed.
-    var standing: WriteBlock?
+    var membershipBlock: WriteBlock?
     var health = MemberHealth()
-    var fitness = Fitness()
+    var readiness = ClusterReadiness()
     var serving = Serving(0, at: 0)
 
     /// A sync that is in progress: first of all shards, then of the cluster file.
-    struct Syncing {
+    struct ActiveSync {
         var number: UInt64
         var point: Replica.SyncPoint
         var file: ClusterFile
@@ -111,8 +111,8 @@ final class ClusterThread {
         /// The first copy was complete when this sync began.
         var opens: Bool
     }
-    var syncing: Syncing?
-    var savings: [Saving] = []
+    var syncing: ActiveSync?
+    var pendingSaves: [PendingSave] = []
     /// The next epoch is on its way to the disk. A sync would overwrite it with the present one.
     /// New changes already stay out of the queue of unstored changes, because that epoch will read them again.
     var isSavingEpoch = false
@@ -138,8 +138,8 @@ final class ClusterThread {
     private static let unstoredBytesMax = 64 << 20
 
     // Scans of this node's records, and the copy that it takes from another member.
-    var walks: [UInt64: Walking] = [:]
-    var copying: Copying?
+    var walks: [UInt64: ActiveWalk] = [:]
+    var copying: IncomingCopy?
     var oldGaps: [Origin: (mark: Mark, sinceMs: Int64)] = [:]
     var inbox = ""
 
@@ -150,7 +150,7 @@ final class ClusterThread {
     /// groups that this node leaves.
     var drainingCount = 0
     var leavingCount = 0
-    var takesMinorityWrites = false
+    var acceptsMinorityWrites = false
     var relayingSinceMs: Int64?
     /// The members whose last changes this node has not seen since its start.
     var unread: Set<Origin> = []
@@ -160,7 +160,7 @@ final class ClusterThread {
     /// Until this time, silent members count as alive.
     var doubtUntilMs: Int64 = 0
     var doubtSinceMs: Int64 = 0
-    /// No member's message has arrived since `beginDoubt`.
+    /// No member's message has arrived since `beginLivenessGracePeriod`.
     var awaitsContact = false
     var barriers: [UInt64: (left: Int, next: (ClusterThread) -> Void)] = [:]
     /// How far each member has applied this node's chain.
@@ -184,23 +184,23 @@ final class ClusterThread {
     /// Members named by `CLUSTER FORGET` that are still in the membership document.
     var forgotten: [(origin: Origin, isForced: Bool)] = []
     var hellos: [(nonce: [UInt8], sinceMs: Int64)] = []
-    var providedFor = 0
-    var provideDueMs: Int64 = 0
+    var provisionedFor = 0
+    var provisionDueMs: Int64 = 0
     /// A new member's engine is about to start, so a failed change of the streams is soon repeated.
-    var provideSoonUntilMs: Int64 = 0
+    var provisionSoonUntilMs: Int64 = 0
     var checksDueMs: Int64 = 0
     var viewDueMs: Int64 = 0
     var leader = ""
     var watch = EngineWatch()
     let survey = EngineSurvey()
-    private var tidyDueMs: Int64 = 0
+    private var trimDueMs: Int64 = 0
     var alive: Set<Origin> = []
-    var heard: [Origin: (atMs: Int64, claim: Stamp)] = [:]
+    var lastSeen: [Origin: (atMs: Int64, claim: Stamp)] = [:]
     var startedMs: Int64 = 0
     var sentCount: UInt64 = 0
     var sentBytes: UInt64 = 0
     var appends = AppendMetrics()
-    var audits = Auditing()
+    var audits = AuditState()
     var sharedProblems = SharedProblems()
     /// During shutdown, the deadline for the last changes to reach the engine.
     private var endMs: Int64?
@@ -209,14 +209,14 @@ final class ClusterThread {
     /// The pause between two attempts while a start or a join waits for them.
     static let soonMs: Int64 = 20
     private static let lingerMs: Int64 = 2000
-    private static let tidyEveryMs: Int64 = 60_000
+    private static let trimEveryMs: Int64 = 60_000
     /// Remote messages are skipped while more bytes than this wait to be merged. The node later
     /// detects the gap and reads them from the engine.
     static let mergingBytesMax = 64 << 20
 
     init(
-        _ settings: ClusterSettings, _ keys: ClusterKeys, _ exchange: ClusterExchange,
-        _ file: ClusterFile?, _ log: Logger
+        settings: ClusterSettings, keys: ClusterKeys, exchange: ClusterExchange,
+        file: ClusterFile?, log: Logger
     ) {
         self.settings = settings
         self.exchange = exchange
@@ -228,37 +228,38 @@ final class ClusterThread {
     }
 
     /// Serves until `stop`. True: the node has become a single node, and needs a fresh object.
-    func run() -> Bool {
-        readClocks()
+    func runUntilStopped() -> Bool {
+        updateClocks()
         startedMs = nowMs
-        takesMinorityWrites = settings.options().minorityWrites
+        acceptsMinorityWrites = settings.options().minorityWrites
         health.block = .starting
         if journal.next.origin > 0 { beginRollCall() }
         var turnCheck = TurnCheck(turnNsMax: settings.turnNsMax)
         while !hasEnded, !admissions.isOver {
             var events: [EngineEvent] = []
             if let link {
-                events = link.wait(
+                events = link.waitForEvents(
                     timeoutMs: waitMs, alsoReadable: exchange.waker.descriptor)
             } else {
                 var descriptor = pollfd(
                     fd: exchange.waker.descriptor, events: Int16(POLLIN), revents: 0)
                 _ = unsafe poll(&descriptor, 1, journal.next.origin > 0 ? 100 : 1000)
             }
-            turnCheck.begin(atNs: Clock.kernelMonotonicNs(), processorNs: Clock.threadCPUTimeNs())
-            readClocks()
-            noticeStall()
-            reviewMajority()
-            for parcel in exchange.takeForThread() { take(parcel) }
-            for event in events { take(event) }
-            finishSaves()
-            turn()
+            turnCheck.beginTurn(
+                atNs: Clock.kernelMonotonicNs(), processorNs: Clock.threadCPUTimeNs())
+            updateClocks()
+            detectStall()
+            updateStrongLogMajority()
+            for message in exchange.drainThreadMessages() { handle(message) }
+            for event in events { handle(event) }
+            handleFinishedSaves()
+            runTurn()
             runRollCall()
             pollAdmissions()
             // A turn that starts or stops the engine may wait.
             if isConnected { reportIfSlow(turnCheck) }
         }
-        end()
+        shutDown()
         return endMs == nil
     }
 
@@ -269,25 +270,25 @@ final class ClusterThread {
 
     private var waitMs: Int {
         guard let replica else { return 1000 }
-        let isIdle = replica.unstored.isEmpty && asked.isEmpty && receiptWaits.isEmpty
+        let isIdle = replica.unstored.isEmpty && engineRequests.isEmpty && receiptWaits.isEmpty
         let isHurried =
-            awaitsReplicasUntilMs > 0 || nowMs < max(provideSoonUntilMs, fitness.patientUntilMs)
+            awaitsReplicasUntilMs > 0 || nowMs < max(provisionSoonUntilMs, readiness.graceUntilMs)
         let pauseMs = isIdle && copying == nil && !isHurried ? 100 : Self.soonMs
         let dueMs = min(nowMs + pauseMs, health.sendDueMs, electionDueMs ?? .max)
         // Without a wait the link would not read.
         return Int(max(1, dueMs - nowMs))
     }
 
-    func ticket(for what: Asked) -> UInt64 {
+    func makeTicket(for request: EngineRequest) -> UInt64 {
         lastTicket += 1
-        asked[lastTicket] = what
+        engineRequests[lastTicket] = request
         return lastTicket
     }
 
     // MARK: Beginning and ending
 
     /// Starts taking part in the cluster recorded in the journal.
-    func begin() {
+    func startMembership() {
         let file = journal.next
         lease = WriteLease(
             file.origin, silenceMs: settings.silenceMaxMs,
@@ -297,25 +298,25 @@ final class ClusterThread {
         )
         serving = Serving(file.origin, at: startedMs)
         isClosed = file.isNew
-        if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
-        enter()
+        if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasTimeoutMs }
+        startEpochAndEngine()
     }
 
     /// Begins an epoch and starts the engine.
-    func enter() {
+    func startEpochAndEngine() {
         let file = journal.next
-        guard saveAndWait(journal.withNextEpoch) else { return quit() }
+        guard saveAndWait(journal.withNextEpoch) else { return terminateProcess() }
         beginEpoch()
-        beginStrong()
+        beginStrongLog()
         beginLogWatch()
         beginFlows()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
         for origin in file.membership.origins { members.add(origin, at: nil) }
         unread = Set(others)
-        fitness.round = nil
-        if catchUp != .done { fallBehind() }
-        beginDoubt()
-        exchange.sendAll(.share(origin: file.origin, after: file.reserved, isNew: isClosed))
+        readiness.round = nil
+        if catchUp != .done { markFallenBehind() }
+        beginLivenessGracePeriod()
+        exchange.sendToAllShards(.share(origin: file.origin, after: file.reserved, isNew: isClosed))
         startEngine()
         log.info(
             "cluster", ("id", file.clusterID), ("origin", Int(file.origin)),
@@ -338,19 +339,19 @@ final class ClusterThread {
         isRepeatDue = found.repeats
     }
 
-    private func limitUnstored() {
+    private func enforceUnstoredLimit() {
         guard replica?.unstoredBytes ?? 0 > Self.unstoredBytesMax, !isSavingEpoch else { return }
         isSavingEpoch = true
         syncing = nil
-        save(journal.withNextEpoch) { thread, isSaved in
+        beginSaving(journal.withNextEpoch) { thread, isSaved in
             thread.isSavingEpoch = false
-            if isSaved { thread.dropUnstored() } else { thread.quit() }
+            if isSaved { thread.dropUnstoredChanges() } else { thread.terminateProcess() }
         }
     }
 
     /// Drops the queue of unstored changes when the engine accepts no appends, for example without a majority. The
     /// changes are on the shards' disks, and a new epoch rereads them once the engine is back.
-    private func dropUnstored() {
+    private func dropUnstoredChanges() {
         for (number, walk) in walks {
             if case .copy = walk.purpose { continue }
             exchange.send(.endWalk(number: number), to: min(walk.shard, exchange.shardCount - 1))
@@ -360,7 +361,7 @@ final class ClusterThread {
         beginEpoch()
         isHoldingBack = true
         hasDroppedUnstored = true
-        for place in receiptWaits.indices { receiptWaits[place].mark = nil }
+        for index in receiptWaits.indices { receiptWaits[index].mark = nil }
         log.warn(
             "changes wait for the engine",
             ("hint", "other nodes get them once a majority is up"))
@@ -391,7 +392,7 @@ final class ClusterThread {
         }
         switch settings.engine {
         case .shared(let addresses):
-            logSlowFailover(why: "--engine names NATS servers that the node does not run")
+            logSlowFailover(reason: "--engine names NATS servers that the node does not run")
             return EngineLink(addresses, clusterID: file.clusterID, isShared: true)
         case .own(let path):
             let binary = try EngineBinary.find(path, directory: settings.directory)
@@ -400,7 +401,7 @@ final class ClusterThread {
                     binary: binary, directory: settings.directory, nodeName: me.engineName,
                     clusterID: file.clusterID, keys: keys, listen: settings.engineListen,
                     advertise: settings.engineAddress, routes: routes),
-                log, areOthersHealthy: { [survey] in survey.areAllHealthy })
+                log: log, areOthersHealthy: { [survey] in survey.areAllHealthy })
             self.supervisor = supervisor
             elections = Elections(ElectionLink(clusterID: file.clusterID, keys: keys))
             return EngineLink([supervisor.status.address], clusterID: file.clusterID)
@@ -415,15 +416,15 @@ final class ClusterThread {
 
     /// Shuts the thread down. The shards have already stopped, so all their changes are on the
     /// disk.
-    private func end() {
+    private func shutDown() {
         if replica != nil {
-            serving.gaps.finish()
+            serving.gaps.markOwnCountsFinal()
             for origin in others {
-                sendServing(to: origin)
+                sendServingReport(to: origin)
                 send(.farewell, to: origin)
             }
-            // Let the engine forward the farewell notes before it is stopped.
-            _ = link?.wait(timeoutMs: 0, alsoReadable: -1)
+            // Let the engine forward the farewell messages before it is stopped.
+            _ = link?.waitForEvents(timeoutMs: 0, alsoReadable: -1)
             usleep(50_000)
             // Remote changes since the last sync are no longer merged. The engine still stores
             // them.
@@ -437,75 +438,75 @@ final class ClusterThread {
 
     // MARK: A turn
 
-    private func turn() {
+    private func runTurn() {
         if replica != nil { advanceRegrouping() }
-        limitUnstored()
+        enforceUnstoredLimit()
         if replica != nil {
             pollElection()
             pollStrongLog()
-            carryOut(ownReplica.tick(at: nowMs, &journal))
-            flush()
+            execute(ownReplica.tick(at: nowMs, &journal))
+            flushToShards()
             if isRepeatDue, ownReplica.isFenced {
                 isRepeatDue = false
                 isHoldingBack = false
                 let file = journal.next
-                walk(.repeating, after: file.storedStamp, origin: file.origin)
+                startWalk(for: .repeating, after: file.storedStamp, origin: file.origin)
             }
             advanceMoves()
             continueWalks()
-            continueCopy()
-            if syncing == nil, !isSavingEpoch, nowMs >= nextSyncMs { beginSync() }
-            provideStreams()
+            pollIncomingCopy()
+            if syncing == nil, !isSavingEpoch, nowMs >= nextSyncMs { requestShardSync() }
+            provisionStreams()
         }
         pollFlows()
-        watchDisk()
+        checkDiskStall()
         sendHealth()
-        advanceCut()
+        advanceBackupCut()
         advanceLease()
         pollReceipts()
-        expireQueries()
+        pollPeerQueries()
         if nowMs >= checksDueMs {
             checksDueMs = nowMs + 1000
             pollEngine()
-            removeEngines()
-            forgetMembers()
-            runAudit()
+            removeFormerEngines()
+            removeForgottenMembers()
+            runAuditIfDue()
             if isConnected, let replica {
                 // A node that was cut off has missed the live messages about members.
-                readMembers()
-                maintainStrong()
+                requestMembership()
+                maintainStrongLog()
                 probeStrongLog()
-                closeGaps(replica.gaps)
+                requestMissedChanges(replica.gaps)
                 for origin in others where !members.isAlive(origin, at: nowMs) {
-                    carryOut(replica.readOn(origin))
+                    execute(replica.pollChain(of: origin))
                 }
             }
-            if isConnected, isLeader, nowMs >= tidyDueMs {
-                tidyDueMs = nowMs + Self.tidyEveryMs
-                link?.tidy(ticket: ticket(for: .tidying))
+            if isConnected, isLeader, nowMs >= trimDueMs {
+                trimDueMs = nowMs + Self.trimEveryMs
+                link?.trimChains(ticket: makeTicket(for: .trim))
             }
         }
         if nowMs >= viewDueMs {
             viewDueMs = nowMs + (awaitsReplicasUntilMs > 0 && !isClosed ? Self.soonMs : 100)
-            takesMinorityWrites = settings.options().minorityWrites
-            judgeServing()
-            judgeStrongLog()
+            acceptsMinorityWrites = settings.options().minorityWrites
+            updateServingState()
+            checkStrongLogHealth()
             readEngineStatus()
-            checkReplicas()
+            checkStreamReplicas()
             publishView()
-            shareProblems()
+            sendProblemsToMembers()
         }
         pollCatchUp()
     }
 
     /// Sends the shards the records that they must merge.
-    func flush() {
+    func flushToShards() {
         if journal.isEpochNew {
-            // Only the records wait. The member may already hear that this node follows its epoch:
+            // Only the records wait. The member may already learn that this node follows its epoch:
             // after a crash the node meets that epoch again, and relays once more.
             journal.isEpochNew = false
-            let number = save(journal.withEpochs(journal.latest))
-            exchange.sendAll(.awaitFile(number: number))
+            let number = beginSaving(journal.addingNewEpochs(to: journal.latest))
+            exchange.sendToAllShards(.awaitFile(number: number))
         }
         if journal.hasMerges {
             for (shard, entries) in journal.takeMerges().enumerated() where !entries.isEmpty {
@@ -516,72 +517,79 @@ final class ClusterThread {
         }
         if let horizon = journal.horizon {
             journal.horizon = nil
-            exchange.sendAll(.dropTombstones(upTo: horizon))
+            exchange.sendToAllShards(.dropTombstones(upTo: horizon))
         }
     }
 
-    var isCrowded: Bool {
+    var isMergeBacklogFull: Bool {
         exchange.mergingBytes.load(ordering: .relaxed) > Self.mergingBytesMax
     }
 
     // MARK: The shards
 
-    private func take(_ parcel: ClusterExchange.ForThread) {
-        switch parcel {
+    private func handle(_ input: ClusterExchange.ForThread) {
+        switch input {
         case .changed(let entries):
             if replica == nil || isHoldingBack || isSavingEpoch { return }
             sentCount += UInt64(entries.count)
             sentBytes += UInt64(entries.reduce(0) { $0 + $1.value.count })
-            write(entries)
+            appendToChain(entries)
         case .synced(let number, let stamp, let shard, let position):
-            if replica != nil { synced(number, stamp, shard: shard, position: position) }
+            if replica != nil {
+                shardDidSync(number: number, upTo: stamp, shard: shard, position: position)
+            }
         case .walked(let number, let entries, let isEnd):
-            if replica != nil { walked(number, entries, isEnd: isEnd) }
+            if replica != nil { receiveSlice(ofWalk: number, entries: entries, isEnd: isEnd) }
         case .swept(let number, let isClean, let isEnd):
             if !isClean { walks[number]?.purpose = .sweep(isClean: false) }
-            if replica != nil { walked(number, [], isEnd: isEnd) }
-        case .noRoom: refuseGains()
-        case .reshard(let weights): reshard(weights)
+            if replica != nil { receiveSlice(ofWalk: number, entries: [], isEnd: isEnd) }
+        case .outOfMemory: refuseGains()
+        case .reshard(let weights): requestReshard(weights: weights)
         case .foundEmpty(let table): moves.emptyMs[table] = nowMs
-        case .asked(let call, let body): receiveJoin(call, body)
+        case .joinRequested(let call, let body): receiveJoinCall(call, body: body)
         case .flows(let packets, let peer, let generation):
             flows.send(packets, to: peer, generation: generation, at: nowMs)
-        case .passed(let number): passed(number)
-        case .failed(let number): barriers[number] = nil
-        case .wantCut(let snapshot, let groups): beginCut(ofSnapshot: snapshot, groups)
-        case .wantLease(let anew): lease.want(anew: anew, at: nowMs)
-        case .wantGroupLease(let group, let anew): groupLeases.want(group, anew: anew, at: nowMs)
+        case .barrierPassed(let number): shardDidPassBarrier(number)
+        case .barrierFailed(let number): barriers[number] = nil
+        case .wantCut(let snapshot, let groups):
+            beginBackupCut(ofSnapshot: snapshot, groups: groups)
+        case .wantLease(let anew): lease.request(anew: anew, at: nowMs)
+        case .wantGroupLease(let group, let anew):
+            groupLeases.requestLease(ofGroup: group, anew: anew, at: nowMs)
         case .disk(let shard, isFull: true): health.fullShards.insert(shard)
         case .disk(let shard, isFull: false):
             health.fullShards.remove(shard)
-            fallBehind()
+            markFallenBehind()
         case .wantReceipts(let wait): begin(wait)
-        case .askPeers(let query): begin(query)
-        case .sendMessage(let note, let origin): send(note, to: origin)
+        case .queryPeers(let query): begin(query)
+        case .sendMessage(let message, let origin): send(message, to: origin)
         case .published(let channel, let message, let isSharded):
-            publish(message, on: channel, isSharded: isSharded)
-        case .message(let message): publish(message)
+            publishToMembers(message, on: channel, isSharded: isSharded)
+        case .message(let message): publishToMembers(message)
         case .forget(let origin, let isForced):
             forgotten.removeAll { $0.origin == origin }
             forgotten.append((origin, isForced))
         case .regroup(let gone): regroup(without: gone)
         case .audit: beginAudit()
         case .wantRound(let shard): strong.wanting.insert(shard)
-        case .drafted(let number, let shard, let entries): drafted(number, entries, by: shard)
+        case .drafted(let number, let shard, let entries):
+            receiveDraft(round: number, entries: entries, from: shard)
         case .stop: endMs = nowMs + Self.lingerMs
         }
     }
 
     /// Appends records that the shards already have to this node's chain of changes.
-    func write(_ entries: [Entry]) {
+    func appendToChain(_ entries: [Entry]) {
         journal.isOwn = true
-        for entry in entries where fitsMessage(entry) { ownReplica.write(entry, &journal) }
+        for entry in entries where fitsInMessage(entry) {
+            ownReplica.writeLocalChange(entry, &journal)
+        }
         journal.isOwn = false
     }
 
     /// Whether a record fits in an engine message. One that does not would block all later records.
     /// Only a record from before the first join can be too long.
-    func fitsMessage(_ entry: Entry) -> Bool {
+    func fitsInMessage(_ entry: Entry) -> Bool {
         if entry.value.count <= Keyspace.clusterValueBytesMax + (1 << 20) { return true }
         log.error(
             "record too long for the cluster", ("bytes", entry.value.count),

@@ -22,7 +22,7 @@ extension Placement {
         }
     }
 
-    func keeps(_ entry: Entry, at origin: Origin) -> Bool {
+    func isEntryKept(_ entry: Entry, by origin: Origin) -> Bool {
         group(of: entry).map { groups[$0].roles[origin] != nil } ?? true
     }
 }

@@ -8,21 +8,21 @@ import Safety
 struct OwnFiles: Sendable {
     var counts: FileCounts
     var totals: [Int]
-    var lacksRoom: Bool
+    var lacksSpace: Bool
     var fetchedPieces: UInt64
 }
 
-/// Asks other members for pieces of files, and opens their questions. The pieces go between the
-/// nodes' own ports, so they hold up no record in the engine. Question and answer are sealed with the
-/// cluster's key, and an answer opens only for its question.
+/// Asks other members for pieces of files, and opens their requests. The pieces go between the
+/// nodes' own ports, so they hold up no record in the engine. Request and reply are sealed with the
+/// cluster's key, and a reply opens only for its request.
 public struct FilePort: Sendable {
-    public struct Question: Sendable {
+    public struct Request: Sendable {
         public let text: String
         fileprivate let nonce: [UInt8]
     }
 
     private static let purpose = "file question"
-    private static let questionBytesMax = 256
+    private static let requestBytesMax = 256
 
     private let exchange: ClusterExchange
     private var keys: ClusterKeys? { exchange.keys.withLock { $0 } }
@@ -39,35 +39,35 @@ public struct FilePort: Sendable {
     public var isReturning: Bool { exchange.view.withLock { $0?.isReturning ?? false } }
 
     /// The counts go out with this node's next report.
-    public func report(_ counts: FileCounts, totals: [Int], lacksRoom: Bool, fetchedPieces: UInt64)
+    public func report(_ counts: FileCounts, totals: [Int], lacksSpace: Bool, fetchedPieces: UInt64)
     {
         let files = OwnFiles(
-            counts: counts, totals: totals, lacksRoom: lacksRoom, fetchedPieces: fetchedPieces)
+            counts: counts, totals: totals, lacksSpace: lacksSpace, fetchedPieces: fetchedPieces)
         exchange.files.withLock { $0 = files }
     }
 
-    /// Waits for the answer; nil: there is none.
-    public func ask(_ text: String, of node: String) -> [UInt8]? {
+    /// Waits for the reply; nil: there is none.
+    public func request(_ text: String, from node: String) -> [UInt8]? {
         guard let keys, let member = Address(node) else { return nil }
         let nonce = Randomness.bytes(JoinMessages.nonceBytes)
         let port = MemberPort(member: member, keys: keys, timeoutMs: 5000)
-        let question = keys.seal(nonce + text.utf8, for: Self.purpose)
-        guard case .success(let sealed, _) = port.post(question, to: "/cluster/file") else {
+        let request = keys.seal(nonce + text.utf8, for: Self.purpose)
+        guard case .success(let sealed, _) = port.post(request, to: "/cluster/file") else {
             return nil
         }
-        return keys.open(sealed, for: JoinMessages.purpose("file", nonce))
+        return keys.open(sealed, for: JoinMessages.encryptionPurpose("file", nonce: nonce))
     }
 
     /// nil: no member has sent it.
-    public func open(_ body: RawSpan) -> Question? {
-        guard body.count <= Self.questionBytesMax,
+    public func decryptRequest(_ body: RawSpan) -> Request? {
+        guard body.count <= Self.requestBytesMax,
             let bytes = keys?.open(Array(body), for: Self.purpose)
         else { return nil }
         let text = String(decoding: bytes.dropFirst(JoinMessages.nonceBytes), as: UTF8.self)
-        return Question(text: text, nonce: Array(bytes.prefix(JoinMessages.nonceBytes)))
+        return Request(text: text, nonce: Array(bytes.prefix(JoinMessages.nonceBytes)))
     }
 
-    public func seal(_ answer: [UInt8], answering question: Question) -> [UInt8] {
-        keys?.seal(answer, for: JoinMessages.purpose("file", question.nonce)) ?? []
+    public func encryptReply(_ reply: [UInt8], to request: Request) -> [UInt8] {
+        keys?.seal(reply, for: JoinMessages.encryptionPurpose("file", nonce: request.nonce)) ?? []
     }
 }

@@ -14,17 +14,19 @@ enum JoinMessages {
     /// wrongly.
     static let clockDriftMaxMs: Int64 = 60_000
 
-    static func hello(_ nonce: [UInt8], _ keys: ClusterKeys) -> [UInt8] {
-        body(keys.seal([Batch.format] + nonce, for: "join hello"))
+    static func helloBody(nonce: [UInt8], keys: ClusterKeys) -> [UInt8] {
+        body(sealed: keys.seal([Batch.format] + nonce, for: "join hello"))
     }
 
-    static func purpose(_ name: String, _ nonce: [UInt8]) -> String { "join \(name) \(hex(nonce))" }
+    static func encryptionPurpose(_ name: String, nonce: [UInt8]) -> String {
+        "join \(name) \(hex(nonce))"
+    }
 
-    /// The body that answers `MemberPort.ask`.
-    static func answer(_ text: [UInt8], for name: String, _ nonce: [UInt8], _ keys: ClusterKeys)
+    /// The body that answers `MemberPort.request`.
+    static func replyBody(_ text: [UInt8], for name: String, nonce: [UInt8], keys: ClusterKeys)
         -> [UInt8]
     {
-        body(keys.seal([Batch.format] + text, for: purpose(name, nonce)))
+        body(sealed: keys.seal([Batch.format] + text, for: encryptionPurpose(name, nonce: nonce)))
     }
 
     static func packed(rules: [String]) -> [UInt8] {
@@ -33,7 +35,7 @@ enum JoinMessages {
         return packer.bytes
     }
 
-    static func rules(in bytes: [UInt8]) -> [String]? {
+    static func unpackRules(from bytes: [UInt8]) -> [String]? {
         var from = Unpacker(bytes)
         let rules = from.readTexts()
         return from.isValid ? rules : nil
@@ -44,12 +46,12 @@ enum JoinMessages {
 
     // MARK: Bodies
 
-    static func body(_ sealed: [UInt8]) -> [UInt8] {
+    static func body(sealed: [UInt8]) -> [UInt8] {
         Array("{\"sealed\":\"\(hex(sealed))\"}".utf8)
     }
 
     /// Extracts the sealed bytes; nil if the body is malformed.
-    static func sealed(in body: [UInt8]) -> [UInt8]? {
+    static func parseSealedBytes(in body: [UInt8]) -> [UInt8]? {
         let start = Array("{\"sealed\":\"".utf8)
         let end = Array("\"}".utf8)
         guard body.starts(with: start), body.suffix(2) == end[...] else { return nil }
@@ -84,7 +86,7 @@ enum JoinMessages {
 
 /// What a node says of itself to one that goes through its `JoinList`.
 struct Introduction {
-    static let question = "introduction"
+    static let requestName = "introduction"
 
     var hasData = true
     var isMember = false
@@ -113,7 +115,7 @@ struct Introduction {
 
 /// The context of a join request, from the shard that received it.
 public struct JoinCall: Equatable, Sendable {
-    /// The shard and the ticket that get the answer.
+    /// The shard and the ticket that get the reply.
     var shard: Int
     var ticket: UInt64
     /// The address under which the other node has reached this one.
@@ -127,13 +129,13 @@ public struct JoinCall: Equatable, Sendable {
 
 /// A joining node's description of itself.
 struct JoinRequest: Equatable {
-    /// The nonce that the member sent in its answer to the hello.
+    /// The nonce that the member sent in its reply to the hello.
     var nonce: [UInt8] = []
     var member: Membership.Member
     var nowMs: Int64
     /// The options that all members must share, such as `--table-read owner`.
     var rules: [String]
-    /// The addresses of the engines that the node has heard through its trial engine.
+    /// The addresses of the engines that the node has reached through its trial engine.
     var met: [String] = []
     /// Filled in by the receiver. It is not part of the message.
     var call = JoinCall()
@@ -175,14 +177,14 @@ struct JoinRequest: Equatable {
     }
 }
 
-/// A member's answer to a join request.
-enum JoinAnswer: Equatable {
+/// A member's reply to a join request.
+enum JoinReply: Equatable {
     /// The file that the new node begins with.
     case joined(ClusterFile)
     /// The join is not possible yet, and the node should retry.
     case wait(String)
     case refused(String)
-    /// The node must first hear these members' engines, and then ask again.
+    /// The node must first reach these members' engines, and then ask again.
     case meet(clusterID: String, [Membership.Member])
 
     var packed: [UInt8] {
@@ -196,12 +198,12 @@ enum JoinAnswer: Equatable {
             packer.put(file.signingKey)
             packer.put(file.membership.packed)
             packer.put(file.membersSequence)
-        case .wait(let why):
+        case .wait(let reason):
             packer.put(UInt8(2))
-            packer.put(why)
-        case .refused(let why):
+            packer.put(reason)
+        case .refused(let reason):
             packer.put(UInt8(3))
-            packer.put(why)
+            packer.put(reason)
         case .meet(let clusterID, let members):
             packer.put(UInt8(4))
             packer.put(clusterID)
@@ -229,7 +231,7 @@ enum JoinAnswer: Equatable {
         case 3: self = .refused(from.readText())
         case 4:
             let clusterID = from.readText()
-            let members = (0..<from.readCount(bytesMin: 17)).map { _ in from.takeMember() }
+            let members = (0..<from.readCount(bytesMin: 17)).map { _ in from.readMember() }
             self = .meet(clusterID: clusterID, members)
         default: return nil
         }

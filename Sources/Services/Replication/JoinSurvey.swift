@@ -20,32 +20,35 @@ struct JoinSurvey {
     func run() throws(SystemError) -> (step: JoinList.Step, ownAddress: Address?) {
         var logged: JoinList.Step?
         while true {
-            let list = JoinList(addresses.map { ("\($0)", ask($0)) })
-            let step = list.step(hasData: own.hasData)
-            guard case .wait(let awaited, let why) = step else {
+            let list = JoinList(addresses.map { ("\($0)", probe($0)) })
+            let step = list.nextStep(hasData: own.hasData)
+            guard case .wait(let awaited, let reason) = step else {
                 return (step, list.ownAddress.flatMap { Address($0) })
             }
             if step != logged {
                 log.info(
-                    "waiting for nodes", ("addr", awaited.joined(separator: ",")), ("why", why))
+                    "waiting for nodes", ("addr", awaited.joined(separator: ",")), ("why", reason))
                 // The operator may start the next node only when this one has started.
-                Systemd.notifyReady(status: "Waiting for the other nodes: \(why)", log: log)
+                Systemd.notifyReady(status: "Waiting for the other nodes: \(reason)", log: log)
             }
             logged = step
             if Signals().wait(timeoutMs: Self.pauseMs) != nil {
-                throw SystemError("join", EINTR, hint: "stopped while it waited: \(why)")
+                throw SystemError("join", EINTR, hint: "stopped while it waited: \(reason)")
             }
         }
     }
 
-    private func ask(_ address: Address) -> JoinList.Verdict {
+    private func probe(_ address: Address) -> JoinList.Verdict {
         if address == advertise { return .me }
         guard (try? SocketAddress.resolve(host: address.host, port: address.port)) != nil else {
-            return .unknown(why: "the name \(address.host) does not resolve")
+            return .unknown(reason: "the name \(address.host) does not resolve")
         }
         let port = MemberPort(member: address, keys: keys, timeoutMs: Self.timeoutMs)
-        switch port.call(Introduction.question, saying: [], answeredFor: Introduction.question) {
-        case .failed(.wait(let why)), .failed(.refused(let why)): return .unknown(why: why)
+        switch port.requestWithFailureReason(
+            Introduction.requestName, body: [], replyPurpose: Introduction.requestName)
+        {
+        case .failed(.wait(let reason)), .failed(.refused(let reason)):
+            return .unknown(reason: reason)
         case .failed: break
         case .success(let bytes, _):
             guard let other = Introduction.unpack(bytes) else { break }
@@ -53,6 +56,6 @@ struct JoinSurvey {
             if other.isMember { return .member }
             return other.hasData ? .single : .empty(first: other.first)
         }
-        return .unknown(why: "\(address) runs an incompatible version")
+        return .unknown(reason: "\(address) runs an incompatible version")
     }
 }

@@ -1,13 +1,13 @@
 import Glibc
 import Machine
 
-/// The name under which a single node owns a queue of unstored changes. A cluster that the node founds takes it as
-/// its `ClusterID.lineage`, so the queue of unstored changes stays with it. A backup does not have the file.
+/// The name under which a single node owns an outbox. A cluster that the node founds takes it as
+/// its `ClusterID.lineage`, so the outbox stays with it. A backup does not have the file.
 public enum LineageFile {
     public static let name = "lineage"
 
-    /// nil: the node has never had a queue of unstored changes.
-    static func read(_ directory: String) throws(SystemError) -> String? {
+    /// nil: the node has never had an outbox.
+    static func read(in directory: String) throws(SystemError) -> String? {
         let path = directory + "/" + name
         let bytes: [UInt8]
         do throws(SystemError) { bytes = try FileBytes.read(path, followsLink: false) } catch {
@@ -23,7 +23,7 @@ public enum LineageFile {
         return lineage
     }
 
-    static func make(_ directory: String) throws(SystemError) -> String {
+    static func create(in directory: String) throws(SystemError) -> String {
         let lineage = String(JoinMessages.uniqueName().prefix(digits))
         try FileBytes.replace(directory + "/" + name, with: Array(lineage.utf8))
         return lineage

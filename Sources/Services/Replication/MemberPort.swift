@@ -7,53 +7,56 @@ import Options
 struct MemberPort {
     let member: Address
     let keys: ClusterKeys
-    /// The longest wait for an answer.
+    /// The longest wait for a reply.
     var timeoutMs = 30_000
 
-    private static let answerBytesMax = 2 << 20
+    private static let replyBytesMax = 2 << 20
 
-    /// Sends a request and returns the member's answer, which is encrypted for `purpose` and for
-    /// this call. nil: no valid answer came.
-    func ask(_ question: String, answeredFor purpose: String) -> [UInt8]? {
-        ask(question, saying: [], answeredFor: purpose)?.answer
+    /// Sends a request and returns the member's reply, which is encrypted for `purpose` and for
+    /// this call. nil: no valid reply came.
+    func request(_ name: String, replyPurpose purpose: String) -> [UInt8]? {
+        request(name, body: [], replyPurpose: purpose)?.reply
     }
 
     /// `text` follows the nonce. `local` is this end of the connection.
-    func ask(
-        _ question: String, saying text: [UInt8], answeredFor purpose: String
-    ) -> (answer: [UInt8], local: SocketAddress?)? {
+    func request(
+        _ name: String, body text: [UInt8], replyPurpose purpose: String
+    ) -> (reply: [UInt8], local: SocketAddress?)? {
         guard
-            case .success(let answer, let local) = call(
-                question, saying: text, answeredFor: purpose)
+            case .success(let reply, let local) = requestWithFailureReason(
+                name, body: text, replyPurpose: purpose)
         else { return nil }
-        return (answer, local)
+        return (reply, local)
     }
 
-    /// As `ask`, with the reason of a failure.
-    func call(_ question: String, saying text: [UInt8], answeredFor purpose: String) -> Posted {
+    /// As `request`, with the reason of a failure.
+    func requestWithFailureReason(_ name: String, body text: [UInt8], replyPurpose purpose: String)
+        -> PostResult
+    {
         let nonce = Randomness.bytes(JoinMessages.nonceBytes)
-        let posted = post(JoinMessages.body(keys.seal(nonce + text, for: question)))
-        guard case .success(let reply, let local) = posted else { return posted }
-        guard let sealed = JoinMessages.sealed(in: reply),
-            let answer = keys.open(sealed, for: JoinMessages.purpose(purpose, nonce)),
-            answer.first == Batch.format
+        let posted = post(JoinMessages.body(sealed: keys.seal(nonce + text, for: name)))
+        guard case .success(let body, let local) = posted else { return posted }
+        guard let sealed = JoinMessages.parseSealedBytes(in: body),
+            let reply = keys.open(
+                sealed, for: JoinMessages.encryptionPurpose(purpose, nonce: nonce)),
+            reply.first == Batch.format
         else { return .failed(.refused("\(member) has not proved CLUSTER_SECRET")) }
-        return .success(body: Array(answer.dropFirst()), local: local)
+        return .success(body: Array(reply.dropFirst()), local: local)
     }
 
     // MARK: HTTP
 
-    enum Posted {
+    enum PostResult {
         case success(body: [UInt8], local: SocketAddress?)
-        case failed(JoinAnswer)
+        case failed(JoinReply)
 
-        var failure: JoinAnswer {
-            if case .failed(let answer) = self { return answer }
+        var failure: JoinReply {
+            if case .failed(let reply) = self { return reply }
             return .wait("no answer")
         }
     }
 
-    func post(_ body: [UInt8], to path: String = "/cluster/join") -> Posted {
+    func post(_ body: [UInt8], to path: String = "/cluster/join") -> PostResult {
         let client = NodeClient(member: member, silenceMsMax: timeoutMs)
         do throws(NodeClient.Failure) {
             let (status, reply) = try client.request(
@@ -61,15 +64,15 @@ struct MemberPort {
             ) { _ in body }
             if status == 503 { return .failed(.wait("\(member) is not ready")) }
             guard status == 200 else {
-                return .failed(.refused("\(member) says \(try reply.text().prefix(300))"))
+                return .failed(.refused("\(member) says \(try reply.readText().prefix(300))"))
             }
-            var answer: [UInt8] = []
-            while answer.count < Self.answerBytesMax,
+            var bytes: [UInt8] = []
+            while bytes.count < Self.replyBytesMax,
                 case let piece = try reply.read(16 << 10), !piece.isEmpty
             {
-                answer += piece
+                bytes += piece
             }
-            return .success(body: answer, local: reply.localAddress)
+            return .success(body: bytes, local: reply.localAddress)
         } catch {
             return .failed(.wait(error.description))
         }

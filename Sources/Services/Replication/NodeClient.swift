@@ -41,21 +41,21 @@ public struct NodeClient {
             }
             return "\\u" + String(0x10000 + scalar.value, radix: 16).dropFirst()
         }
-        let reply = try ask("POST", "/auth/admin", body: "{\"secret\":\"\(escaped.joined())\"}")
-        let words = try reply.text().split(separator: "\"")
-        guard let key = words.firstIndex(of: "token"), key + 2 < words.count else {
+        let reply = try fetch("POST", "/auth/admin", body: "{\"secret\":\"\(escaped.joined())\"}")
+        let parts = try reply.readText().split(separator: "\"")
+        guard let key = parts.firstIndex(of: "token"), key + 2 < parts.count else {
             throw Failure(description: "\(address) answered a login without a token")
         }
-        return String(words[key + 2])
+        return String(parts[key + 2])
     }
 
     /// Returns the body of a reply with status 200, and throws for any other.
-    public func ask(
+    public func fetch(
         _ method: String, _ path: String, token: String? = nil, body: String = ""
     ) throws(Failure) -> Body {
         let (status, reply) = try request(method, path, token: token, body: body)
         guard status == 200 else {
-            let text = ((try? reply.text()) ?? "").prefix(300).prefix { !$0.isNewline }
+            let text = ((try? reply.readText()) ?? "").prefix(300).prefix { !$0.isNewline }
             throw Failure(
                 description: "\(address) answered \(method) \(path) with \(status) \(text)")
         }
@@ -75,7 +75,7 @@ public struct NodeClient {
     /// `body` gives the next bytes from an offset on.
     public func request(
         _ method: String, _ path: String, token: String?, type: String, bytes: Int,
-        _ body: (Int) -> [UInt8]
+        body: (Int) -> [UInt8]
     ) throws(Failure) -> (status: Int, body: Body) {
         let reply = try connect(hasSecret: token != nil || bytes > 0 && !hasSealedBodies)
         // A reply to HTTP/1.0 is never chunked, and ends with the connection.
@@ -115,8 +115,8 @@ public struct NodeClient {
             throw Failure(description: "\(error)")
         }
         let fd = socket.makeSocket()
-        let unanswered = Failure(description: "nobody answers at \(address)")
-        guard fd >= 0 else { throw unanswered }
+        let unreachable = Failure(description: "nobody answers at \(address)")
+        guard fd >= 0 else { throw unreachable }
         let body = Body(fd, address)
         // A connection from an address to itself stays on this machine.
         if hasSecret, !isSecure, !socket.isLoopback, !socket.with(port: 0).bind(fd) {
@@ -127,7 +127,7 @@ public struct NodeClient {
         SocketOption.setTimeout(
             SO_SNDTIMEO, seconds: min(connectMsMax, silenceMsMax) / 1000, on: fd)
         SocketOption.setTimeout(SO_RCVTIMEO, seconds: silenceMsMax / 1000, on: fd)
-        guard socket.connect(fd) else { throw unanswered }
+        guard socket.connect(fd) else { throw unreachable }
         guard isSecure else { return body }
         let check: TLSOptions.Check = isFromSettings ? .unlessLocal : .always
         body.tls = EngineTLS(fd, host: address.host, peer: "node", verifies: check.applies(to: fd))
@@ -157,10 +157,10 @@ public struct NodeClient {
             var bytes = [UInt8](repeating: 0, count: count)
             var filled = 0
             while filled < count {
-                let outcome = unsafe bytes[filled...].withUnsafeMutableBytes { room in
-                    let start = unsafe room.baseAddress.unsafelyUnwrapped
-                    return unsafe tls?.read(into: start, room.count)
-                        ?? Self.outcome(recv(fd, start, room.count, 0))
+                let outcome = unsafe bytes[filled...].withUnsafeMutableBytes { buffer in
+                    let start = unsafe buffer.baseAddress.unsafelyUnwrapped
+                    return unsafe tls?.read(into: start, count: buffer.count)
+                        ?? Self.outcome(ofResult: recv(fd, start, buffer.count, 0))
                 }
                 if case .waits = outcome {
                     throw Failure(description: "\(address) does not respond")
@@ -172,7 +172,7 @@ public struct NodeClient {
             return bytes
         }
 
-        public func text() throws(Failure) -> String {
+        public func readText() throws(Failure) -> String {
             String(decoding: try read(NodeClient.textBytesMax), as: UTF8.self)
         }
 
@@ -181,22 +181,23 @@ public struct NodeClient {
             while !rest.isEmpty {
                 let outcome = unsafe rest.withUnsafeBytes { bytes in
                     let start = unsafe bytes.baseAddress.unsafelyUnwrapped
-                    return unsafe tls?.write(start, bytes.count)
-                        ?? Self.outcome(Glibc.send(fd, start, bytes.count, Int32(MSG_NOSIGNAL)))
+                    return unsafe tls?.write(start, count: bytes.count)
+                        ?? Self.outcome(
+                            ofResult: Glibc.send(fd, start, bytes.count, Int32(MSG_NOSIGNAL)))
                 }
                 switch outcome {
                 case .moved(let count): rest = rest.dropFirst(count)
                 case .waits: throw Failure(description: "\(address) does not respond")
-                case .closed(let why): throw Failure(description: "\(address): \(why)")
+                case .closed(let reason): throw Failure(description: "\(address): \(reason)")
                 }
             }
         }
 
-        private static func outcome(_ result: Int) -> EngineTLS.Outcome {
+        private static func outcome(ofResult result: Int) -> EngineTLS.Outcome {
             if result > 0 { return .moved(result) }
             if result < 0, errno == EINTR { return .moved(0) }
             return result < 0 && errno == EAGAIN
-                ? .waits(toRead: true) : .closed(why: "the node closed the connection")
+                ? .waits(toRead: true) : .closed(reason: "the node closed the connection")
         }
     }
 }

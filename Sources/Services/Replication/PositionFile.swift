@@ -27,7 +27,7 @@ final class PositionFile: Sendable {
             return nil
         }
         var from = Unpacker(bytes)
-        let position = from.takeLogPosition()
+        let position = from.readLogPosition()
         return bytes == packed(position, clusterID: clusterID) ? position : nil
     }
 
@@ -43,7 +43,7 @@ final class PositionFile: Sendable {
     init(in directory: String, clusterID: String, log: Logger) throws(SystemError) {
         waker = try Waker.make()
         _ = try Thread.start(name: "position") { [self] in
-            writeAll(to: directory + "/" + Self.name, clusterID: clusterID, log: log)
+            runWriteLoop(to: directory + "/" + Self.name, clusterID: clusterID, log: log)
         }
     }
 
@@ -60,7 +60,7 @@ final class PositionFile: Sendable {
         waker.wake()
     }
 
-    private func writeAll(to path: String, clusterID: String, log: Logger) {
+    private func runWriteLoop(to path: String, clusterID: String, log: Logger) {
         var file = OverwrittenFile(path: path)
         var hasWarned = false
         while true {

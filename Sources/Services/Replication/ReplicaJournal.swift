@@ -32,7 +32,8 @@ struct ReplicaJournal: Records {
     var maps: [Placement] = []
     /// A record was merged that this node may not have to keep.
     var hasLeftovers = false
-    /// Under a map, the newest stamp that was merged for each lease. See `ClusterThread.taking`.
+    /// Under a map, the newest stamp that was merged for each lease. See
+    /// `ClusterThread.trackingChanges`.
     var newestMerged: [Int?: Stamp] = [:]
 
     init(_ file: ClusterFile, shards: Int) {
@@ -45,28 +46,28 @@ struct ReplicaJournal: Records {
     mutating func merge(_ entry: Entry) {
         guard let shard = shard(of: entry) else { return }
         var entry = entry
-        if entry.route == .chain, entry.stamp > next.agreedStamp { entry.route = laterRoute }
+        if entry.route == .chain, entry.stamp > next.committedStamp { entry.route = laterRoute }
         merges[shard].append(entry)
         hasMerges = true
         mergedCount += 1
         guard next.inventory != nil else { return }
-        if Self.isUnplacedPart(entry) { hasLeftovers = true }
+        if Self.isLogPartWithoutTable(entry) { hasLeftovers = true }
         let group = next.inventory?.map.group(of: entry)
         newestMerged[group] = max(entry.stamp, newestMerged[group] ?? entry.stamp)
     }
 
     /// Merges a record of the strong log, which every member reads whole, unless it is for others.
-    mutating func merge(agreed entry: Entry) {
+    mutating func merge(committed entry: Entry) {
         var entry = entry
         entry.route = .strongLog
         guard let map = next.inventory?.map else { return merge(entry) }
-        let keeps = ([map] + maps).map { $0.keeps(entry, at: next.origin) }
+        let keeps = ([map] + maps).map { $0.isEntryKept(entry, by: next.origin) }
         guard keeps.contains(true) else { return }
         if keeps.contains(false) { hasLeftovers = true }
         merge(entry)
     }
 
-    private static func isUnplacedPart(_ entry: Entry) -> Bool {
+    private static func isLogPartWithoutTable(_ entry: Entry) -> Bool {
         unsafe entry.key.isEmpty && !entry.isTombstone
             && entry.value.withUnsafeBytes {
                 unsafe JournalRecord(encoded: $0)?.table.elementsEqual("_logs".utf8) == true
@@ -75,7 +76,7 @@ struct ReplicaJournal: Records {
 
     func group(of entry: Entry, under map: Placement) -> Int? { map.group(of: entry) }
 
-    mutating func keep(_ inventory: Inventory) {
+    mutating func persist(_ inventory: Inventory) {
         invariant(inventory.map.number >= next.inventory?.map.number ?? 0, "the map went back")
         next.inventory = inventory
     }
@@ -90,22 +91,22 @@ struct ReplicaJournal: Records {
         unsafe record.withUnsafeBytes { unsafe JournalRecord(encoded: $0)?.slot }
     }
 
-    mutating func commit(_ entry: Entry) { if !isOwn { merge(entry) } }
+    mutating func commitOwnChange(_ entry: Entry) { if !isOwn { merge(entry) } }
 
-    mutating func keep(_ cursor: Cluster.Cursor, of origin: Origin) {
+    mutating func persist(_ cursor: Cluster.Cursor, of origin: Origin) {
         if cursor.reached.epoch > latest.cursors[origin]?.begun.epoch ?? 0 { isEpochNew = true }
         next.cursors[origin] = cursor
     }
 
     mutating func dropCursor(of origin: Origin) { next.cursors[origin] = nil }
-    mutating func keepRelay(_ isOwed: Bool) { next.owesRelay = isOwed }
+    mutating func persistRelay(isPending: Bool) { next.hasPendingRelay = isPending }
 
-    mutating func keepJoined(complete: Stamp) {
+    mutating func persistFirstCopyComplete(upTo complete: Stamp) {
         next.isNew = false
         next.copied = complete
     }
 
-    mutating func keepStored(_ mark: Mark, sequence: UInt64) {
+    mutating func persistStoredMark(_ mark: Mark, sequence: UInt64) {
         next.stored = mark
         next.storedSequence = sequence
     }
@@ -118,7 +119,7 @@ struct ReplicaJournal: Records {
     // MARK: The file
 
     /// Adds the epochs that this node has begun to follow since `file`, and no other changes.
-    func withEpochs(_ file: ClusterFile) -> ClusterFile {
+    func addingNewEpochs(to file: ClusterFile) -> ClusterFile {
         let lacksEpoch = next.cursors.contains { origin, cursor in
             cursor.reached.epoch > file.cursors[origin]?.reached.epoch ?? 0
         }
@@ -132,7 +133,7 @@ struct ReplicaJournal: Records {
         for (origin, cursor) in next.cursors {
             file.cursors[origin, default: Cluster.Cursor()].begun = Mark(cursor.reached.epoch, .max)
         }
-        if next.owesRelay { file.owesRelay = true }
+        if next.hasPendingRelay { file.hasPendingRelay = true }
         return file
     }
 
@@ -140,7 +141,7 @@ struct ReplicaJournal: Records {
     var withNextEpoch: ClusterFile {
         var file = latest
         file.epoch = next.epoch + 1
-        if next.owesRelay { file.owesRelay = true }
+        if next.hasPendingRelay { file.hasPendingRelay = true }
         return file
     }
 

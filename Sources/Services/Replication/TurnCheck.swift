@@ -11,13 +11,13 @@ struct TurnCheck {
 
     init(turnNsMax: UInt64) { self.turnNsMax = turnNsMax }
 
-    mutating func begin(atNs nowNs: UInt64, processorNs: @autoclosure () -> UInt64) {
+    mutating func beginTurn(atNs nowNs: UInt64, processorNs: @autoclosure () -> UInt64) {
         beganNs = nowNs
         if nowNs - reading.ns > turnNsMax / 10 { reading = (nowNs, processorNs()) }
     }
 
     /// How long the turn took; nil if it was not slow.
-    func slowMs(atNs nowNs: UInt64, processorNs: @autoclosure () -> UInt64) -> UInt64? {
+    func durationMsIfSlow(atNs nowNs: UInt64, processorNs: @autoclosure () -> UInt64) -> UInt64? {
         let tookNs = nowNs - beganNs
         guard tookNs > turnNsMax else { return nil }
         let hasComputed = processorNs() - reading.processorNs > turnNsMax

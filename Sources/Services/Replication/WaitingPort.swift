@@ -48,9 +48,9 @@ final class WaitingPort: Sendable {
             }
             _ = unsafe poll(&polled, nfds_t(polled.count), Self.pollMs)
             let nowMs = Clock.monotonicMs()
-            for place in clients.indices.reversed() {
-                let isDone = polled[place].revents != 0 && receive(&clients[place])
-                if isDone || nowMs >= clients[place].endMs { close(clients.remove(at: place).fd) }
+            for index in clients.indices.reversed() {
+                let isDone = polled[index].revents != 0 && readAndReply(to: &clients[index])
+                if isDone || nowMs >= clients[index].endMs { close(clients.remove(at: index).fd) }
             }
             guard polled.last?.revents != 0, let fd = Listener.accept(from: listener) else {
                 continue
@@ -62,11 +62,11 @@ final class WaitingPort: Sendable {
     }
 
     /// True: the connection is finished.
-    private func receive(_ client: inout Client) -> Bool {
-        var room = [UInt8](repeating: 0, count: Self.requestBytesMax - client.request.count)
-        let count = unsafe recv(client.fd, &room, room.count, Int32(MSG_DONTWAIT))
+    private func readAndReply(to client: inout Client) -> Bool {
+        var buffer = [UInt8](repeating: 0, count: Self.requestBytesMax - client.request.count)
+        let count = unsafe recv(client.fd, &buffer, buffer.count, Int32(MSG_DONTWAIT))
         guard count > 0 else { return true }
-        client.request += room.prefix(count)
+        client.request += buffer.prefix(count)
         guard let (status, body) = reply(to: client.request) else { return false }
         let head =
             "HTTP/1.1 \(status)\r\nContent-Type: application/json\r\nCache-Control: no-store\r\n"
@@ -87,11 +87,11 @@ final class WaitingPort: Sendable {
         }
         if target.starts(with: " /cluster/join ".utf8) {
             let body = Array(request[(headEnd + blankLine.count)...])
-            guard let sealed = JoinMessages.sealed(in: body) else { return nil }
-            if let nonce = keys.open(sealed, for: Introduction.question) {
-                let answer = JoinMessages.answer(
-                    introduction.packed, for: Introduction.question, nonce, keys)
-                return ("200 OK", answer)
+            guard let sealed = JoinMessages.parseSealedBytes(in: body) else { return nil }
+            if let nonce = keys.open(sealed, for: Introduction.requestName) {
+                let sealedReply = JoinMessages.replyBody(
+                    introduction.packed, for: Introduction.requestName, nonce: nonce, keys: keys)
+                return ("200 OK", sealedReply)
             }
             // A node that joins this one by its address alone gives up at a 403.
             if keys.open(sealed, for: "join hello") == nil {

@@ -16,7 +16,7 @@ public struct PendingChanges {
     static var shortLogBytesMax: Int { 1024 }
     /// A page of a log is written once. Up to this size it goes at once, before the head that names it.
     static var promptPageBytesMax: Int { 1 << 20 }
-    /// All spliced records must fit in one `askVersions` message.
+    /// All spliced records must fit in one `requestVersions` message.
     static let splicedMax = 4096
     /// The limit for changes that wait for the commit point, as they do behind a long transaction.
     /// Beyond it, a shard remembers only the names of the records that are written.

@@ -18,9 +18,9 @@ extension Store {
     }
 
     @inline(never)
-    public mutating func location(of key: RawSpan, in table: TableNumber) -> Place {
+    public mutating func location(of key: RawSpan, in table: TableNumber) -> KeyLocation {
         guard let mapView, isSpread(table) else { return .here }
-        return mapView.place(of: group(of: key, in: table))
+        return mapView.location(of: group(of: key, in: table))
     }
 
     /// Whether any of Redis' databases is spread.

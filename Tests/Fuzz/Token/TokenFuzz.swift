@@ -36,7 +36,7 @@ private func forged(_ header: [UInt8], _ payload: [UInt8]) -> [UInt8] {
     token.append(UInt8(ascii: "."))
     Base64.append(payload.span.bytes, .urlSafe, to: &token)
     var signature: [UInt8] = []
-    HMACKey(key.span.bytes).code(of: token.span.bytes).append(to: &signature)
+    HMACKey(key.span.bytes).mac(of: token.span.bytes).append(to: &signature)
     token.append(UInt8(ascii: "."))
     Base64.append(signature.span.bytes, .urlSafe, to: &token)
     return token

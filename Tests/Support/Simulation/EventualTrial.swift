@@ -188,7 +188,7 @@ public struct EventualTrial {
 
     private mutating func write(_ index: Int) {
         guard nodes[index].isUp, !nodes[index].replica.isNew else { return }
-        guard let stamp = nodes[index].replica.stamp(at: clock(index)) else {
+        guard let stamp = nodes[index].replica.nextStamp(at: clock(index)) else {
             beginSync(index)
             return endSync(index)
         }
@@ -201,7 +201,7 @@ public struct EventualTrial {
         if hasCollections, !isDelete, let there, !there.isTombstone {
             entry = entry.splice(on: there.stamp)
         }
-        nodes[index].run { $0.write(entry, &$1) }
+        nodes[index].run { $0.writeLocalChange(entry, &$1) }
         writes.append(Write(entry: entry))
         tell?("\(now) node \(stamp.origin) writes \(text(entry))")
         counts.writes += 1
@@ -217,7 +217,7 @@ public struct EventualTrial {
         guard nodes[index].isUp, nodes[index].sync == nil else { return }
         if flaw != .spliceUnconfirmed { confirmSplices(index) }
         var point = nodes[index].replica.beginSync(at: clock(index))
-        point.reach(nodes[index].replica.step(at: clock(index)))
+        point.advanceClaim(to: nodes[index].replica.advanceClock(at: clock(index)))
         nodes[index].records.keep(point)
         nodes[index].sync = (point, nodes[index].records.count)
     }
@@ -236,7 +236,7 @@ public struct EventualTrial {
             if isEverywhere {
                 for other in others { nodes[other].records.sync(nodes[other].records.count) }
             } else {
-                nodes[index].run { $0.write(entry, &$1) }
+                nodes[index].run { $0.writeLocalChange(entry, &$1) }
             }
         }
     }
@@ -245,7 +245,7 @@ public struct EventualTrial {
         guard nodes[index].isUp, let (point, count) = nodes[index].sync else { return }
         nodes[index].sync = nil
         nodes[index].records.sync(count)
-        nodes[index].replica.synced(point)
+        nodes[index].replica.didSync(point)
     }
 
     private mutating func crash(_ index: Int) {
@@ -308,8 +308,8 @@ public struct EventualTrial {
         for other in others {
             let new = nodes[index].origin
             nodes[other].run {
-                $0.forget(old, &$1)
-                $0.add(new)
+                $0.forgetMember(old, &$1)
+                $0.addMember(new)
             }
             nodes[other].records.sync(nodes[other].records.count)
         }
@@ -325,7 +325,9 @@ public struct EventualTrial {
     private mutating func excuseLosses() {
         let known = nodes.reduce(Stamp(rawValue: 0)) { max($0, $1.replica.horizon) }
         let read = engine.filter { subject in
-            nodes.contains { $0.origin == subject.key || $0.replica.reads(subject.key) }
+            nodes.contains {
+                $0.origin == subject.key || $0.replica.isReadingChain(of: subject.key)
+            }
         }
         let entries = read.values.flatMap { $0.messages.flatMap(\.message.entries) }
         let stored = Set(entries.filter { !$0.isSplice }.map(\.stamp.rawValue))
@@ -359,7 +361,7 @@ public struct EventualTrial {
                 flights.append(.append(index, run: run, batch, expecting: expected))
             case .read(let origin, let sequence):
                 flights.append(.read(index, run: run, origin, after: sequence))
-            case .askCopy(let origin):
+            case .requestCopy(let origin):
                 if let other = nodes.firstIndex(where: { $0.origin == origin }) {
                     flights.append(.ask(index, run: run, of: other))
                 }
@@ -391,13 +393,13 @@ public struct EventualTrial {
         switch flight {
         case .live(let index, let batch):
             guard nodes[index].isUp, !nodes[index].isCut else { return }
-            nodes[index].run { $0.receiveLive(batch, &$1) }
+            nodes[index].run { $0.receiveLiveBatch(batch, &$1) }
         case .append(let index, let run, let batch, let expected):
             append(index, run, batch, expected)
         case .appended(let index, let run, let result):
             guard isThere(index, run) else { return }
             let time = clock(index)
-            carryOut(nodes[index].run { $0.appended(result, at: time, &$1) }, of: index)
+            carryOut(nodes[index].run { $0.handleAppendResult(result, at: time, &$1) }, of: index)
         case .read(let index, let run, let origin, let sequence):
             guard isThere(index, run), !nodes[index].isCut, let subject = engine[origin] else {
                 return
@@ -411,14 +413,16 @@ public struct EventualTrial {
         case .wasRead(let index, let run, let origin, let messages):
             guard isThere(index, run) else { return }
             let time = clock(index)
-            nodes[index].run { $0.read(messages, of: origin, at: time, &$1) }
+            nodes[index].run { $0.receiveStoredBatches(messages, of: origin, at: time, &$1) }
         case .ask(let index, let run, let other):
             guard nodes[other].isUp, !nodes[other].isCut, !nodes[index].isCut,
-                let copy = nodes[other].replica.copyHead()
+                let copy = nodes[other].replica.makeCopyHead()
             else { return }
             flights.append(.copy(index, run: run, copy, from: other, thereRun: nodes[other].runs))
         case .copy(let index, let run, let copy, let other, let otherRun):
-            guard isThere(index, run), nodes[index].run({ $0.begin(copy, &$1) }) else { return }
+            guard isThere(index, run), nodes[index].run({ $0.beginReceivingCopy(copy, &$1) }) else {
+                return
+            }
             nodes[index].copies += 1
             flights.append(
                 .copied(
@@ -427,10 +431,10 @@ public struct EventualTrial {
                     nodes[other].records.records[[0]]))
         case .copied(let index, let run, let number, let other, let otherRun, let key, let entry):
             guard isThere(index, run), nodes[index].copies == number else { return }
-            if let entry { _ = nodes[index].run { $0.take(copied: [entry], &$1) } }
+            if let entry { _ = nodes[index].run { $0.merge(copied: [entry], &$1) } }
             guard key + 1 < EventualTrial.keys else {
                 counts.copies += 1
-                return nodes[index].run { $0.finishCopy(&$1) }
+                return nodes[index].run { $0.finishReceivingCopy(&$1) }
             }
             guard isThere(other, otherRun) else { return }
             flights.append(
@@ -439,9 +443,11 @@ public struct EventualTrial {
                     nodes[other].records.records[[key + 1]]))
         case .relay(let index, let run, let stamp, let key):
             guard isThere(index, run) else { return }
-            guard key < EventualTrial.keys else { return nodes[index].run { $0.relayed(&$1) } }
+            guard key < EventualTrial.keys else {
+                return nodes[index].run { $0.didWriteRelay(&$1) }
+            }
             if let entry = nodes[index].records.records[[key]], entry.stamp > stamp {
-                nodes[index].run { $0.write(entry, &$1) }
+                nodes[index].run { $0.writeLocalChange(entry, &$1) }
             }
             flights.append(.relay(index, run: run, after: stamp, key: key + 1))
         }

@@ -10,7 +10,7 @@ public struct FeedTrial {
     private struct Request {
         var listener: Int
         var serial: Int
-        var place: ListPlace
+        var place: ListPosition
         var after: [UInt8]
     }
 
@@ -26,7 +26,7 @@ public struct FeedTrial {
 
     private struct Page {
         var records: [(key: UInt8, stamp: Int)]
-        var place: ListPlace
+        var place: ListPosition
     }
 
     private struct Link {
@@ -47,7 +47,7 @@ public struct FeedTrial {
         /// A key, or `FeedTrial.table`.
         var topic: UInt64
         var serial = 0
-        var place = ListPlace(left: [])
+        var place = ListPosition(left: [])
         var after: [UInt8] = []
         var stamps: [UInt8: Int] = [:]
     }
@@ -117,7 +117,7 @@ public struct FeedTrial {
                 primary: origin, roles: Dictionary(replicas.map { ($0, .serves) }) { one, _ in one }
             )
         case 1, 2: adopt(on: origin, living: Set([2, 3, 4].filter { _ in !random.once(in: 6) }))
-        case 3: if let source, random.once(in: 2) { router.lose(source, at: nowMs) }
+        case 3: if let source, random.once(in: 2) { router.feedDidEnd(source, at: nowMs) }
         case 4, 5: subscribe()
         case 6..<20:
             let key = random.below(Self.keyCount)
@@ -138,8 +138,10 @@ public struct FeedTrial {
     }
 
     private mutating func adopt(on origin: Origin, living: Set<Origin>) {
-        members[Int(origin)].served = map.served(by: origin)
-        if origin == Self.me { router.adopt(MapView(map, me: origin, living: living), seq: nowMs) }
+        members[Int(origin)].served = map.groups(servedBy: origin)
+        if origin == Self.me {
+            router.adoptMap(MapView(map, me: origin, living: living), seq: nowMs)
+        }
         for (source, link) in links where source.node == origin { serve(link.groups, to: source) }
         carryOut()
     }
@@ -196,18 +198,19 @@ public struct FeedTrial {
     private mutating func carryOut() {
         while let output = router.nextOutput() {
             switch output {
-            case .want(let groups, let source):
+            case .setGroups(let groups, let source):
                 links[source, default: Link()].up.append(.want(groups))
-            case .listen(let topic, let source): links[source]?.up.append(.listen(topic.id))
-            case .forget(let id, let source): links[source]?.up.append(.forget(id))
-            case .ask(var request, let ticket, let groups, let source):
-                request.place = ListPlace(left: request.place.left, current: groups)
+            case .subscribe(let topic, let source): links[source]?.up.append(.listen(topic.id))
+            case .unsubscribe(let id, let source): links[source]?.up.append(.forget(id))
+            case .request(var request, let ticket, let groups, let source):
+                request.place = ListPosition(left: request.place.left, current: groups)
                 links[source]?.up.append(.ask(request, ticket))
             case .close(let source): links[source] = nil
-            case .again(let request): requests.append(request)
+            case .retry(let request): requests.append(request)
             case .reset(let groups):
                 for (number, listener) in listeners.enumerated()
-                where listener.place.hasBegun(groups.intersection(Self.groups(of: listener.topic)))
+                where listener.place.hasBegunListing(
+                    groups.intersection(Self.groups(of: listener.topic)))
                 {
                     restart(number)
                 }
@@ -219,12 +222,17 @@ public struct FeedTrial {
         guard links[source]?.down.isEmpty == false else { return }
         switch links[source]?.down.removeFirst() {
         case .dropped(let groups):
-            router.drop(groups, of: source, shards: members[Int(source.node)].shards, at: nowMs)
+            router.dropGroups(
+                groups, of: source, shards: members[Int(source.node)].shards, at: nowMs)
         case .event(let key, let former, let stamp):
-            guard router.takeEvent(in: Self.group(of: key), from: source, seq: nowMs) else { break }
+            guard router.acceptEvent(in: Self.group(of: key), from: source, seq: nowMs) else {
+                break
+            }
             try deliver(key, from: former, to: stamp)
         case .page(let ticket, let page):
-            guard let request = router.takePage(ticket, from: source, seq: nowMs) else { break }
+            guard let request = router.acceptPage(ticket: ticket, from: source, seq: nowMs) else {
+                break
+            }
             try unsafe apply(page, request)
         default: break
         }
@@ -235,11 +243,11 @@ public struct FeedTrial {
         let id = listeners[request.listener].topic
         let topic = FeedTopic(
             id: id, table: 0, space: .shared, tableName: [], isKey: id != Self.table, bytes: [])
-        let here = router.route(request, topic, request.place, at: nowMs)
+        let here = router.route(request, topic: topic, position: request.place, at: nowMs)
         carryOut()
         guard let here else { return }
         var request = request
-        request.place = ListPlace(left: request.place.left, current: here)
+        request.place = ListPosition(left: request.place.left, current: here)
         try unsafe apply(page(for: request, on: Self.me), request)
     }
 
@@ -260,7 +268,8 @@ public struct FeedTrial {
     private mutating func restart(_ number: Int) {
         let old = listeners[number]
         listeners[number] = Listener(
-            topic: old.topic, serial: old.serial, place: ListPlace(left: Self.groups(of: old.topic))
+            topic: old.topic, serial: old.serial,
+            place: ListPosition(left: Self.groups(of: old.topic))
         )
         askNext(number)
     }

@@ -12,12 +12,12 @@ extension Flaw {
         case .maskUnchecked, .gainWithoutCover, .readyBeforeSync, .leftoversKept,
             .tombstonesDropInCopy, .sweptAboveHorizon, .twoPlanners:
             _ = try SpreadTrial.run(seed: seed, flaw: flaw)
-        case .answeredEarly, .readsOwnState, .unknownTakenForRefused, .ownMessageNotKnown,
+        case .repliedEarly, .readsOwnState, .unknownTakenForRefused, .ownMessageNotKnown,
             .trimmedUnsynced:
             _ = try StrongTrial.run(seed: seed, flaw: flaw)
         case .sequenceTrusted, .appliedUnconfirmed:
             _ = try StrongTrial.run(seed: seed, flaw: flaw, losesTail: true)
-        case .writePassedTwice: _ = try PassTrial.run(seed: seed, flaw: flaw)
+        case .writeForwardedTwice: _ = try PassTrial.run(seed: seed, flaw: flaw)
         case .minorityDecides, .leaseIgnored, .absentChangesIgnored, .formerStampsIgnored,
             .overtakenIgnored:
             _ = try LeaseTrial.run(seed: seed, flaw: flaw)

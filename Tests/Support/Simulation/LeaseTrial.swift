@@ -226,7 +226,7 @@ public struct LeaseTrial {
         try pass(2000)
         inflict(random.once(in: 3) ? .sick : .neverGrants, on: random.below(nodes.count))
         let allowed = nodes.count { $0.fault != nil }
-        try pass(3 * WriteLease.patienceMs + 5000)
+        try pass(3 * WriteLease.timeoutMs + 5000)
         // Two members can be most of a group.
         if allowed > 1, !maps.isEmpty { return }
         for (me, node) in nodes.enumerated() where node.fault == nil && hasAll(me) {
@@ -243,7 +243,7 @@ public struct LeaseTrial {
         while let late = nodes.indices.first(where: {
             nodes[$0].wroteMs < sinceMs && hasAll($0, under: maps.count - 1)
         }) {
-            guard now < sinceMs + 2 * WriteLease.patienceMs else {
+            guard now < sinceMs + 2 * WriteLease.timeoutMs else {
                 throw Finding(seed: seed, what: "home: node \(late) never gets the home")
             }
             try pass(Self.stepMs)
@@ -299,7 +299,7 @@ public struct LeaseTrial {
         nodes[me].run.turnMs = now
         if let (dueMs, output) = nodes[me].run.barrier, now >= dueMs {
             nodes[me].run.barrier = nil
-            if case .arrive(_, let afterMs) = output {
+            if case .acquire(_, let afterMs) = output {
                 if nodes[me].run.lease.arrived() {
                     nodes[me].disk.clock = max(nodes[me].disk.clock, afterMs * Self.stampsPerMs)
                     counts.arrivals += 1
@@ -349,9 +349,9 @@ public struct LeaseTrial {
         case .changes(let changes): take(changes, of: other, by: me)
         case .fetch where maps.isEmpty: send(.changes(nodes[me].disk), from: me, to: other)
         case .fetch:
-            guard nodes[me].run.lease.groups?.taken.beginRelay() == true else { return }
+            guard nodes[me].run.lease.groups?.received.beginRelay() == true else { return }
             extendChain(of: me, with: nodes[me].disk.queue, clock: nodes[me].disk.clock)
-            nodes[me].run.lease.groups?.taken.relayed()
+            nodes[me].run.lease.groups?.received.endRelay()
         case .note(let bytes):
             guard let (sender, note) = PeerMessage.unpack(bytes) else { return }
             let mark = nodes[me].disk.marks[sender]
@@ -365,24 +365,25 @@ public struct LeaseTrial {
     }
 
     private mutating func tick(_ me: Int, at localMs: Int64) {
-        var outlook = WriteLease.Outlook(living: [], marks: nodes[me].disk.marks, isCaughtUp: true)
+        var outlook = WriteLease.Conditions(
+            living: [], marks: nodes[me].disk.marks, isCaughtUp: true)
         for (other, peer) in nodes[me].run.peers.enumerated()
         where other != me && now - peer.heardMs <= Self.silenceMs && !peer.isSick {
             outlook.living.insert(Origin(other))
             if outlook.marks[Origin(other)] ?? peer.end < peer.end { outlook.isCaughtUp = false }
         }
         outlook.needsMajority = true
-        outlook.isSick = nodes[me].fault == .sick
+        outlook.isUnhealthy = nodes[me].fault == .sick
         outlook.hasUnchainedWrites = nodes[me].fault == .neverGrants
         outlook.stampMs = max(now + nodes[me].skewMs, nodes[me].disk.clock / Self.stampsPerMs)
         for output in nodes[me].run.lease.tick(at: localMs, outlook) {
             say("node \(me): \(output)")
             switch output {
             case .send(let note, let other): send(note, from: me, to: Int(other))
-            case .arrive, .leave:
+            case .acquire, .release:
                 let delayMs = ms(below: isLossy && random.once(in: 20) ? 2000 : 50)
                 nodes[me].run.barrier = (now + delayMs, output)
-            case .passedOver: counts.passedOver += 1
+            case .skipped: counts.passedOver += 1
             case .fetch(let source):
                 counts.fetches += 1
                 send(.fetch, from: me, to: Int(source))
@@ -408,7 +409,9 @@ public struct LeaseTrial {
     }
 
     private func isConfirmed(_ mark: Mark, on me: Int) -> Bool {
-        guard let (all, missing) = nodes[me].run.lease.groups?.replicas(of: 0, upTo: mark) else {
+        guard
+            let (all, missing) = nodes[me].run.lease.groups?.replicaConfirmations(of: 0, upTo: mark)
+        else {
             return 2 * (nodes[me].run.peers.count { $0.receipt >= mark } + 1) > nodes.count
         }
         return 2 * (all.count - missing.count + 1) > all.count + 1
@@ -417,7 +420,7 @@ public struct LeaseTrial {
     // MARK: The map
 
     private func hasAll(_ me: Int, under map: Int? = nil) -> Bool {
-        maps.isEmpty || maps[map ?? nodes[me].map].hasAll(of: 0, Origin(me))
+        maps.isEmpty || maps[map ?? nodes[me].map].hasAllRecords(of: 0, on: Origin(me))
     }
 
     private func role(of me: Int) -> Placement.Role? {
@@ -428,7 +431,7 @@ public struct LeaseTrial {
         guard !maps.isEmpty else { return }
         if role(of: me) == nil { nodes[me].hasCopy = false }
         let node = nodes[me]
-        nodes[me].run.lease.groups?.adopt(
+        nodes[me].run.lease.groups?.adoptMap(
             maps[node.map], marks: node.disk.marks, stamp: Stamp(rawValue: 1),
             at: now + node.run.zeroMs)
     }
@@ -496,7 +499,7 @@ public struct LeaseTrial {
         } else if let mark = changes.marks[origin],
             nodes[me].disk.marks[origin] ?? mark < changes.queueAt
         {
-            nodes[me].run.lease.groups?.taken.take(
+            nodes[me].run.lease.groups?.received.record(
                 mark, of: origin, for: 0, stamp: Stamp(rawValue: 1))
         }
         merge(changes, into: me)

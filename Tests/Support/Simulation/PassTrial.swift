@@ -43,7 +43,7 @@ public struct PassTrial {
     private var counts = Counts()
 
     // Node 1 has the clients. Even requests are writes.
-    private var queue = PassQueue<Int>()
+    private var queue = ForwardQueue<Int>()
     private var flow: (number: UInt64, replica: Origin, sent: UInt32)?
     private var lastFlow: UInt64 = 0
     private var requestCount = 0
@@ -124,7 +124,7 @@ public struct PassTrial {
             flow = (lastFlow, Origin(2 + queue.attempts % 2), 0)
             send(.open, lastFlow, from: 1, to: flow!.replica)
         }
-        for request in queue.send() {
+        for request in queue.takeRequestsToSend() {
             send(.message, flow!.number, flow!.sent, request: request, from: 1, to: flow!.replica)
             flow!.sent += 1
         }
@@ -172,7 +172,9 @@ public struct PassTrial {
         guard packet.kind == .message else { return try endFlow(isRefused: true) }
         var from = Unpacker(packet.bytes)
         let request = Int(from.read(Int64.self))
-        try expect(queue.answered(packet.value) == request, "an answer went to another request")
+        try expect(
+            queue.completeRequest(number: packet.value) == request,
+            "an answer went to another request")
         try expect(request > lastAnswered, "a request overtook an earlier one")
         lastAnswered = request
         counts.answered += 1
@@ -180,7 +182,7 @@ public struct PassTrial {
 
     private mutating func endFlow(isRefused: Bool) throws(Finding) {
         flow = nil
-        for (request, failure) in queue.ended(isRefused: isRefused, at: UInt64(nowMs)) {
+        for (request, failure) in queue.flowDidEnd(isRefused: isRefused, at: UInt64(nowMs)) {
             try expect(request < firstCalmRequest, "a request failed without a fault")
             if failure == .noReplica { notRun.insert(request) }
             counts.failed += 1

@@ -39,21 +39,21 @@ struct SimulatedRecords: Records {
         return true
     }
 
-    mutating func commit(_ entry: Entry) {
+    mutating func commitOwnChange(_ entry: Entry) {
         items.append(.own(entry))
         take(entry)
     }
-    mutating func keep(_ cursor: Cursor, of origin: Origin) {
+    mutating func persist(_ cursor: Cursor, of origin: Origin) {
         items.append(.cursor(origin, cursor))
     }
     mutating func dropCursor(of origin: Origin) { items.append(.left(origin)) }
-    mutating func keepRelay(_ isOwed: Bool) { items.append(.relay(isOwed)) }
+    mutating func persistRelay(isPending isOwed: Bool) { items.append(.relay(isOwed)) }
     // These nodes never get a map.
     func group(of entry: Entry, under map: Placement) -> Int? { nil }
-    func keep(_ inventory: Inventory) {}
+    func persist(_ inventory: Inventory) {}
     mutating func keepNew() { items.append(.new) }
-    mutating func keepJoined(complete: Stamp) { items.append(.joined(complete)) }
-    mutating func keepStored(_ mark: Mark, sequence: UInt64) {
+    mutating func persistFirstCopyComplete(upTo complete: Stamp) { items.append(.joined(complete)) }
+    mutating func persistStoredMark(_ mark: Mark, sequence: UInt64) {
         items.append(.stored(mark, sequence))
     }
     mutating func keep(_ point: Replica.SyncPoint) { items.append(.synced(point)) }
@@ -116,7 +116,7 @@ struct SimulatedRecords: Records {
             switch item {
             case .merged: break
             case .left(let origin): found.cursors[origin] = nil
-            case .relay(let isOwed): found.owesRelay = isOwed
+            case .relay(let isOwed): found.hasPendingRelay = isOwed
             case .new: found.isNew = true
             case .joined(let complete):
                 found.isNew = false
@@ -141,7 +141,7 @@ struct SimulatedRecords: Records {
         }
         if found.isNew {
             // Records of an interrupted copy may exist on this node alone.
-            if !found.cursors.isEmpty { found.owesRelay = true }
+            if !found.cursors.isEmpty { found.hasPendingRelay = true }
             found.cursors = [:]
         }
         found.last = Mark(epoch, base + UInt64(found.unstored.count))

@@ -75,25 +75,25 @@ struct SpreadRecords: Records {
         SpreadKeys.group(of: Int(entry.key[0]), under: map)
     }
 
-    mutating func commit(_ entry: Entry) { merge(entry) }
-    mutating func keep(_ inventory: Inventory) { next.found.inventory = inventory }
+    mutating func commitOwnChange(_ entry: Entry) { merge(entry) }
+    mutating func persist(_ inventory: Inventory) { next.found.inventory = inventory }
     mutating func dropCursor(of origin: Origin) { next.found.cursors[origin] = nil }
-    mutating func keepRelay(_ isOwed: Bool) { next.found.owesRelay = isOwed }
+    mutating func persistRelay(isPending isOwed: Bool) { next.found.hasPendingRelay = isOwed }
 
-    mutating func keep(_ cursor: Cursor, of origin: Origin) {
+    mutating func persist(_ cursor: Cursor, of origin: Origin) {
         let old = next.found.cursors.updateValue(cursor, forKey: origin)
         guard cursor.reached.epoch != old?.reached.epoch else { return }
         // A new epoch is on the disk before any of its records.
         written.found.cursors[origin, default: Cursor()].begun = Mark(cursor.reached.epoch, .max)
-        if next.found.owesRelay { written.found.owesRelay = true }
+        if next.found.hasPendingRelay { written.found.hasPendingRelay = true }
     }
 
-    mutating func keepJoined(complete: Stamp) {
+    mutating func persistFirstCopyComplete(upTo complete: Stamp) {
         next.found.isNew = false
         next.found.copied = complete
     }
 
-    mutating func keepStored(_ mark: Mark, sequence: UInt64) {
+    mutating func persistStoredMark(_ mark: Mark, sequence: UInt64) {
         next.found.stored = mark
         next.found.storedSequence = sequence
     }
@@ -117,7 +117,7 @@ struct SpreadRecords: Records {
         for (origin, cursor) in next.found.cursors
         where cursor.reached.epoch > file.found.cursors[origin]?.reached.epoch ?? 0 {
             file.found.cursors[origin, default: Cursor()].begun = Mark(cursor.reached.epoch, .max)
-            if next.found.owesRelay { file.found.owesRelay = true }
+            if next.found.hasPendingRelay { file.found.hasPendingRelay = true }
         }
         written = file
         synced = sync.versions
@@ -138,8 +138,8 @@ struct SpreadRecords: Records {
     mutating func regroup(after stamp: Stamp) {
         next.found.cursors = [:]
         next.found.inventory = next.found.inventory?.regrouped
-        keepStored(Mark(0, 0), sequence: 0)
-        keepRelay(true)
+        persistStoredMark(Mark(0, 0), sequence: 0)
+        persistRelay(isPending: true)
         (next.sequence, next.agreedStamp) = (0, stamp)
         end(beginSync())
     }
@@ -153,7 +153,7 @@ struct SpreadRecords: Records {
         next = written
         var found = written.found
         if found.isNew {
-            found.owesRelay = found.owesRelay || !found.cursors.isEmpty
+            found.hasPendingRelay = found.hasPendingRelay || !found.cursors.isEmpty
             found.cursors = [:]
         }
         found.repeats = !found.isNew && written.epoch > 1
@@ -178,7 +178,7 @@ final class SpreadNode {
     var isCut = false
     /// The members to which only its own link is cut.
     var cutLinks: Set<Origin> = []
-    var ballot = Ballot(isFit: false)
+    var ballot = Ballot(isReady: false)
     /// The planner gives its groups away while it is silent.
     var isLost = false
     /// Until this time it has a defect that leaves it alive for the others.
@@ -238,9 +238,9 @@ final class SpreadNode {
             self.covered = nil
         }
         var point = replica.beginSync(at: now + clockMs)
-        let clock = replica.step(at: now + clockMs)
-        point.limit(to: records.next.agreedStamp)
-        point.reach(clock)
+        let clock = replica.advanceClock(at: now + clockMs)
+        point.limitCoverage(to: records.next.agreedStamp)
+        point.advanceClaim(to: clock)
         records.next.found.last = replica.end
         var disk = records.beginSync()
         disk.file.found.point = point
@@ -252,6 +252,6 @@ final class SpreadNode {
         if covered == nil, !replica.isRepeating { covered = (replica.end.position, clock) }
         records.next.found.point = point
         records.end(disk)
-        replica.synced(point)
+        replica.didSync(point)
     }
 }

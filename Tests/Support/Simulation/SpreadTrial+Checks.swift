@@ -67,10 +67,10 @@ extension SpreadTrial {
         guard write.mark.epoch > 0 else { return node.records.next.sequence >= write.mark.position }
         // A restart, a splice and a table's new rule each bring a write later than its mark.
         guard write.node.replica.epoch == write.mark.epoch, !write.isSplice,
-            write.key != SpreadKeys.changing, node.replica.reads(write.node.origin)
+            write.key != SpreadKeys.changing, node.replica.isReadingChain(of: write.node.origin)
         else { return false }
         let group = SpreadKeys.group(of: write.key, under: node.replica.map)
-        return node.replica.has(write.version.stamp, before: write.mark)
+        return node.replica.hasWrites(upTo: write.version.stamp, before: write.mark)
             || node.replica.marks(of: group)[write.node.origin] ?? Mark(0, 0) >= write.mark
     }
 
@@ -163,7 +163,7 @@ extension SpreadTrial {
                 Set(replicas.map { Int($0.origin) % zones }).count == min(replicas.count, zoneCount)
             else { return false }
         }
-        let loads = living.map { map.served(by: $0.origin).count }
+        let loads = living.map { map.groups(servedBy: $0.origin).count }
         return zones > 1 || loads.max()! - loads.min()! <= 1
     }
 

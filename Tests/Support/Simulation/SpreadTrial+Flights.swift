@@ -69,7 +69,7 @@ extension SpreadTrial {
                 if node.isCut || node.suffers(.storesNothing, at: now) { break }
                 send(.append(batch, expecting: expected), to: node)
             case .read(let origin, let sequence): send(.read(origin, after: sequence), to: node)
-            case .askCopy(let origin): askCopy(node, of: origin)
+            case .requestCopy(let origin): askCopy(node, of: origin)
             case .relay(let stamp): send(.walk(after: stamp, isRelay: true, key: 0), to: node)
             }
         }
@@ -128,13 +128,13 @@ extension SpreadTrial {
                 tell?("\(now) live to \(node.origin) \(text(batch))")
             }
             if isCalm { checkNeeded(batch, by: node) }
-            return node.replica.receiveLive(batch, &node.records)
+            return node.replica.receiveLiveBatch(batch, &node.records)
         }
         guard node.replica.epoch == flight.epoch else { return }
         switch flight.event {
         case .live, .append: break
         case .appended(let result):
-            carryOut(node.replica.appended(result, at: now, &node.records), of: node)
+            carryOut(node.replica.handleAppendResult(result, at: now, &node.records), of: node)
         case .read(let origin, let sequence):
             guard !node.isCut, !node.suffers(.readsNoChain, at: now) else { return }
             if isCalm { found = "node \(node.origin) read a stored chain in calm" }
@@ -145,10 +145,10 @@ extension SpreadTrial {
             send(.wasRead(origin, messages.map { ($0.sequence, $0.message) }), to: node)
         case .wasRead(let origin, let messages):
             tell?("\(now) \(node.origin) has read \(messages.map { text($0.batch) })")
-            node.replica.read(messages, of: origin, at: now, &node.records)
+            node.replica.receiveStoredBatches(messages, of: origin, at: now, &node.records)
         case .askCopy(let number, let origin, let request):
             guard let giver = nodes.first(where: { $0.origin == origin }), node.hears(giver),
-                let head = giver.replica.copyHead(
+                let head = giver.replica.makeCopyHead(
                     for: request, sequence: giver.records.next.sequence)
             else { return }
             send(.head(Copy(number: number, from: giver, head)), to: node)
@@ -164,7 +164,7 @@ extension SpreadTrial {
 
     private mutating func begin(_ copy: Copy, on node: SpreadNode) {
         guard node.copying?.number == copy.number, node.copying?.hasBegun == false else { return }
-        let isTaken = node.replica.begin(copy.head, &node.records)
+        let isTaken = node.replica.beginReceivingCopy(copy.head, &node.records)
         tell?("\(now) \(node.origin) \(isTaken ? "begins" : "refuses") \(text(copy))")
         guard isTaken else { return node.copying = nil }
         node.copying = SpreadNode.Copying(number: copy.number, endMs: now + 8000, hasBegun: true)
@@ -174,13 +174,14 @@ extension SpreadTrial {
     private mutating func readPiece(of copy: Copy, from key: Int, for node: SpreadNode) {
         let giver = copy.giver
         guard node.copying?.number == copy.number, node.hears(giver),
-            giver.replica.epoch == copy.epoch, giver.replica.mayGive(copy.head)
+            giver.replica.epoch == copy.epoch, giver.replica.canContinueSendingCopy(copy.head)
         else { return }
         node.copying?.endMs = now + 8000
         let entries = slice(from: key).compactMap { key -> Entry? in
             guard let entry = giver.records.entry(of: key) else { return nil }
             guard let part = copy.head.part else { return entry }
-            let isAsked = SpreadKeys.group(of: key, under: giver.replica.map).map(part.asked.has)
+            let isAsked = SpreadKeys.group(of: key, under: giver.replica.map).map(
+                part.requested.has)
             return entry.stamp > part.after && isAsked ?? !part.isGain ? entry : nil
         }
         send(.piece(copy, key: key, entries), to: node)
@@ -191,13 +192,13 @@ extension SpreadTrial {
     ) {
         guard node.copying?.number == copy.number else { return }
         tell?("\(now) \(node.origin) copies \(entries.map(text))")
-        guard node.replica.take(copied: entries, &node.records) else { return node.copying = nil }
+        guard node.replica.merge(copied: entries, &node.records) else { return node.copying = nil }
         let next = slice(from: key).upperBound
         guard next == SpreadKeys.count else { return send(.askPiece(copy, key: next), to: node) }
         node.copying = nil
-        node.replica.finishCopy(&node.records)
+        node.replica.finishReceivingCopy(&node.records)
         if copy.head.part?.isGain == true { counts.gains += 1 } else { counts.otherCopies += 1 }
-        if let agreed = node.replica.agreed(copy.agreed),
+        if let agreed = node.replica.strongLogPosition(after: copy.agreed),
             agreed.sequence > node.records.next.sequence
         {
             node.records.next.sequence = agreed.sequence
@@ -215,15 +216,15 @@ extension SpreadTrial {
             guard let entry = node.records.entry(of: key), entry.stamp > stamp,
                 isRelay || entry.stamp.origin == node.origin
             else { continue }
-            node.replica.write(entry, &node.records)
+            node.replica.writeLocalChange(entry, &node.records)
         }
         let next = slice(from: key).upperBound
         if next < SpreadKeys.count {
             send(.walk(after: stamp, isRelay: isRelay, key: next), to: node)
         } else if isRelay {
-            node.replica.relayed(&node.records)
+            node.replica.didWriteRelay(&node.records)
         } else {
-            node.replica.repeated()
+            node.replica.didRewriteLocalChanges()
         }
     }
 
@@ -243,7 +244,7 @@ extension SpreadTrial {
         guard next == SpreadKeys.count else {
             return send(.sweep(groups, upTo: stamp, key: next), to: node)
         }
-        node.replica.swept(isClean: (0..<next).allSatisfy { stampToSweep($0) == nil })
+        node.replica.didSweep(isClean: (0..<next).allSatisfy { stampToSweep($0) == nil })
     }
 
     // MARK: The story
@@ -274,7 +275,7 @@ extension SpreadTrial {
         let marks = copy.head.cursors.sorted { $0.key < $1.key }.map {
             "\($0):\($1.mark.epoch).\($1.mark.position)"
         }
-        let part = copy.head.part.map { "\($0.isGain ? "gain" : "part") \(Array($0.asked))" }
+        let part = copy.head.part.map { "\($0.isGain ? "gain" : "part") \(Array($0.requested))" }
         return
             "a copy (\(part ?? "all")) from \(copy.giver.origin) at \(marks), \(copy.agreed.sequence), "
             + "horizon \(text(copy.head.horizon))"

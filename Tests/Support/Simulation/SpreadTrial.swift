@@ -120,7 +120,7 @@ public struct SpreadTrial {
         node.clockMs = Int64(random.below(1000))
         engine[nextOrigin] = SimulatedSubject()
         nextOrigin += 1
-        for other in nodes { other.replica.add(node.origin) }
+        for other in nodes { other.replica.addMember(node.origin) }
         nodes.append(node)
         return node
     }
@@ -226,10 +226,10 @@ public struct SpreadTrial {
             synced[node.origin] = node.records.written.sequence
         }
         guard
-            let end = Trim.before(
+            let end = Trim.firstToKeep(
                 synced: Array(synced.values), members: nodes.count, waitsForAll: true)
         else { return }
-        let first = min(end, map?.trimmable(synced: synced, waitsForAll: true) ?? end)
+        let first = min(end, map?.firstSequenceToKeep(synced: synced, waitsForAll: true) ?? end)
         trimmed = max(trimmed + 1, first) - 1
         tell?("\(now) the strong log is trimmed up to \(trimmed)")
     }
@@ -252,7 +252,7 @@ public struct SpreadTrial {
     private mutating func forget(_ gone: SpreadNode) {
         let origins = nodes.map(\.origin)
         guard nodes.count > 3, nodes.count(where: { !$0.records.written.found.isNew }) > 2,
-            map?.orphans(without: gone.origin).isEmpty ?? true,
+            map?.groupsLost(without: gone.origin).isEmpty ?? true,
             // The last member that was forgotten is out of the map, and read to its end everywhere.
             map?.groups.allSatisfy({ $0.roles.keys.allSatisfy(origins.contains) }) ?? true,
             nodes.allSatisfy({ node in
@@ -276,7 +276,7 @@ public struct SpreadTrial {
         gone.isUp = false
         nodes.removeAll { $0 === gone }
         reports[gone.origin] = nil
-        for node in nodes where node.isUp { node.replica.forget(gone.origin, &node.records) }
+        for node in nodes where node.isUp { node.replica.forgetMember(gone.origin, &node.records) }
     }
 
     /// Removes the silent members by force. The others begin all streams again.
@@ -342,13 +342,13 @@ public struct SpreadTrial {
             guard canAppend(node), node.serves(key) else { return }
             log.append(Agreed(stamp: entry.stamp, entry: entry))
         } else {
-            guard let stamp = node.replica.stamp(at: now + node.clockMs) else { return }
+            guard let stamp = node.replica.nextStamp(at: now + node.clockMs) else { return }
             entry.stamp = stamp
             if seed % 4 == 1, !isDelete, let there, there.stamp < stamp {
                 entry = entry.splice(on: there.stamp)
                 node.spliced.append(key)
             }
-            node.replica.write(entry, &node.records)
+            node.replica.writeLocalChange(entry, &node.records)
         }
         counts.writes += 1
         writes.append(
@@ -375,8 +375,8 @@ public struct SpreadTrial {
 
     func isElected(_ node: SpreadNode) -> Bool {
         node.isReachable
-            && node.ballot.elects(
-                node.origin, heard: ballots(heardBy: node), members: nodes.count, flaw: flaw)
+            && node.ballot.electsAsPlanner(
+                node.origin, reachable: ballots(heardBy: node), members: nodes.count, flaw: flaw)
     }
 
     /// Each node that plans appends the next map. Without one, the log gets an empty message.
@@ -397,13 +397,13 @@ public struct SpreadTrial {
             planner.members[node.origin] = Planner.Member(
                 state: leader.hears(node) ? .living : node.isLost ? .lost : .silent,
                 zone: ["a", "b", "c"][Int(node.origin) % zones], report: reports[node.origin])
-            if cutsLinks { planner.members[node.origin]?.isFit = node.ballot.isFit }
+            if cutsLinks { planner.members[node.origin]?.isReady = node.ballot.isReady }
         }
         let isEmpty = nodes.allSatisfy {
             $0.records.versions[SpreadKeys.changing]?.isTombstone != false
         }
-        planner.emptyTables = isEmpty ? planner.tablesToGather(map) : []
-        let next = planner.step(leader.replica.map)
+        planner.emptyTables = isEmpty ? planner.tablesToStopSpreading(map) : []
+        let next = planner.nextMap(after: leader.replica.map)
         log.append(Agreed(stamp: nextAgreedStamp(by: leader), map: next))
         guard let next else { return }
         tell?("\(now) at \(log.count) \(text(next))")
@@ -428,14 +428,14 @@ public struct SpreadTrial {
             if node.hears(other) {
                 living.insert(other.origin)
             } else {
-                carryOut(node.replica.readOn(other.origin), of: node)
+                carryOut(node.replica.pollChain(of: other.origin), of: node)
             }
         }
         if cutsLinks {
             let isWell = !node.replica.isNew && now >= node.ailment?.endMs ?? now
             node.ballot = Ballot(
-                of: node.origin, isFit: isWell && 2 * (living.count + 1) > nodes.count,
-                heard: ballots(heardBy: node))
+                of: node.origin, isReady: isWell && 2 * (living.count + 1) > nodes.count,
+                reachable: ballots(heardBy: node))
         }
         for move in node.replica.advanceMoves(
             at: now, living: living, reports: reports, sequence: node.records.next.sequence,
@@ -451,7 +451,7 @@ public struct SpreadTrial {
             for (origin, mark) in node.replica.gaps.sorted(by: { $0.key < $1.key })
             where living.contains(origin) && !node.suffers(.readsNoChain, at: now) {
                 let other = nodes.first { $0.origin == origin }!
-                carryOut(other.replica.resend(after: mark, to: node.origin), of: other)
+                carryOut(other.replica.resendChanges(after: mark, to: node.origin), of: other)
             }
         }
         // The others need a round or two to have a splice on their disks.
@@ -484,11 +484,11 @@ public struct SpreadTrial {
                 guard other !== node else { return true }
                 let isKept = group.map { other.replica.inventory?.kept.has($0) ?? true } ?? true
                 return other.isUp
-                    && other.replica.confirmsSplices(underMap: node.replica.map?.number ?? 0)
+                    && other.replica.mayConfirmSplices(underMap: node.replica.map?.number ?? 0)
                     && (!isKept
                         || other.records.synced[key].map { $0.stamp >= entry.stamp } ?? false)
             }
-            if !isEverywhere { node.replica.write(entry, &node.records) }
+            if !isEverywhere { node.replica.writeLocalChange(entry, &node.records) }
         }
         node.spliced = []
     }
@@ -498,7 +498,7 @@ public struct SpreadTrial {
             return
         }
         if node.records.next.sequence < trimmed {
-            node.replica.noteTrimmed(upTo: trimmed)
+            node.replica.recordStrongLogTrim(upTo: trimmed)
             guard now >= node.strongCopyDueMs else { return }
             node.strongCopyDueMs = now + 1000
             return askCopy(node, of: nodes[random.below(nodes.count)].origin)
@@ -507,7 +507,7 @@ public struct SpreadTrial {
             let message = log[Int(node.records.next.sequence)]
             node.records.next.sequence += 1
             node.records.next.agreedStamp = message.stamp
-            if let map = message.map { node.replica.adopt(map, &node.records) }
+            if let map = message.map { node.replica.adoptMap(map, &node.records) }
             guard let entry = message.entry else { continue }
             let group = SpreadKeys.group(of: Int(entry.key[0]), under: node.replica.map)
             if group.map(node.replica.inventory?.kept.has ?? { _ in true }) ?? true {

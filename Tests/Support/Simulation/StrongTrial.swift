@@ -272,7 +272,7 @@ public struct StrongTrial {
         let entries = changed.sorted().map {
             Entry(key: [UInt8($0)], value: lists[$0], stamp: Stamp(rawValue: 0))
         }
-        return Group.Decision(entries: entries, answers: answers)
+        return Group.Decision(entries: entries, replies: answers)
     }
 
     private mutating func tick(_ index: Int) {
@@ -301,7 +301,7 @@ public struct StrongTrial {
         nodes[index].group = Group(origin, epoch: nodes[index].epoch, flaw: flaw)
         nodes[index].monitor = LogMonitor(origin, silenceMaxMs: Self.silenceMaxMs)
         let furthest = nodes[index].furthest.position
-        if losesTail { take(index) { $0.note(furthest, of: origin, &$1) } }
+        if losesTail { take(index) { $0.recordPosition(furthest, of: origin, &$1) } }
     }
 
     /// Trims the messages that all members have. One lagging member may be ignored.
@@ -310,7 +310,7 @@ public struct StrongTrial {
             flaw == .trimmedUnsynced
                 ? nodes[$0].disk.sequence : nodes[$0].disk.safeSequence
         }
-        subject.trim(through: Trim.through(synced: synced, last: subject.last))
+        subject.trim(through: Trim.lastTrimmable(synced: synced, last: subject.last))
     }
 
     // MARK: A lost tail
@@ -334,11 +334,11 @@ public struct StrongTrial {
         guard !nodes[index].isCut else { return }
         var node = nodes[index]
         let known = max(node.group.known, node.disk.sequence)
-        node.monitor.noteEnd(of: .strongLog, last: subject.last, known: known, at: now)
+        node.monitor.recordLastSequence(of: .strongLog, last: subject.last, known: known, at: now)
         var conditions = LogMonitor.Conditions(others: others(than: index), membershipNumber: 1)
         conditions.isForked = node.group.isForked
         conditions.expectsProgress = false
-        node.monitor.judge(conditions, at: now)
+        node.monitor.updateFaultState(conditions, at: now)
         nodes[index] = node
         if node.monitor.beginsRecovery, nodes.allSatisfy(\.isUp) { return recover() }
         var report = LogReport(
@@ -380,7 +380,7 @@ public struct StrongTrial {
         guard lists.count > mapKey else { return true }
         let roles = role(key, index, lists).map { [Origin(index): $0] } ?? [:]
         let map = Placement(number: 1, replicas: 2, groups: [.init(primary: 0, roles: roles)])
-        return map.hasAll(of: 0, Origin(index))
+        return map.hasAllRecords(of: 0, on: Origin(index))
     }
 
     private mutating func move(_ index: Int) {
@@ -430,13 +430,13 @@ public struct StrongTrial {
             case .append(let proposal, let expected):
                 flights.append(.append(index, epoch, proposal, expecting: expected))
             case .read(let sequence): flights.append(.read(index, epoch, after: sequence))
-            case .askCopy: flights.append(.ask(index, epoch))
-            case .answer(let ticket, .answered(let answer)):
+            case .requestCopy: flights.append(.ask(index, epoch))
+            case .reply(let ticket, .completed(let answer)):
                 guard calls[Int(ticket)].ended == .max else { continue }
                 counts.answered += 1
                 calls[Int(ticket)].answer = answer
                 calls[Int(ticket)].ended = moment
-            case .answer(_, .unknown): counts.unknown += 1
+            case .reply(_, .unknown): counts.unknown += 1
             }
         }
     }
@@ -457,10 +457,12 @@ public struct StrongTrial {
         _ index: Int, _ body: (inout Group, inout Disk) -> [Group.Output]
     ) {
         var node = nodes[index]
-        let hears = !losesTail || node.monitor.hearsMajority(of: others(than: index), at: now)
-        var outputs = hears ? [] : node.group.note(hearsMajority: false, &node.disk)
+        let hears =
+            !losesTail
+            || node.monitor.hasRecentReportsFromMajority(of: others(than: index), at: now)
+        var outputs = hears ? [] : node.group.update(reachesMajority: false, &node.disk)
         outputs += body(&node.group, &node.disk)
-        outputs += node.group.note(hearsMajority: hears, &node.disk)
+        outputs += node.group.update(reachesMajority: hears, &node.disk)
         if node.disk.sequence > node.furthest.position.sequence {
             node.furthest = (node.disk.position, node.disk.lists)
         }
@@ -473,14 +475,16 @@ public struct StrongTrial {
         case .append(let index, let epoch, let proposal, let expected):
             append(index, epoch, proposal, expected)
         case .appended(let index, let epoch, let id, let result):
-            if isThere(index, epoch) { take(index) { $0.appended(id, result, &$1) } }
+            if isThere(index, epoch) {
+                take(index) { $0.handleAppendResult(of: id, result, in: &$1) }
+            }
         case .report(let index, let report, let sender):
             guard nodes[index].isUp, !nodes[index].isCut else { return }
             nodes[index].monitor.receive(report, from: sender, at: now)
-            take(index) { $0.note(report.position, of: sender, &$1) }
+            take(index) { $0.recordPosition(report.position, of: sender, &$1) }
         case .live(let index, let proposal, let sequence, let previous):
             guard nodes[index].isUp, !nodes[index].isCut else { return }
-            take(index) { $0.take(proposal, sequence, after: previous, &$1) }
+            take(index) { $0.receive(proposal, sequence: sequence, after: previous, &$1) }
         case .read(let index, let epoch, let sequence):
             guard isThere(index, epoch), !nodes[index].isCut else { return }
             var messages = subject.messages.filter { $0.sequence > sequence }
@@ -489,7 +493,7 @@ public struct StrongTrial {
             flights.append(
                 .wasRead(index, epoch, messages.map { ($0.sequence, $0.previous, $0.message) }))
         case .wasRead(let index, let epoch, let messages):
-            if isThere(index, epoch) { take(index) { $0.read(messages, &$1) } }
+            if isThere(index, epoch) { take(index) { $0.receiveStoredProposals(messages, &$1) } }
         case .ask(let index, let epoch):
             let other = random.below(nodes.count)
             guard other != index, nodes[other].isUp, !nodes[other].isCut else { return }
@@ -502,7 +506,7 @@ public struct StrongTrial {
         case .copy(let index, let epoch, let copy):
             guard isThere(index, epoch) else { return }
             counts.copies += 1
-            take(index) { $0.take(copy, &$1) }
+            take(index) { $0.applyCopy(copy, &$1) }
         case .gain(let index, let epoch, let key, let list, let sequence):
             let disk = nodes[index].disk
             guard isThere(index, epoch),

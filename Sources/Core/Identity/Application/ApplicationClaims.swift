@@ -27,7 +27,7 @@ public struct ApplicationClaims: Equatable, Sendable {
     /// because that claim might have restricted it.
     init(_ payload: [UInt8]) throws(TokenRefusal) {
         guard let object = JSONText(object: payload) else { throw .wrongClaims }
-        guard let subject = object.name("sub") else { throw .wrongClaim(.sub) }
+        guard let subject = object.nonEmptyName("sub") else { throw .wrongClaim(.sub) }
         guard let expiresAtS = object.seconds("exp") else { throw .wrongClaim(.exp) }
         if object.hasField("iss"), object.string(forField: "iss") == nil { throw .wrongClaim(.iss) }
         if object.hasField("nbf"), object.seconds("nbf") == nil { throw .wrongClaim(.nbf) }
@@ -37,7 +37,7 @@ public struct ApplicationClaims: Equatable, Sendable {
         notBeforeS = object.seconds("nbf") ?? 0
         // A time in milliseconds would be later than every revocation.
         issuedAtS = object.seconds("iat").flatMap { $0 < 100_000_000_000 ? $0 : nil }
-        sessionName = object.name("sid")
+        sessionName = object.nonEmptyName("sid")
         isAdmin = object.string(forField: "needletail") == Array("admin".utf8)
         isBackend = object.string(forField: "needletail") == Array("backend".utf8)
         if let audience = object["aud"] {
@@ -55,7 +55,9 @@ public struct ApplicationClaims: Equatable, Sendable {
         }
         var lists = try TopicLists(object)
         if let details = object["authorization_details"] {
-            guard lists.add(details: details) else { throw .wrongClaim(.authorizationDetails) }
+            guard lists.addTopics(fromAuthorizationDetails: details) else {
+                throw .wrongClaim(.authorizationDetails)
+            }
         }
         read = lists.read
         write = lists.write
@@ -63,23 +65,23 @@ public struct ApplicationClaims: Equatable, Sendable {
 
     /// The principal's permanent identifier, equal on every node: 128 bits of a hash of issuer and
     /// subject. A length prefix keeps the two fields unambiguous.
-    public var identifier: Identifier { Self.identifier(issuer: issuer, subject: subject) }
+    public var identifier: Identifier { Self.userIdentifier(issuer: issuer, subject: subject) }
 
     /// Identifies the user's tokens with this `sid`. Without one, it equals `identifier`.
-    public var session: Identifier { Self.session(sessionName, of: identifier) }
+    public var session: Identifier { Self.sessionIdentifier(sessionName, of: identifier) }
 
-    static func identifier(issuer: [UInt8], subject: [UInt8]) -> Identifier {
+    static func userIdentifier(issuer: [UInt8], subject: [UInt8]) -> Identifier {
         var text = Array("application ".utf8)
         text.append(decimal: UInt64(issuer.count))
         text.append(UInt8(ascii: " "))
-        return hash(text + issuer + subject)
+        return identifier(hashing: text + issuer + subject)
     }
 
-    static func session(_ name: [UInt8]?, of user: Identifier) -> Identifier {
-        name.map { hash(Array("session \(user.text) ".utf8) + $0) } ?? user
+    static func sessionIdentifier(_ name: [UInt8]?, of user: Identifier) -> Identifier {
+        name.map { identifier(hashing: Array("session \(user.text) ".utf8) + $0) } ?? user
     }
 
-    private static func hash(_ text: [UInt8]) -> Identifier {
+    private static func identifier(hashing text: [UInt8]) -> Identifier {
         let digest = Digest.sha256(text.bytes)
         var high: UInt64 = 0
         var low: UInt64 = 0
@@ -94,9 +96,9 @@ public struct ApplicationClaims: Equatable, Sendable {
 
     /// `app:` and the subject: the principal's name in records, logs and folders. Everything but
     /// letters, digits and `._@|-` is percent-encoded. A long name is cut between two characters.
-    public var name: [UInt8] { Self.name(ofSubject: subject) }
+    public var name: [UInt8] { Self.userName(ofSubject: subject) }
 
-    public static func name(ofSubject subject: [UInt8]) -> [UInt8] {
+    public static func userName(ofSubject subject: [UInt8]) -> [UInt8] {
         var output = Array("app:".utf8)
         for byte in subject {
             switch byte {
@@ -123,16 +125,16 @@ private struct TopicLists {
     var write: TopicList?
 
     init(_ object: JSONText) throws(TokenRefusal) {
-        guard let read = Self.list(object["read"]) else { throw .wrongClaim(.read) }
-        guard let write = Self.list(object["write"]) else { throw .wrongClaim(.write) }
+        guard let read = Self.parseList(object["read"]) else { throw .wrongClaim(.read) }
+        guard let write = Self.parseList(object["write"]) else { throw .wrongClaim(.write) }
         self.read = read
         self.write = write
-        fillUp()
+        fillMissingList()
     }
 
     /// Reads `authorization_details` as in Mercure 1.0: rows of `actions` and `topics`. Only rows
     /// of Mercure's type count. A malformed row invalidates the token, as Mercure requires.
-    mutating func add(details: JSONText) -> Bool {
+    mutating func addTopics(fromAuthorizationDetails details: JSONText) -> Bool {
         guard let rows = details.elements else { return false }
         for row in rows {
             guard let row = JSONText(object: row.bytes), let type = row.string(forField: "type")
@@ -165,19 +167,19 @@ private struct TopicLists {
                 if reads { read = list } else { write = list }
             }
         }
-        fillUp()
+        fillMissingList()
         return true
     }
 
-    private mutating func fillUp() {
+    private mutating func fillMissingList() {
         if read != nil || write != nil {
             read = read ?? TopicList()
             write = write ?? TopicList()
         }
     }
 
-    /// Returns `.some(nil)` if the member is absent, and nil if it is not a list of topics.
-    private static func list(_ value: JSONText?) -> TopicList?? {
+    /// Returns `.some(nil)` if the field is absent, and nil if it is not a list of topics.
+    private static func parseList(_ value: JSONText?) -> TopicList?? {
         guard let value else { return .some(nil) }
         guard let elements = value.elements else { return nil }
         var list = TopicList()

@@ -15,13 +15,13 @@ public enum ApplicationVerdict: Equatable, Sendable {
 /// The other algorithms use public keys from `--token-keys`. Each algorithm has its own keys, so a
 /// public key is never used as an HMAC secret.
 public struct ApplicationVerifier: ~Copyable {
-    /// Login services put roles and groups into their tokens. A request head has no room for more.
+    /// Login services put roles and groups into their tokens. A request head has no space for more.
     public static let tokenBytesMax = 8192
 
     /// The header is untrusted, because it is parsed before the signature is checked. Headers from
-    /// login services have two to five members.
+    /// login services have two to five fields.
     static let headerBytesMax = 1024
-    static let headerMembersMax = 16
+    static let headerFieldsMax = 16
 
     /// The issuer and audience that a token must have. A token signed with our own secret may omit
     /// either, as tokens from `needletail token` do.
@@ -61,9 +61,9 @@ public struct ApplicationVerifier: ~Copyable {
     }
 
     /// Whether the token's header names a public-key algorithm.
-    public static func namesPublicKey(_ token: RawSpan) -> Bool {
+    public static func usesPublicKeyAlgorithm(_ token: RawSpan) -> Bool {
         guard token.byteCount <= tokenBytesMax, let parts = TokenVerifier.Parts(token),
-            let header = header(of: token, parts)
+            let header = header(of: token, parts: parts)
         else { return false }
         let name = header.string(forField: "alg")
         return TokenAlgorithm.allCases.contains { $0 != .hs256 && $0.isNamed(name) }
@@ -72,20 +72,22 @@ public struct ApplicationVerifier: ~Copyable {
     /// Checks the signature against the keys. This slow part of `verify` is meant for a worker.
     public static func isSigned(_ token: RawSpan, by keys: PublicKeys) -> Bool {
         guard token.byteCount <= tokenBytesMax, let parts = TokenVerifier.Parts(token),
-            let header = header(of: token, parts), let name = header.string(forField: "alg"),
+            let header = header(of: token, parts: parts), let name = header.string(forField: "alg"),
             let algorithm = TokenAlgorithm.allCases.first(where: { $0.isNamed(name) }),
-            algorithm != .hs256, let signature = decoded(token, parts.signature)
+            algorithm != .hs256, let signature = decodePart(of: token, in: parts.signature)
         else { return false }
         return keys.verify(
             token.extracting(0..<parts.payload.upperBound),
             signature: signature.bytes, algorithm: algorithm, name: header.string(forField: "kid"))
     }
 
-    private static func header(of token: RawSpan, _ parts: TokenVerifier.Parts) -> JSONText? {
-        guard parts.header.count <= headerBytesMax, let text = decoded(token, parts.header) else {
+    private static func header(of token: RawSpan, parts: TokenVerifier.Parts) -> JSONText? {
+        guard parts.header.count <= headerBytesMax,
+            let text = decodePart(of: token, in: parts.header)
+        else {
             return nil
         }
-        return JSONText(object: text, membersMax: headerMembersMax)
+        return JSONText(object: text, membersMax: headerFieldsMax)
     }
 
     /// Checks the signature first, so that a forged token reaches little code. A public-key check
@@ -94,7 +96,7 @@ public struct ApplicationVerifier: ~Copyable {
     public func verify(
         _ token: RawSpan, nowS: UInt64, isSigned: Bool? = nil
     ) -> ApplicationVerdict {
-        let verdict = signedClaims(of: token, isSigned: isSigned)
+        let verdict = verifySignatureAndParseClaims(of: token, isSigned: isSigned)
         guard case .valid(let claims) = verdict else { return verdict }
         let isSecretOurs = claims.isSignedWithOurSecret
         if let issuer = expectations.issuer, claims.issuer != issuer,
@@ -116,27 +118,31 @@ public struct ApplicationVerifier: ~Copyable {
 
     /// The claims of a token with a good signature, though it may have expired or be meant for
     /// another audience. They tell an operator whose token was refused, and give no rights.
-    public func uncheckedClaims(of token: RawSpan, isSigned: Bool?) -> ApplicationClaims? {
-        guard case .valid(let claims) = signedClaims(of: token, isSigned: isSigned) else {
+    public func claimsForDiagnostics(of token: RawSpan, isSigned: Bool?) -> ApplicationClaims? {
+        guard case .valid(let claims) = verifySignatureAndParseClaims(of: token, isSigned: isSigned)
+        else {
             return nil
         }
         return claims
     }
 
-    private func signedClaims(of token: RawSpan, isSigned: Bool?) -> ApplicationVerdict {
+    private func verifySignatureAndParseClaims(of token: RawSpan, isSigned: Bool?)
+        -> ApplicationVerdict
+    {
         guard token.byteCount <= Self.tokenBytesMax else { return .refused(.tooLong) }
-        guard let parts = TokenVerifier.Parts(token), let header = Self.header(of: token, parts)
+        guard let parts = TokenVerifier.Parts(token),
+            let header = Self.header(of: token, parts: parts)
         else { return .refused(.malformed) }
         // RFC 7515 section 4.1.11: `crit` lists mandatory extensions, and we support none.
         guard !header.hasField("crit"), let name = header.string(forField: "alg"),
             let algorithm = TokenAlgorithm.allCases.first(where: { $0.isNamed(name) })
         else { return .refused(.unsupportedHeader) }
-        guard let signature = Self.decoded(token, parts.signature) else {
+        guard let signature = Self.decodePart(of: token, in: parts.signature) else {
             return .refused(.malformed)
         }
         let message = token.extracting(0..<parts.payload.upperBound)
         if algorithm == .hs256 {
-            guard let code = Digest(signature.bytes), isOurs(message, code) else {
+            guard let mac = Digest(signature.bytes), isSignedWithOurSecret(message, mac: mac) else {
                 return .refused(.wrongSignature)
             }
         } else {
@@ -147,11 +153,13 @@ public struct ApplicationVerifier: ~Copyable {
                     ?? keys.verify(
                         message, signature: signature.bytes, algorithm: algorithm, name: keyName)
             else {
-                if let keyName, keys.lacks(keyName) { return .unknownKey }
+                if let keyName, keys.lacksKey(named: keyName) { return .unknownKey }
                 return .refused(.wrongSignature)
             }
         }
-        guard let payload = Self.decoded(token, parts.payload) else { return .refused(.malformed) }
+        guard let payload = Self.decodePart(of: token, in: parts.payload) else {
+            return .refused(.malformed)
+        }
         var claims: ApplicationClaims
         do { claims = try ApplicationClaims(payload) } catch { return .refused(error) }
         // Our own tokens must pass the stricter `TokenVerifier`, so they are refused here.
@@ -164,15 +172,15 @@ public struct ApplicationVerifier: ~Copyable {
         return .valid(claims)
     }
 
-    private func isOurs(_ message: RawSpan, _ code: Digest) -> Bool {
-        if secret.code(of: message) == code { return true }
+    private func isSignedWithOurSecret(_ message: RawSpan, mac: Digest) -> Bool {
+        if secret.mac(of: message) == mac { return true }
         switch formerSecret {
-        case .some(let former): return former.code(of: message) == code
+        case .some(let former): return former.mac(of: message) == mac
         case .none: return false
         }
     }
 
-    private static func decoded(_ token: RawSpan, _ range: Range<Int>) -> [UInt8]? {
+    private static func decodePart(of token: RawSpan, in range: Range<Int>) -> [UInt8]? {
         Base64.decoded(token.extracting(range), .urlSafe)
     }
 }

@@ -55,12 +55,12 @@ public final class PublicKeys: @unchecked Sendable {
 
     /// Whether no key has this `kid`, which may mean that the keys are out of date. Always false
     /// for a PEM file, whose keys have no names.
-    func lacks(_ name: [UInt8]) -> Bool {
+    func lacksKey(named name: [UInt8]) -> Bool {
         keys.allSatisfy { $0.name != nil && $0.name != name }
     }
 
     /// Whether `others` contains all of these keys.
-    public func areAll(in others: PublicKeys) -> Bool {
+    public func isSubset(of others: PublicKeys) -> Bool {
         keys.allSatisfy { key in
             others.keys.contains { other in
                 unsafe other.algorithm == key.algorithm && other.name == key.name
@@ -76,7 +76,7 @@ public final class PublicKeys: @unchecked Sendable {
         if text.starts(with: Array("-----BEGIN ".utf8)) {
             try keys.addPEM(file)
         } else {
-            try keys.addSet(file)
+            try keys.addKeySet(file)
         }
         guard keys.count > 0 else {
             throw Fault(reason: "has no public key for RS256, ES256 or EdDSA")
@@ -91,13 +91,16 @@ public final class PublicKeys: @unchecked Sendable {
     ) -> Bool {
         for key in keys where key.algorithm == algorithm {
             if let name, let own = key.name, own != name { continue }
-            if unsafe Self.holds(message, signature, algorithm, key.key) { return true }
+            if unsafe Self.verify(message, signature: signature, algorithm: algorithm, key: key.key)
+            {
+                return true
+            }
         }
         return false
     }
 
-    private static func holds(
-        _ message: RawSpan, _ signature: RawSpan, _ algorithm: TokenAlgorithm, _ key: OpaquePointer
+    private static func verify(
+        _ message: RawSpan, signature: RawSpan, algorithm: TokenAlgorithm, key: OpaquePointer
     ) -> Bool {
         guard let context = unsafe EVP_MD_CTX_new() else { return false }
         defer { unsafe EVP_MD_CTX_free(context) }
@@ -106,7 +109,7 @@ public final class PublicKeys: @unchecked Sendable {
         guard unsafe EVP_DigestVerifyInit(context, nil, hash, nil, key) == 1 else { return false }
         var given = Array(signature)
         if algorithm == .es256 {
-            guard let der = der(ofPair: given) else { return false }
+            guard let der = derSignature(fromPair: given) else { return false }
             given = der
         }
         let text = Array(message)
@@ -115,7 +118,7 @@ public final class PublicKeys: @unchecked Sendable {
 
     /// Converts an ECDSA signature to DER for OpenSSL. A token holds its two numbers side by side,
     /// 32 bytes each (RFC 7518 section 3.4).
-    private static func der(ofPair pair: [UInt8]) -> [UInt8]? {
+    private static func derSignature(fromPair pair: [UInt8]) -> [UInt8]? {
         guard pair.count == 64, let signature = unsafe ECDSA_SIG_new() else { return nil }
         defer { unsafe ECDSA_SIG_free(signature) }
         let r = unsafe BN_bin2bn(pair, 32, nil)
@@ -177,14 +180,14 @@ public final class PublicKeys: @unchecked Sendable {
 
     // MARK: Key sets
 
-    private func addSet(_ text: [UInt8]) throws(Fault) {
+    private func addKeySet(_ text: [UInt8]) throws(Fault) {
         startCryptography()
         guard let set = JSONText(object: text) else {
             throw Fault(reason: "is neither PEM nor JSON")
         }
         // A single key is treated as a set with one key.
         guard let list = set["keys"] else {
-            if let key = Self.key(set) { keys.append(key) }
+            if let key = Self.parseKey(set) { keys.append(key) }
             return
         }
         guard let elements = list.elements else {
@@ -192,29 +195,33 @@ public final class PublicKeys: @unchecked Sendable {
         }
         for element in elements.prefix(Self.keysMax) {
             // Providers also publish encryption keys and other kinds. They are skipped.
-            guard let object = JSONText(object: element.bytes), let key = Self.key(object) else {
+            guard let object = JSONText(object: element.bytes), let key = Self.parseKey(object)
+            else {
                 continue
             }
             keys.append(key)
         }
     }
 
-    private static func key(_ object: JSONText) -> Key? {
+    private static func parseKey(_ object: JSONText) -> Key? {
         if let use = object.string(forField: "use"), use != Array("sig".utf8) { return nil }
         let kind = object.string(forField: "kty").map { String(decoding: $0, as: UTF8.self) }
         let curve = object.string(forField: "crv").map { String(decoding: $0, as: UTF8.self) }
         let parsed: OpaquePointer?
         switch (kind, curve) {
         case ("RSA", _):
-            guard let n = object.number("n"), let e = object.number("e") else { return nil }
+            guard let n = object.base64URLDecoded("n"), let e = object.base64URLDecoded("e") else {
+                return nil
+            }
             unsafe parsed = rsaKey(modulus: n, exponent: e)
         case ("EC", "P-256"):
-            guard let x = object.number("x"), let y = object.number("y"), x.count == 32,
+            guard let x = object.base64URLDecoded("x"), let y = object.base64URLDecoded("y"),
+                x.count == 32,
                 y.count == 32
             else { return nil }
-            unsafe parsed = p256Key(x, y)
+            unsafe parsed = p256Key(x: x, y: y)
         case ("OKP", "Ed25519"):
-            guard let x = object.number("x"), x.count == 32 else { return nil }
+            guard let x = object.base64URLDecoded("x"), x.count == 32 else { return nil }
             unsafe parsed = EVP_PKEY_new_raw_public_key(EVP_PKEY_ED25519, nil, x, x.count)
         default: return nil
         }
@@ -239,21 +246,21 @@ public final class PublicKeys: @unchecked Sendable {
         defer { unsafe BN_free(e) }
         guard unsafe n != nil, unsafe e != nil else { return nil }
         return unsafe makeKey("RSA") { builder in
-            unsafe OSSL_PARAM_BLD_push_BN(builder, lasting("n"), n) == 1
-                && OSSL_PARAM_BLD_push_BN(builder, lasting("e"), e) == 1
+            unsafe OSSL_PARAM_BLD_push_BN(builder, staticCString("n"), n) == 1
+                && OSSL_PARAM_BLD_push_BN(builder, staticCString("e"), e) == 1
         }
     }
 
     /// OpenSSL refuses a point that is not on the curve.
-    private static func p256Key(_ x: [UInt8], _ y: [UInt8]) -> OpaquePointer? {
+    private static func p256Key(x: [UInt8], y: [UInt8]) -> OpaquePointer? {
         // 4 marks a point that is not compressed (RFC 5480 section 2.2).
         let point: [UInt8] = [4] + x + y
         return unsafe point.withUnsafeBytes { point in
             unsafe makeKey("EC") { builder in
                 unsafe OSSL_PARAM_BLD_push_utf8_string(
-                    builder, lasting("group"), lasting("P-256"), 0) == 1
+                    builder, staticCString("group"), staticCString("P-256"), 0) == 1
                     && OSSL_PARAM_BLD_push_octet_string(
-                        builder, lasting("pub"), point.baseAddress, point.count) == 1
+                        builder, staticCString("pub"), point.baseAddress, point.count) == 1
             }
         }
     }
@@ -276,7 +283,7 @@ public final class PublicKeys: @unchecked Sendable {
     }
 
     /// A C string that outlives the call that it is passed to.
-    private static func lasting(_ text: StaticString) -> UnsafePointer<CChar> {
+    private static func staticCString(_ text: StaticString) -> UnsafePointer<CChar> {
         unsafe UnsafeRawPointer(text.utf8Start).assumingMemoryBound(to: CChar.self)
     }
 }

@@ -22,14 +22,15 @@ public struct Revocation: Equatable, Sendable, BitwiseCopyable {
         self.untilS = untilS
     }
 
-    /// Whose tokens the body of `POST /token/revoke` names. nil: `sub` is missing, or a member is
+    /// Whose tokens the body of `POST /token/revoke` names. nil: `sub` is missing, or a field is
     /// empty or of the wrong type. An empty `sid` must not sign out all devices.
-    public static func target(of body: JSONText) -> (user: Identifier, session: Identifier)? {
-        guard let subject = body.name("sub"), !body.hasField("sid") || body.name("sid") != nil,
+    public static func parseTarget(of body: JSONText) -> (user: Identifier, session: Identifier)? {
+        guard let subject = body.nonEmptyName("sub"),
+            !body.hasField("sid") || body.nonEmptyName("sid") != nil,
             let issuer = body.hasField("iss") ? body.string(forField: "iss") : []
         else { return nil }
-        let user = ApplicationClaims.identifier(issuer: issuer, subject: subject)
-        return (user, ApplicationClaims.session(body.name("sid"), of: user))
+        let user = ApplicationClaims.userIdentifier(issuer: issuer, subject: subject)
+        return (user, ApplicationClaims.sessionIdentifier(body.nonEmptyName("sid"), of: user))
     }
 }
 
@@ -46,7 +47,9 @@ public struct Revocations {
     public var bytes: Int { entries.count * Self.entryBytes }
 
     /// Up to when the tokens of a session are revoked, alone or with all of its user's; 0 if none is.
-    public func issuedUpToS(user: Identifier, session: Identifier, isPrivileged: Bool, nowS: UInt64)
+    public func revokedUpToS(
+        user: Identifier, session: Identifier, isPrivileged: Bool, nowS: UInt64
+    )
         -> UInt64
     {
         func lastS(_ id: Identifier) -> UInt64 {
@@ -58,21 +61,21 @@ public struct Revocations {
     }
 
     /// A token without `iat` counts as issued before every revocation.
-    public func refuses(_ claims: ApplicationClaims, nowS: UInt64) -> Bool {
+    public func isRevoked(_ claims: ApplicationClaims, nowS: UInt64) -> Bool {
         guard !entries.isEmpty else { return false }
-        let lastS = issuedUpToS(
+        let lastS = revokedUpToS(
             user: claims.identifier, session: claims.session,
             isPrivileged: claims.isAdmin || claims.isBackend, nowS: nowS)
         return lastS > 0 && claims.issuedAtS ?? 0 <= lastS
     }
 
     /// The revocation together with an earlier one of the same tokens, which it must not shorten.
-    public func joined(_ new: Revocation) -> Revocation {
+    public func mergedWithExisting(_ new: Revocation) -> Revocation {
         guard let old = entries[new.key] else { return new }
-        var joined = new
-        joined.issuedUpToS = max(new.issuedUpToS, old.issuedUpToS)
-        joined.untilS = max(new.untilS, old.untilS)
-        return joined
+        var merged = new
+        merged.issuedUpToS = max(new.issuedUpToS, old.issuedUpToS)
+        merged.untilS = max(new.untilS, old.untilS)
+        return merged
     }
 
     /// False: it revokes no further token.
@@ -81,8 +84,8 @@ public struct Revocations {
             entries = entries.filter { nowS < $0.value.untilS }
             sweepAtCount = max(1024, 2 * entries.count)
         }
-        let joined = joined(new)
-        let old = entries.updateValue((joined.issuedUpToS, joined.untilS), forKey: new.key)
-        return old?.issuedUpToS != joined.issuedUpToS
+        let merged = mergedWithExisting(new)
+        let old = entries.updateValue((merged.issuedUpToS, merged.untilS), forKey: new.key)
+        return old?.issuedUpToS != merged.issuedUpToS
     }
 }

@@ -45,7 +45,7 @@ enum APIKeyRoutes {
             return connection.replyError(
                 shape, .forbidden, "Only a user of this node can make keys", on: &shard)
         }
-        guard shard.accounts.keyRing.reserve(for: principal.user) else {
+        guard shard.accounts.keyRing.reserveKeySlot(for: principal.user) else {
             return connection.replyError(
                 shape, .conflict, "You have reached the limit of 100 API keys: delete one",
                 on: &shard)
@@ -63,7 +63,7 @@ enum APIKeyRoutes {
             return store(key, secret: secret, connection, shape, on: &shard)
         }
         if !shard.ask(database, .addKey(key, secret: secret), for: key.user, connection, shape) {
-            shard.accounts.keyRing.release(key.user)
+            shard.accounts.keyRing.releaseKeySlot(for: key.user)
         }
     }
 
@@ -86,7 +86,7 @@ enum APIKeyRoutes {
         guard let key = shard.accounts.keyRing.remove(id, of: principal.user) else {
             return connection.replyError(shape, .notFound, .noSuchAPIKey, on: &shard)
         }
-        shard.accounts.authenticator.end(key: key)
+        shard.accounts.authenticator.revoke(key: key)
         shard.wakeAllShards()
         delete(key, connection, shape, on: &shard)
     }
@@ -94,7 +94,9 @@ enum APIKeyRoutes {
     private static func listKeys(
         _ connection: Connection, _ shape: ReplyShape, of user: Identifier, on shard: inout Shard
     ) {
-        let keys = shard.accounts.keyRing.keys(of: user).map { JSONText(unchecked: $0.shown()) }
+        let keys = shard.accounts.keyRing.keys(of: user).map {
+            JSONText(unchecked: $0.publicJSON())
+        }
         let text = JSONText(["api_keys": keys, "count": keys.count]).bytes
         connection.replyText(shape, .ok, LongText(text), on: &shard)
     }
@@ -111,11 +113,11 @@ enum APIKeyRoutes {
         {
             shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
-                shard.accounts.keyRing.release(key.user)
+                shard.accounts.keyRing.releaseKeySlot(for: key.user)
                 return TableRoutes.deliverStoreBusy(ticket, on: &shard)
             }
-            shard.accounts.keyRing.adopt(key, isReserved: true)
-            let text = key.shown(secret: secret)
+            shard.accounts.keyRing.add(key, isReserved: true)
+            let text = key.publicJSON(secret: secret)
             shard.deliverAfterReceipts(ticket) { shard, connection, shape in
                 connection.replyBody(shape, .created, .uncached, .json(text), on: &shard)
             }
@@ -129,7 +131,7 @@ enum APIKeyRoutes {
         shard.remove(Array(key.id.text.utf8), from: ReservedTable.apiKeys) { shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
                 // The key is still in the store, and would be back after a restart.
-                shard.accounts.keyRing.adopt(key)
+                shard.accounts.keyRing.add(key)
                 return TableRoutes.deliverStoreBusy(ticket, on: &shard)
             }
             shard.deliverAfterReceipts(ticket) { shard, connection, shape in

@@ -34,7 +34,7 @@ enum AccountRoutes {
         } catch {
             return connection.replyError(shape, error.status, error.message, on: &shard)
         }
-        let peer = PeerAddress.of(shard.transport.fd(of: connection))
+        let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         warnOfProxy(request, peer, on: &shard)
         let address = shard.client(of: request, from: peer)
 
@@ -142,7 +142,7 @@ enum AccountRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        let endsSeen = shard.accounts.authenticator.ends
+        let endsSeen = shard.accounts.authenticator.revocationCount
         guard let principal = person(connection, request, shape, on: &shard) else { return }
         var everywhere = false
         // Clients that always send JSON send an empty object.
@@ -159,7 +159,8 @@ enum AccountRoutes {
             .logOut(
                 LogOut(
                     login: principal.login, user: principal.user,
-                    expiresAtS: principal.expiresAtS, everywhere: everywhere, endsSeen: endsSeen)),
+                    expiresAtS: principal.expiresAtS, everywhere: everywhere,
+                    revocationsSeen: endsSeen)),
             connection, shape)
     }
 
@@ -178,7 +179,7 @@ enum AccountRoutes {
         }
         let room = unsafe UnsafeMutableRawBufferPointer(
             start: shard.requestScratchMemory, count: Shard.requestScratchBytes)
-        defer { unsafe wipe(shard.requestScratchMemory, Shard.requestScratchBytes) }
+        defer { unsafe wipe(shard.requestScratchMemory, count: Shard.requestScratchBytes) }
         guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.bodySpan, room)
         else {
             return connection.replyError(
@@ -186,7 +187,7 @@ enum AccountRoutes {
                 "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes",
                 on: &shard)
         }
-        let peer = PeerAddress.of(shard.transport.fd(of: connection))
+        let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         let address = shard.client(of: request, from: peer)
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         let isAsked = unsafe shard.sendLogin(

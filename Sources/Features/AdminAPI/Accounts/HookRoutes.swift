@@ -93,7 +93,7 @@ enum HookRoutes {
         var maker = Hook.Maker(
             user: principal.user, apiKey: isKey ? principal.credential : nil,
             rights: caller.rights.rawValue, grants: shard.store.topicLists(of: caller),
-            era: shard.hooks.credentials.ends.era(
+            era: shard.hooks.credentials.revocations.currentEra(
                 of: principal.user, session: session, isPrivileged: caller.isPrivileged,
                 nowS: UInt64(shard.turn.wallMs / 1000)))
         if session != principal.user { maker.session = session }

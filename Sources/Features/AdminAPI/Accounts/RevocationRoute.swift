@@ -68,7 +68,7 @@ enum RevocationRoute {
         _ asked: Revocation, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
     ) {
         let nowS = asked.issuedUpToS
-        let revocation = shard.accounts.authenticator.joined(asked)
+        let revocation = shard.accounts.authenticator.mergedWithExisting(asked)
         let end = EndedLogins.End.application(revocation)
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         let home = shard.number

@@ -61,7 +61,7 @@ enum SignupRoutes {
 
     private static func logIn(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
-        _ form: LoginForm, on shard: inout Shard,
+        _ form: LoginRoute, on shard: inout Shard,
         _ read: ([UInt8]) throws(SignupRequest.Fault) -> SignupRequest
     ) {
         guard
@@ -69,7 +69,7 @@ enum SignupRoutes {
         else { return }
         defer {
             unsafe body.withUnsafeMutableBytes {
-                unsafe wipe($0.baseAddress.unsafelyUnwrapped, $0.count)
+                unsafe wipe($0.baseAddress.unsafelyUnwrapped, count: $0.count)
             }
         }
         let asked: SignupRequest
@@ -80,7 +80,7 @@ enum SignupRoutes {
                 shape, .badRequest, AccountBody.message(error, isSignup: form == .signup),
                 on: &shard)
         }
-        let peer = PeerAddress.of(shard.transport.fd(of: connection))
+        let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         AccountRoutes.warnOfProxy(request, peer, on: &shard)
         let address = shard.client(of: request, from: peer)
         let isNear = address.isLoopback && !request.isForwarded
@@ -89,7 +89,7 @@ enum SignupRoutes {
         var password = asked.password
         defer {
             unsafe password.withUnsafeMutableBytes {
-                unsafe wipe($0.baseAddress.unsafelyUnwrapped, $0.count)
+                unsafe wipe($0.baseAddress.unsafelyUnwrapped, count: $0.count)
             }
         }
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
@@ -112,7 +112,7 @@ enum SignupRoutes {
             return connection.replyError(
                 shape, .badRequest, "The body needs one field, refresh_token, a string", on: &shard)
         }
-        let verdict = shard.accounts.authenticator.refreshClaims(
+        let verdict = shard.accounts.authenticator.verifyRefreshToken(
             token.bytes, nowS: shard.turn.wallMs / 1000)
         guard case .valid(let claims) = verdict, claims.subject != .admin || shard.settings.hasAdmin
         else {

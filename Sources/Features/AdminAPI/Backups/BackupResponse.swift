@@ -77,7 +77,7 @@ final class BackupResponse: ResponseProducer {
         if shard.transport.isSecure(connection) { return true }
         if request.isForwarded { return false }
         let fd = shard.transport.fd(of: connection)
-        return PeerAddress.of(fd).isLoopback || SocketAddress.hasSameHostAtBothEnds(fd)
+        return PeerAddress.read(ofSocket: fd).isLoopback || SocketAddress.hasSameHostAtBothEnds(fd)
     }
 
     static func writeHead(

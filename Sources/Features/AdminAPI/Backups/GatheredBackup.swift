@@ -74,7 +74,9 @@ final class GatheredBackup {
             BackupPart(
                 PartLabel(groups: mapView.served, exceptions: mapView.map.exceptions), backup: own)
         ]
-        let others = mapView.living.sorted().map { (node: $0, groups: mapView.offered(by: $0)) }
+        let others = mapView.living.sorted().map {
+            (node: $0, groups: mapView.groups(offeredBy: $0))
+        }
         var left = GroupSet.all.subtracting(mapView.served)
         while !left.isEmpty,
             let (node, served) = others.max(by: {

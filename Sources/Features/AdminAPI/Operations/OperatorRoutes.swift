@@ -15,7 +15,7 @@ extension ClientSearch {
         self.init(topic: request.parameter("topic", scratch: scratch) ?? "")
         if !topic.isEmpty, !topic.utf8.contains(where: "/*".utf8.contains) { topic += "/*" }
         guard let user = request.parameter("user", scratch: scratch), !user.isEmpty else { return }
-        let ofApplication = ApplicationClaims.name(ofSubject: Array(user.utf8))
+        let ofApplication = ApplicationClaims.userName(ofSubject: Array(user.utf8))
         names = [user, String(decoding: ofApplication, as: UTF8.self), "pusher:" + user]
     }
 }

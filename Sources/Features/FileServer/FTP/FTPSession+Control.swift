@@ -24,7 +24,7 @@ extension FTPSession {
         let fd = shard.transport.fd(of: connection)
         Machine.Listener.enableInlineUrgentData(on: fd)
         let session = FTPSession(
-            control: connection.number, peer: PeerAddress.of(fd),
+            control: connection.number, peer: PeerAddress.read(ofSocket: fd),
             loginDueMs: shard.turn.nowMs + loginTimeouts * shard.settings.headerTimeoutMs,
             settings: settings)
         shard.install(session, on: connection)

@@ -89,7 +89,7 @@ extension FTPSession {
             guard let fd = Machine.Listener.accept(from: shard.transport.fd(of: listener)) else {
                 break
             }
-            guard PeerAddress.of(fd) == peer else {
+            guard PeerAddress.read(ofSocket: fd) == peer else {
                 shard.counters.ftpStrangers &+= 1
                 Glibc.close(fd)
                 continue

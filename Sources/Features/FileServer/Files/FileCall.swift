@@ -30,13 +30,13 @@ struct TransferClient {
     init(_ who: Credential, _ payer: Tenant, on shard: inout Shard) {
         self.who = who
         self.payer = payer
-        endsSeen = shard.accounts.authenticator.endsSoFar
+        endsSeen = shard.accounts.authenticator.revocationCursor
     }
 
     /// Ends the credential if it has been revoked.
     mutating func refresh(on shard: inout Shard) {
-        if let ends = shard.accounts.authenticator.ends(since: &endsSeen),
-            who.isEnded(by: ends, shard.store.owners)
+        if let ends = shard.accounts.authenticator.revocations(since: &endsSeen),
+            who.isRevoked(by: ends, owners: shard.store.owners)
         {
             who.endsAtMs = 0
         }

@@ -58,15 +58,16 @@ private struct Members: FileSource {
 
     func report(_ lack: Shortfall) {
         let counts = FileCounts(
-            heard: lack.heard, whole: GroupSet(rawValue: lack.whole), old: lack.old, late: lack.late
+            reachable: lack.heard, whole: GroupSet(rawValue: lack.whole), old: lack.old,
+            late: lack.late
         )
         port.report(
-            counts, totals: lack.totals, lacksRoom: lack.withoutRoom > 0,
+            counts, totals: lack.totals, lacksSpace: lack.withoutRoom > 0,
             fetchedPieces: lack.fetchedPieces)
     }
 
     func piece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]? {
-        port.ask("\(id) \(offset)", of: node)
+        port.request("\(id) \(offset)", from: node)
     }
 }
 

@@ -223,7 +223,7 @@ enum FileRoutes {
         let port = shard.filePort
         let files = shard.fileStore
         let memory = shard.clientMemory
-        guard let question = port.open(request.bodySpan),
+        guard let question = port.decryptRequest(request.bodySpan),
             case let words = question.text.split(separator: " "),
             words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
         else {
@@ -246,7 +246,8 @@ enum FileRoutes {
             })
         files.onWorker {
             let piece = files.piece(of: id, at: offset)
-            reply(piece.map { .success(port.seal($0, answering: question)) } ?? .failure(.notFound))
+            reply(
+                piece.map { .success(port.encryptReply($0, to: question)) } ?? .failure(.notFound))
             memory.release(FileStore.pieceBytes, from: .backend)
         }
     }

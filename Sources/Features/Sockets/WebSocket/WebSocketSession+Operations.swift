@@ -197,7 +197,8 @@ extension WebSocketSession {
         let authentication = shard.authenticate(token: request.token)
         guard case .user = authentication else {
             let nowS = shard.turn.wallMs / 1000
-            let fault = shard.accounts.authenticator.fault(token: request.token, nowS: nowS)
+            let fault = shard.accounts.authenticator.rejectionReason(
+                token: request.token, nowS: nowS)
             return sendError(id: request.id, .unauthorized, ErrorText(fault), on: &shard)
         }
         let renewed = shard.credential(of: authentication)

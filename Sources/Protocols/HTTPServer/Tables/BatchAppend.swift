@@ -200,7 +200,8 @@ final class BatchAppend {
         }
         // The request itself has counted as the first append.
         guard
-            let waitS = rates.take(exactly: items.count - 1, rateSubject, nowNs: shard.turn.startNs)
+            let waitS = rates.acquireOrRetryAfterS(
+                exactly: items.count - 1, for: rateSubject, nowNs: shard.turn.startNs)
         else { return }
         RateLimits.countRefusal(of: rateSubject, on: &shard)
         retryAfterS = UInt32(clamping: waitS)

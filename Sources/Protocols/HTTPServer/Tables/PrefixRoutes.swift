@@ -23,7 +23,7 @@ enum PrefixRoutes {
     ) {
         let deletes = request.method == .delete
         // Read before the token is checked, so that no revocation falls between the two.
-        let endsSeen = shard.accounts.authenticator.endsSoFar
+        let endsSeen = shard.accounts.authenticator.revocationCursor
         let credential = Authorization.credential(connection, request, token: nil, on: &shard)
         let caller = credential.caller(atMs: shard.turn.wallMs)
         if deletes, !caller.isSignedIn {

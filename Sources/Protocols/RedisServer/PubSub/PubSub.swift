@@ -546,7 +546,7 @@ enum PubSub {
         on shard: inout Shard
     ) {
         guard shard.store.pendingChanges.isReplicating else { return }
-        shard.peers.exchange.send(
+        shard.peers.exchange.sendToThread(
             .published(
                 channel: unsafe Array(channel), message: unsafe Array(message), isSharded: isSharded
             ))
@@ -554,8 +554,9 @@ enum PubSub {
 
     /// Publishes the message of a strong script here and on the other nodes.
     static func publishEverywhere(_ one: StrongScripts.DraftedMessage, on shard: inout Shard) {
-        shard.peers.exchange.deliver(one.channel, one.text, isSharded: one.isSharded)
-        shard.peers.exchange.send(
+        shard.peers.exchange.deliverToShards(
+            channel: one.channel, message: one.text, isSharded: one.isSharded)
+        shard.peers.exchange.sendToThread(
             .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
     }
 }

@@ -233,7 +233,7 @@ enum ServerCommands {
         for node in shard.clusterNodes where !node.isMe {
             let other = ClusterAddress(node.address)
             text += "\(Shard.clusterID(node.nodeID)) \(other.host):\(other.port)@\(other.port) "
-            text += "slave\(node.isAlive ? "" : ",fail") \(id) 0 \(node.lastHeardMs) 1 "
+            text += "slave\(node.isAlive ? "" : ",fail") \(id) 0 \(node.lastSeenMs) 1 "
             text += node.isAlive ? "connected\n" : "disconnected\n"
         }
         return text
@@ -283,7 +283,7 @@ enum ServerCommands {
             return out.writeError(
                 "CLUSTERDOWN Moving groups needs a majority of the nodes")
         }
-        if shard.store.mapView != nil { shard.peers.exchange.send(.reshard(weights)) }
+        if shard.store.mapView != nil { shard.peers.exchange.sendToThread(.reshard(weights)) }
         out.writeOK()
     }
 

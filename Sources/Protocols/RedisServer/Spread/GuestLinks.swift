@@ -282,8 +282,8 @@ enum GuestLinks {
         if request.blocks, shard.turn.nowMs - request.lastBounceMs > bouncingMsMax {
             request.retry = nil
         }
-        var retry = request.retry ?? Retry(at: shard.turn.nowMs, patienceMs: bouncingMsMax)
-        let verdict = retry.failed(
+        var retry = request.retry ?? Retry(at: shard.turn.nowMs, timeoutMs: bouncingMsMax)
+        let verdict = retry.recordFailure(
             isWrite: request.writes, mayHaveRun: mayHaveRun, at: shard.turn.nowMs)
         if verdict == .unconfirmed { return request.finish(&shard, unconfirmedReply) }
         guard request.group != nil else { return request.finish(&shard, GuestTalk.elsewhere) }

@@ -50,7 +50,7 @@ enum WholeTables {
             Survey(
                 command: facts.command, words: (0..<words.count).map { Array(words[$0]) },
                 settings: settings, passing: passing,
-                retry: Retry(at: shard.turn.nowMs, patienceMs: GuestLinks.bouncingMsMax),
+                retry: Retry(at: shard.turn.nowMs, timeoutMs: GuestLinks.bouncingMsMax),
                 answer: answer), on: &shard)
         return .isAnswered
     }
@@ -124,7 +124,9 @@ enum WholeTables {
         }
         guard replies.contains(where: { GuestTalk.Reply($0) == .notRun }) else { return false }
         var next = survey
-        if next.retry.failed(isWrite: false, mayHaveRun: false, at: shard.turn.nowMs) == .again {
+        if next.retry.recordFailure(isWrite: false, mayHaveRun: false, at: shard.turn.nowMs)
+            == .again
+        {
             shard.after(ms: next.retry.pauseMs) { [next] in ask(next, on: &$0) }
         } else {
             survey.answer(&shard, RESPText.error(GuestLinks.noAnswer))
@@ -220,7 +222,7 @@ enum WholeTables {
             let job = PrefixCount(walk: walk, credential: node, groups: groups)
             shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         } else {
-            let ends = shard.accounts.authenticator.endsSoFar
+            let ends = shard.accounts.authenticator.revocationCursor
             var job = PrefixDeletion(walk, node, endsSeen: ends, needsSync: false)
             job.groups = groups
             shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)

@@ -21,7 +21,7 @@ public struct LoginReply {
     }
 
     /// `signup`: a refusal must not reveal which names exist.
-    init(_ answer: LoginAnswer, signup: Signup = .open, isDatabaseAway: Bool = false) {
+    init(_ answer: LoginResult, signup: Signup = .open, isDatabaseAway: Bool = false) {
         var wait = 0
         switch answer {
         case .created(let token):
@@ -35,7 +35,7 @@ public struct LoginReply {
             body = .json(JSONText(["token": JSONText(string: token)]).bytes)
         case .signedUp(let account):
             status = .created
-            body = .json(account.shownToUser)
+            body = .json(account.jsonForUser)
         case .nameTaken:
             status = .conflict
             body = .error("This username is taken: choose another")
@@ -66,7 +66,7 @@ public struct LoginReply {
             body = ReplyBody(json: "{\"message\":\"Logged out\"}")
         case .user(let account):
             status = .ok
-            body = .json(account.shown)
+            body = .json(account.jsonForAdmin)
         case .users(let page):
             status = .ok
             body = .json(page)
@@ -104,7 +104,7 @@ public struct LoginReply {
             )
         case .busy:
             status = .serviceUnavailable
-            wait = LoginAnswer.busyRetryAfterS
+            wait = LoginResult.busyRetryAfterS
             body = .error(
                 isDatabaseAway
                     ? ErrorText.databaseAway
@@ -122,7 +122,7 @@ public struct LoginReply {
 }
 
 extension ShardCounters {
-    mutating func count(_ answer: LoginAnswer) {
+    mutating func count(_ answer: LoginResult) {
         switch answer {
         case .created, .accepted, .signedUp, .opened: loginsAccepted &+= 1
         case .wrongSecret, .notAllowed, .badName, .badSecret, .notRenewed: loginsRefused &+= 1

@@ -20,7 +20,7 @@ extension Message {
         var newSecretCount: UInt32
         /// The length of the e-mail address, which follows the secrets.
         var emailCount: UInt32
-        var form: LoginForm
+        var form: LoginRoute
         /// Whether an unknown name is refused. Otherwise the login creates the account.
         var onlyKnown: Bool
         var isLocal: Bool
@@ -38,7 +38,7 @@ extension Message {
         static var kind: Kind { .order }
         let kind = Self.kind
         var ticket: UInt64
-        var order: AccountOrder
+        var order: AccountCommand
     }
 }
 
@@ -92,14 +92,14 @@ extension Shard {
     public mutating func client(of request: borrowing Request, on connection: Connection)
         -> IPAddress
     {
-        client(of: request, from: PeerAddress.of(transport.fd(of: connection)))
+        client(of: request, from: PeerAddress.read(ofSocket: transport.fd(of: connection)))
     }
 
     /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
     public mutating func sendLogin(
         _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
-        newSecret: RawSpan? = nil, email: EMailAddress? = nil, form: LoginForm = .token
+        newSecret: RawSpan? = nil, email: EMailAddress? = nil, form: LoginRoute = .token
     ) -> Bool {
         if let place = mail.pending.place(of: ticket) {
             mail.pending[place].recipient = .login
@@ -141,12 +141,13 @@ extension Shard {
 
     mutating func forgetLogin(_ caller: LoginCaller) {
         guard let service = accounts.service else { return }
-        unsafe service.unsafeValue.forget(caller: caller.number)
+        unsafe service.unsafeValue.cancelRequest(caller: caller.number)
     }
 
     /// Has the account service carry out an order, and replies to the HTTP request with its answer.
-    public mutating func order(_ order: AccountOrder, _ connection: Connection, _ shape: ReplyShape)
-    {
+    public mutating func order(
+        _ order: AccountCommand, _ connection: Connection, _ shape: ReplyShape
+    ) {
         guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         if accounts.service != nil {
             return runOrder(order, for: LoginCaller(shard: number, ticket: ticket))
@@ -160,9 +161,9 @@ extension Shard {
         runOrder(head.order, for: LoginCaller(shard: shard, ticket: head.ticket))
     }
 
-    private mutating func runOrder(_ order: AccountOrder, for caller: LoginCaller) {
+    private mutating func runOrder(_ order: AccountCommand, for caller: LoginCaller) {
         guard let service = accounts.service else { return }
-        let answer = unsafe service.unsafeValue.carryOut(
+        let answer = unsafe service.unsafeValue.execute(
             order, caller: caller.number, nowMs: UInt64(turn.wallMs))
         if let answer { answerLogin(answer, to: caller) }
         storeAccounts()
@@ -173,12 +174,12 @@ extension Shard {
     private mutating func login(
         _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
         caller: LoginCaller, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
-        email: EMailAddress?, form: LoginForm
+        email: EMailAddress?, form: LoginRoute
     ) {
         guard let service = accounts.service else { return }
         let answer = unsafe service.unsafeValue.login(
             name: name, secret: secret, from: address, caller: caller.number,
-            onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, form: form,
+            onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, route: form,
             nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let answer { answerLogin(answer, to: caller) }
@@ -191,7 +192,7 @@ extension Shard {
         guard let service = accounts.service, service.value.hasWork else { return }
         var left = Self.loginsAnsweredMax
         while left > 0,
-            let (caller, answer) = unsafe service.unsafeValue.nextAnswer(
+            let (caller, answer) = unsafe service.unsafeValue.nextReply(
                 nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
         {
             answerLogin(answer, to: LoginCaller(number: caller))
@@ -205,7 +206,7 @@ extension Shard {
     /// is durable.
     mutating func storeAccounts() {
         guard let service = accounts.service else { return }
-        while let record = unsafe service.unsafeValue.nextToStore() {
+        while let record = unsafe service.unsafeValue.nextRecordToStore() {
             if storeInDatabase(record) { continue }
             if store.isInCluster, record.table == ReservedTable.accounts {
                 storeShared(record)
@@ -230,10 +231,10 @@ extension Shard {
     mutating func accountStored(_ serial: UInt64, _ status: HTTPStatus) {
         guard let service = accounts.service else { return }
         if accounts.storedAsLeader.remove(serial) != nil { unpinLease() }
-        let needless = unsafe service.unsafeValue.needless.removeValue(forKey: serial) ?? []
+        let needless = unsafe service.unsafeValue.obsoleteLogins.removeValue(forKey: serial) ?? []
         if status == .created { accounts.needlessLogins += needless }
         removeNeedlessLogins()
-        let account = unsafe service.unsafeValue.storeEnded(
+        let account = unsafe service.unsafeValue.didFinishStoring(
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let account { announce(account) }
@@ -246,7 +247,7 @@ extension Shard {
     /// written, and the streams that were opened with a former password end.
     mutating func announce(_ account: Account) {
         store.owners.registerName(of: account)
-        if accounts.authenticator.hasEnds { nodeState.wakeAll() }
+        if accounts.authenticator.hasNewRevocations { nodeState.wakeAll() }
     }
 
     /// Applies an end that `AccountService` has not decided. The records that it replaces are
@@ -287,7 +288,7 @@ extension Shard {
     private mutating func post(
         _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
-        email: EMailAddress?, form: LoginForm
+        email: EMailAddress?, form: LoginRoute
     ) -> Bool {
         let newCount = newSecret?.count ?? 0
         let emailText = email?.text ?? []
@@ -304,10 +305,10 @@ extension Shard {
         }
     }
 
-    mutating func answerLogin(_ answer: LoginAnswer, to caller: LoginCaller) {
+    mutating func answerLogin(_ answer: LoginResult, to caller: LoginCaller) {
         metrics.counters.count(answer)
         let reply = LoginReply(
-            answer, signup: signup, isDatabaseAway: accounts.database?.isAway == true)
+            answer, signup: signup, isDatabaseAway: accounts.database?.isUnavailable == true)
         if store.isInCluster { return sendShared(reply, for: answer, to: caller) }
         send(reply, to: caller)
     }

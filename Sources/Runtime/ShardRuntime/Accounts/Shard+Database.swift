@@ -17,7 +17,7 @@ extension Shard {
         if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
             return true
         }
-        let message = database.isAway ? ErrorText.databaseAway : .tooBusy
+        let message = database.isUnavailable ? ErrorText.databaseAway : .tooBusy
         sendAnswer(
             .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(message), ticket: ticket)
         return false
@@ -43,7 +43,7 @@ extension Shard {
     @inline(never)
     mutating func readDatabaseAnswers() {
         guard let database = accounts.database else { return }
-        for answer in database.takeAnswers(for: number) {
+        for answer in database.takeMessages(for: number) {
             switch answer {
             case .reply(let request, let reply): sendAnswer(to: request, reply)
             case .stored(let serial, let isStored):
@@ -63,7 +63,7 @@ extension Shard {
             case .keyDeleted: (.noContent, .json([]))
             case .noSuchKey: (.notFound, .error(.noSuchAPIKey))
             case .usage(let history): (.ok, .json(history))
-            case .away: (.serviceUnavailable, .error(.databaseAway))
+            case .unavailable: (.serviceUnavailable, .error(.databaseAway))
             }
         var extras = AnswerExtras(retryAfterS: status == .serviceUnavailable ? 1 : 0, noStore: true)
         if case .showUsage(_, let owner) = request.work { extras.quotaOwner = owner }
@@ -76,12 +76,12 @@ extension Shard {
         if isLoading { takeLoaded() }
         for account in changed {
             let former = service.value.logins.account(named: account.name)
-            unsafe service.unsafeValue.adopt(account)
+            unsafe service.unsafeValue.addStoredAccount(account)
             announce(account)
             guard account.state != .active, account.state != former?.state else { continue }
-            unsafe service.unsafeValue.end(
+            unsafe service.unsafeValue.revokeLogins(
                 nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
-                caller: LoginAnswer.nobody)
+                caller: LoginResult.nobody)
         }
         storeAccounts()
     }

@@ -34,7 +34,7 @@ extension Shard {
 
     /// Sends the reply to an account request. A reply that reports a change waits for the other
     /// nodes.
-    mutating func sendShared(_ reply: LoginReply, for answer: LoginAnswer, to caller: LoginCaller) {
+    mutating func sendShared(_ reply: LoginReply, for answer: LoginResult, to caller: LoginCaller) {
         switch answer {
         case .busy where accounts.lacksMajority:
             send(LoginReply(unavailable: Self.noMajority), to: caller)

@@ -14,11 +14,11 @@ extension Shard {
         }
         guard !token.isEmpty, let checks = accounts.signatures else { return false }
         guard
-            let (keys, seen) = accounts.authenticator.keysToCheck(
+            let (keys, seen) = accounts.authenticator.keysForSignatureCheck(
                 token, nowS: turn.wallMs / 1000)
         else { return false }
         connection.flags.insert(.awaitsSignature)
-        unsafe checks.unsafeValue.check(token, by: keys, keysSeen: seen, for: connection.number)
+        unsafe checks.unsafeValue.submit(token, by: keys, keysSeen: seen, for: connection.number)
         return true
     }
 
@@ -26,11 +26,11 @@ extension Shard {
     mutating func takeCheckedSignatures() {
         guard let checks = accounts.signatures, checks.value.hasFinished else { return }
         for check in unsafe checks.unsafeValue.takeFinished() {
-            accounts.authenticator.add(
-                check.token, isSigned: check.isSigned, keysSeen: check.keysSeen)
+            accounts.authenticator.recordSignatureCheck(
+                of: check.token, isSigned: check.isSigned, keysSeen: check.keysSeen)
             resumeAfterSignature(check.connection, isChecked: true)
         }
-        for connection in unsafe checks.unsafeValue.takeWaiting() {
+        for connection in unsafe checks.unsafeValue.takeWaitingConnections() {
             resumeAfterSignature(connection, isChecked: false)
         }
     }

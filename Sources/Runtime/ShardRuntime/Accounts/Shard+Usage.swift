@@ -39,7 +39,7 @@ extension Shard {
     }
 
     package mutating func countUse(_ counts: UsageCounts, of owner: UInt32) {
-        let isFull = accounts.usage.count(counts, of: owner, on: number)
+        let isFull = accounts.usage.add(counts, of: owner, on: number)
         if isFull {
             accounts.usageDueMs = turn.nowMs
         } else if accounts.usageDueMs == nil {
@@ -62,17 +62,17 @@ extension Shard {
     private mutating func saveUsage(most: Int) -> Bool {
         // The database's thread takes the counts by itself.
         guard accounts.database == nil else { return false }
-        let taken = accounts.usage.take(from: number, most: most)
+        let taken = accounts.usage.takeCounts(from: number, limit: most)
         for (owner, counts) in taken {
             var id: [UInt8] = []
             store.owners.identifier(of: owner).append(to: &id)
-            accounts.usage.sent()
+            accounts.usage.didSendSave()
             let isSent = unsafe id.withUnsafeBytes { id in
                 unsafe counts.encoded.withUnsafeBytes { unsafe addUse(id, $0) }
             }
             if isSent { continue }
-            _ = accounts.usage.arrived()
-            _ = accounts.usage.count(counts, of: owner, on: number)
+            _ = accounts.usage.finishSaveAndCheckIfLast()
+            _ = accounts.usage.add(counts, of: owner, on: number)
         }
         return taken.count == most
     }
@@ -96,7 +96,7 @@ extension Shard {
 
     /// Called when counts have been added to their usage record.
     private mutating func usageSaved() {
-        if accounts.usage.arrived(), acceptsNoMoreRequests { nodeState.wakeAll() }
+        if accounts.usage.finishSaveAndCheckIfLast(), acceptsNoMoreRequests { nodeState.wakeAll() }
     }
 
     /// Saves all counts when the shard drains. The shards wait for each other until the counts are
@@ -104,7 +104,7 @@ extension Shard {
     mutating func closeUsage() {
         if !isLoading { _ = saveUsage(most: .max) }
         accounts.usageDueMs = nil
-        accounts.usage.close()
+        accounts.usage.markShardClosed()
         nodeState.wakeAll()
     }
 
@@ -113,7 +113,7 @@ extension Shard {
         // In a cluster this write could overtake a deletion on another node, and bring the key back.
         if store.isInCluster { return }
         guard accounts.database == nil else { return }
-        for key in accounts.keyRing.takeUnsaved(most: 64) {
+        for key in accounts.keyRing.takeUnsaved(limit: 64) {
             store(Array(key.id.text.utf8), key.encoded, in: ReservedTable.apiKeys, onlyOld: true)
         }
     }
@@ -149,10 +149,10 @@ extension Shard {
             let owner = store.owners.number(adding: id, name: RawSpan())
         {
             extras.quotaOwner = owner
-            let unsaved = accounts.usage.unsaved(of: owner)
+            let unsaved = accounts.usage.unsavedCounts(of: owner)
             if unsaved.requests > 0 { history.add(unsaved, atMs: UInt64(turn.wallMs)) }
         }
-        let text = history.shown(Self.view(work.form), atMs: UInt64(turn.wallMs))
+        let text = history.publicJSON(Self.view(work.form), atMs: UInt64(turn.wallMs))
         var writer = requestScratch
         writer.write(text.bytes)
         return unsafe Outcome(

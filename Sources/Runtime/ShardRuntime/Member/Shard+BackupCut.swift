@@ -12,8 +12,8 @@ extension Shard {
         else { return }
         guard store.isInCluster else { return snapshotter.endCutting() }
         guard let cut = peers.cut, cut.snapshot == snapshot else {
-            peers.cut = (snapshot, turn.nowMs + UInt64(BackupCut.patienceMs))
-            return peers.exchange.send(.wantCut(snapshot: snapshot, groups))
+            peers.cut = (snapshot, turn.nowMs + UInt64(BackupCut.timeoutMs))
+            return peers.exchange.sendToThread(.wantCut(snapshot: snapshot, groups))
         }
         guard turn.nowMs >= cut.endMs else { return }
         snapshotter.abandonCut(

@@ -40,20 +40,20 @@ extension Shard {
     @inline(never)
     mutating func useClusterClock() {
         let offsetMs = peers.exchange.clockOffsetMs.load(ordering: .relaxed)
-        turn.wallMs = ClusterClock.time(
+        turn.wallMs = ClusterClock.trustedTimeMs(
             systemMs: turn.wallMs, expectedMs: Int64(turn.nowMs) + offsetMs)
     }
 
     @inline(__always)
     mutating func pollCluster() {
         if !peers.requests.isEmpty { expireStrongRequests() }
-        if peers.exchange.hasParcels(for: number) || !peers.parcels.isEmpty { takeParcels() }
+        if peers.exchange.hasMessages(for: number) || !peers.parcels.isEmpty { takeParcels() }
     }
 
     @inline(never)
     private mutating func takeParcels() {
-        if peers.exchange.hasParcels(for: number) {
-            for parcel in peers.exchange.take(for: number) {
+        if peers.exchange.hasMessages(for: number) {
+            for parcel in peers.exchange.drainMessages(for: number) {
                 // On a full disk the other parcels wait behind a merge.
                 if case .block(let block) = parcel {
                     setBlock(block)
@@ -61,7 +61,7 @@ extension Shard {
                     setBlocks(slow: slow, refused: refused)
                 } else if case .noMajority = parcel {
                     giveUpStrongRequests()
-                } else if case .fitness = parcel {
+                } else if case .readinessChanged = parcel {
                     peers.isUnfit = unfitness != nil
                     if peers.isUnfit { streamServer.dismissListeners(on: &self) }
                 } else if case .missed(let counts) = parcel {
@@ -139,7 +139,7 @@ extension Shard {
             return !store.keyspace.dropTombstones(
                 upTo: stamp, madeByMs: hooks.needlessTombstonesMs(at: turn.wallMs), budget: 256)
         case .adopt(let accounts): adopt(accounts)
-        case .answer(let ticket, let body): sendAnswer(.ok, .none, .json(body), ticket: ticket)
+        case .reply(let ticket, let body): sendAnswer(.ok, .none, .json(body), ticket: ticket)
         case .refusal(let ticket, let status, let why):
             let status = HTTPStatus(rawValue: status) ?? .serviceUnavailable
             sendAnswer(status, .none, .error(ErrorText(why)), ticket: ticket)
@@ -150,7 +150,7 @@ extension Shard {
         case .groupLeases(let groups, let stamp):
             store.keyspace.advanceClock(to: stamp)
             openLeases(of: groups)
-        case .block, .groupBlocks, .flows, .hooks, .noMajority, .fitness, .missed: break
+        case .block, .groupBlocks, .flows, .hooks, .noMajority, .readinessChanged, .missed: break
         case .overtaken(let groups):
             peers.overtakenCount += 1
             commandServer?.leasesWereOvertaken(of: groups, on: &self)
@@ -170,15 +170,16 @@ extension Shard {
             }
             peers.leaseWaiters.connectionRows[number] = answers
             step(&self, answers.count)
-        case .answerAdmin(let question, let id, let caller):
+        case .adminQuery(let question, let id, let caller):
             answer(question) { shard, rows in
-                shard.peers.exchange.send(.sendMessage(.connections(id: id, rows), to: caller))
+                shard.peers.exchange.sendToThread(
+                    .sendMessage(.connections(id: id, rows), to: caller))
             }
         case .draft(let round, let stamp, let replicas):
             peers.replicas = replicas
             draft(round: round, after: stamp)
         case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
-        case .mend(let entry, let seen, let drops):
+        case .repair(let entry, let seen, let drops):
             mendUnlessAgreed(entry, seen: seen, drops: drops)
         case .slowTurn: metrics.counters.slowTurns &+= 1
         case .alone: stopReplicating()
@@ -193,7 +194,8 @@ extension Shard {
             streamServer.deliver(message, on: &self)
         case .published(let channel, let message, let isSharded):
             peers.exchange.mergingBytes.subtract(
-                ClusterExchange.publishedBytes(channel, message), ordering: .relaxed)
+                ClusterExchange.publishedBytes(channel: channel, message: message),
+                ordering: .relaxed)
             commandServer?.deliver(
                 message.bytes, to: channel.bytes, isSharded: isSharded, on: &self)
         }
@@ -211,7 +213,7 @@ extension Shard {
     }
 
     private mutating func awaitClusterFile(_ number: UInt64) -> Bool {
-        if peers.exchange.fileWriter.hasEnded(number) { return true }
+        if peers.exchange.fileWriter.hasFinishedWriting(version: number) { return true }
         peers.retryMs = turn.nowMs + 5
         return false
     }
@@ -379,11 +381,11 @@ extension Shard {
         if table == ReservedTable.apiKeys, let id = Identifier(recordKey) {
             if record.kind == .updated {
                 if let key = StoredKey(encoded: Array(stored)) {
-                    accounts.keyRing.adopt(key)
+                    accounts.keyRing.add(key)
                 }
             } else if let key = accounts.keyRing.key(id) {
                 accounts.keyRing.remove(id)
-                accounts.authenticator.end(key: key)
+                accounts.authenticator.revoke(key: key)
                 nodeState.wakeAll()
             }
         }
@@ -425,7 +427,7 @@ extension Shard {
         guard let service = self.accounts.service else { return }
         for encoded in accounts {
             guard let account = Account(encoded: encoded.bytes) else { continue }
-            unsafe service.unsafeValue.adopt(account)
+            unsafe service.unsafeValue.addStoredAccount(account)
             announce(account)
         }
     }
@@ -480,7 +482,7 @@ extension Shard {
         }
         let isEnd = walk.isAtEnd && walk.long.isEmpty
         peers.walks[request.number] = isEnd ? nil : walk
-        peers.exchange.send(
+        peers.exchange.sendToThread(
             .walked(number: request.number, entries, isEnd: isEnd))
         return true
     }

@@ -60,7 +60,7 @@ extension Shard {
         guard !peers.wantsRound, let last = peers.requests.last, last.reply == nil
         else { return }
         peers.wantsRound = true
-        peers.exchange.send(.wantRound(shard: number))
+        peers.exchange.sendToThread(.wantRound(shard: number))
     }
 
     private mutating func takeRequests(while holds: (StrongRequest) -> Bool) -> [StrongRequest] {
@@ -122,7 +122,7 @@ extension Shard {
                 request.fail(&self, failure)
             }
         }
-        peers.exchange.send(.drafted(number: round, shard: number, entries))
+        peers.exchange.sendToThread(.drafted(number: round, shard: number, entries))
         peers.wantsRound = false
         askForRound()
     }

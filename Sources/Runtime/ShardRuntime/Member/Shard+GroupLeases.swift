@@ -65,7 +65,7 @@ extension Shard {
 
     /// Whether this node has every record of a group, and so may run its writes.
     func hasAll(of group: Int) -> Bool {
-        store.mapView.map { $0.map.hasAll(of: group, $0.me) } ?? true
+        store.mapView.map { $0.map.hasAllRecords(of: group, on: $0.me) } ?? true
     }
 
     /// Whether a request waits for a lease or a draft, in one of these groups that this node no
@@ -86,10 +86,10 @@ extension Shard {
             return isPlain && !block.refusesAll ? .here : .refused(block)
         }
         let isOpen = peers.groupWaiters.open.has(group)
-        if isOpen, turn.nowMs < peers.exchange.groupLeaseUntilMs(of: group) { return .here }
+        if isOpen, turn.nowMs < peers.exchange.leaseDeadlineMs(of: group) { return .here }
         if !peers.groupWaiters.asked.has(group) {
             peers.groupWaiters.asked.insert(group: group)
-            peers.exchange.send(.wantGroupLease(group, anew: isOpen))
+            peers.exchange.sendToThread(.wantGroupLease(group, anew: isOpen))
         }
         return isPlain && peers.groupWaiters.slow.has(group) ? .here : .waits
     }

@@ -33,12 +33,12 @@ extension Shard {
 
     /// `CLUSTER FORGET`: a member is gone for good.
     package mutating func forgetNode(_ origin: Origin, isForced: Bool) {
-        peers.exchange.send(.forget(origin, isForced: isForced))
+        peers.exchange.sendToThread(.forget(origin, isForced: isForced))
     }
 
     /// `CLUSTER FORGET` with FORCE, for when the remaining members are not a majority.
     package mutating func regroup(without gone: [Origin]) {
-        peers.exchange.send(.regroup(without: gone))
+        peers.exchange.sendToThread(.regroup(without: gone))
     }
 
     /// Why this node is not ready to serve as a member; nil if it is.
@@ -78,12 +78,12 @@ extension Shard {
 
 extension ClusterExchange {
     var refusal: ErrorText? {
-        if let unfitness { return ErrorText(unfitness.message) }
+        if let notReadyReason { return ErrorText(notReadyReason.message) }
         guard let view = self.view.withLock({ $0 }) else { return nil }
         if Clock.kernelMonotonicNs() > view.expiresNs {
             return "The node's cluster thread has been silent for longer than --ttl"
         }
-        if let trouble = view.trouble { return ErrorText(trouble) }
+        if let trouble = view.notReadyMessage { return ErrorText(trouble) }
         return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
     }
 }

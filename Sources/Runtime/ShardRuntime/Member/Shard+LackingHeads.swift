@@ -115,17 +115,18 @@ extension Shard {
 
     // MARK: Conflicts with eventual writes
 
-    /// Runs `LogConflicts.admits`, and begins to resolve a new conflict.
+    /// Runs `LogConflicts.admitForMerge`, and begins to resolve a new conflict.
     mutating func admits(_ entry: Entry) -> Bool {
         guard entry.key != LackingHeads.requestMark,
             let (incoming, own) = store.versions(conflictingWith: entry)
         else { return true }
-        let mayConflict = own.isLog(replacedBy: incoming) || incoming.isLog(replacedBy: own)
+        let mayConflict = own.isLiveLog(replacedBy: incoming) || incoming.isLiveLog(replacedBy: own)
         guard mayConflict || !peers.logConflicts.isEmpty, let name = store.recordName(of: entry),
             leaseGroup(of: name).map({ hasAll(of: $0) }) ?? true
         else { return true }
         let isKnown = peers.logConflicts.contains(name)
-        let isAdmitted = peers.logConflicts.admits(entry, incoming, over: own, for: name)
+        let isAdmitted = peers.logConflicts.admitForMerge(
+            entry, version: incoming, over: own, for: name)
         if !isKnown, peers.logConflicts.contains(name) { resolveConflict(on: name) }
         return isAdmitted
     }

@@ -5,8 +5,8 @@ import Wire
 /// What present keys and messages that are not stored need of the cluster.
 extension Shard {
     /// Why the node is not fit to serve; nil: it is.
-    public var unfitness: Unfitness? {
-        @inline(never) mutating get { peers.exchange.unfitness }
+    public var unfitness: NotReadyReason? {
+        @inline(never) mutating get { peers.exchange.notReadyReason }
     }
 
     /// Cheaper than `unfitness`, and up to a turn late.

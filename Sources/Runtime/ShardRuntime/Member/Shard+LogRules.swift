@@ -36,7 +36,7 @@ extension Shard {
         peers.logRules.digest = digest
         peers.logRules.changeCount += 1
         guard !isRestart, store.isInCluster else {
-            peers.exchange.report(logRules: digest, of: number)
+            peers.exchange.setLogRulesDigest(digest, of: number)
             return endChangeOfLogRules()
         }
         changeLogRules(to: digest)
@@ -47,7 +47,7 @@ extension Shard {
         let change = peers.logRules.changeCount
         afterLogWrites { shard in
             guard change == shard.peers.logRules.changeCount else { return }
-            shard.peers.exchange.report(logRules: digest, of: shard.number)
+            shard.peers.exchange.setLogRulesDigest(digest, of: shard.number)
             shard.askPeers(.logRules(digest)) { shard, result in
                 guard change == shard.peers.logRules.changeCount else { return }
                 if result == nil {

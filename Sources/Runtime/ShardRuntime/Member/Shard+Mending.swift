@@ -6,7 +6,7 @@ import Replication
 package import Storage
 
 extension Shard {
-    package mutating func beginAudit() { peers.exchange.send(.audit) }
+    package mutating func beginAudit() { peers.exchange.sendToThread(.audit) }
 
     /// Takes the verdict of an audit. A record that an agreed write has made was acknowledged, so it
     /// yields only to a newer one. Otherwise the other replicas get it back.

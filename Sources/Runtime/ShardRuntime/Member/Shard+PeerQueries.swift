@@ -19,7 +19,7 @@ extension Shard {
         peers.leaseWaiters.lastWait += 1
         let query = PeerQuery(subject: subject, shard: number, number: peers.leaseWaiters.lastWait)
         peers.leaseWaiters.querySteps[query.number] = step
-        peers.exchange.send(.askPeers(query))
+        peers.exchange.sendToThread(.queryPeers(query))
     }
 
     /// `step` gets the answers that came in time.
@@ -77,6 +77,7 @@ extension Shard {
                 in: table, hash: hash, key: key.bytes)
         }
         guard let count else { return }
-        peers.exchange.send(.sendMessage(.subscribers(id: id, UInt32(clamping: count)), to: caller))
+        peers.exchange.sendToThread(
+            .sendMessage(.subscribers(id: id, UInt32(clamping: count)), to: caller))
     }
 }

@@ -22,7 +22,7 @@ extension Shard {
         answerSyncs()
         if peers.isDiskFull != (metrics.counters.diskTrouble != 0) {
             peers.isDiskFull.toggle()
-            peers.exchange.send(.disk(shard: number, isFull: peers.isDiskFull))
+            peers.exchange.sendToThread(.disk(shard: number, isFull: peers.isDiskFull))
         }
         if !peers.leaseWaiters.barriers.isEmpty { passBarriers() }
     }
@@ -37,7 +37,7 @@ extension Shard {
             store.pendingChanges.changes = []
         }
         while let first = peers.unsafeChanges.first, first.position <= limit {
-            peers.exchange.queue(.changed(first.entries))
+            peers.exchange.enqueueForThread(.changed(first.entries))
             peers.hasQueued = true
             peers.sentCount += UInt64(first.entries.count)
             store.pendingChanges.unsafeBytes -= first.bytes
@@ -71,7 +71,7 @@ extension Shard {
             unsafe journal.unsafeValue.isSynced(upTo: first.position, from: 0),
             peers.isDone(first.flush), !peers.holdsSyncs
         {
-            peers.exchange.send(
+            peers.exchange.sendToThread(
                 .synced(number: first.number, first.stamp, shard: number, position: first.position))
             peers.syncs.removeFirst()
         }

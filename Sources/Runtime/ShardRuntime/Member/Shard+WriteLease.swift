@@ -91,7 +91,7 @@ extension Shard {
         if isOpen, turn.nowMs < peers.exchange.leaseUntilMs.load(ordering: .acquiring) {
             return .here
         }
-        if !peers.leaseWaiters.hasAsked { peers.exchange.send(.wantLease(anew: isOpen)) }
+        if !peers.leaseWaiters.hasAsked { peers.exchange.sendToThread(.wantLease(anew: isOpen)) }
         peers.leaseWaiters.hasAsked = true
         return isPlain && peers.leaseWaiters.block == .slow ? .here : .waits
     }
@@ -172,7 +172,7 @@ extension Shard {
         }
         guard peers.leaseWaiters.refusal == nil else { return step(&self, false) }
         peers.leaseWaiters.steps.append(step)
-        peers.exchange.send(.wantLease(anew: true))
+        peers.exchange.sendToThread(.wantLease(anew: true))
     }
 
     /// This node stays the write leader from `pinLease` until `unpinLease`.
@@ -232,7 +232,7 @@ extension Shard {
             shard: number, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
             timeoutMs: timeoutMs ?? Self.receiptWaitMs)
         peers.leaseWaiters.receiptSteps[wait.number] = step
-        peers.exchange.send(.wantReceipts(wait))
+        peers.exchange.sendToThread(.wantReceipts(wait))
     }
 
     /// Delivers a reply once all living members have applied the change that it reports.
@@ -252,7 +252,7 @@ extension Shard {
         case .sent: condition = .sent(flushChanges())
         case .stored(let versions):
             guard !versions.contains(where: { lacks($0) }) else {
-                peers.exchange.send(.failed(number: number))
+                peers.exchange.sendToThread(.barrierFailed(number: number))
                 return true
             }
             let position = store.keyspace.position
@@ -284,9 +284,9 @@ extension Shard {
         peers.leaseWaiters.barriers = []
         for (number, var condition) in barriers {
             if isMet(&condition) {
-                peers.exchange.send(.passed(number: number))
+                peers.exchange.sendToThread(.barrierPassed(number: number))
             } else if case .synced(_, let untilMs) = condition, turn.nowMs >= untilMs {
-                peers.exchange.send(.failed(number: number))
+                peers.exchange.sendToThread(.barrierFailed(number: number))
             } else {
                 peers.leaseWaiters.barriers.append((number, condition))
             }

@@ -162,7 +162,7 @@ extension Shard {
         } else if case .events(let stream) = connection.stream {
             event = ActivityEvent(network: streamServer.summary(of: stream, on: &self).network)
         } else {
-            event = ActivityEvent(from: PeerAddress.of(transport.fd(of: connection)))
+            event = ActivityEvent(from: PeerAddress.read(ofSocket: transport.fd(of: connection)))
         }
         if let credential = credential(of: connection) {
             event.user = userName(of: connection)
@@ -187,7 +187,7 @@ extension Shard {
 
     /// Names the subject of a token that was refused, if its signature is good.
     public mutating func identify(refusedToken token: RawSpan, in event: inout ActivityEvent) {
-        guard let subject = accounts.authenticator.subject(of: token) else { return }
+        guard let subject = accounts.authenticator.subjectForDiagnostics(of: token) else { return }
         event.user = String(decoding: subject.name, as: UTF8.self)
         event.lists = subject.lists.map { TokenLists(read: $0.read, write: $0.write) }
     }

@@ -19,7 +19,7 @@ extension Shard {
         guard store.journal == nil, store.durability.isLoaded else { return }
         let loaded = nodeState.loaded.withLock { $0[number] }.take()
         if let service = accounts.service {
-            for account in loaded.accounts { unsafe service.unsafeValue.adopt(account) }
+            for account in loaded.accounts { unsafe service.unsafeValue.addStoredAccount(account) }
         }
         store.takeOverLoadedData(
             loaded.keyspace, loaded.writer, waker: nodeState.wakers[number],

@@ -215,7 +215,7 @@ public import Wire
             if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
             commandServer?.continueCommands(on: &self)
             expireTimers()
-            unsafe accounts.service?.unsafeValue.summarize(nowMs: turn.nowMs)
+            unsafe accounts.service?.unsafeValue.logFailureSummaryIfNeeded(nowMs: turn.nowMs)
             saveUsage()
             if store.runUpkeep() { measureKeyspace() }
             pollCluster()
@@ -290,7 +290,7 @@ public import Wire
         if isLoading { takeLoaded() }
         beginChecks()
         takeNewRules()
-        if accounts.authenticator.hasEnds {
+        if accounts.authenticator.hasNewRevocations {
             streamServer.loginsDidEnd(on: &self)
             removeNeedlessLogins()
             if number == 0, hooks.isInUse { hooks.call() }

@@ -159,7 +159,7 @@ final class FlowTable {
     var open: [Flow.Name: Flow] = [:]
     var lastNumber: UInt64 = 0
     var outgoing: [Origin: [FlowPacket]] = [:]
-    var incoming: ArraySlice<ClusterExchange.FlowNews> = []
+    var incoming: ArraySlice<ClusterExchange.FlowEvent> = []
     /// How many packets of the first news are handled.
     var handled = 0
     /// See `FlowLinks.Output.broke`.

@@ -164,7 +164,7 @@ package struct PrefixDeletion: GatherJob {
 
     /// No strong request deletes by prefix in a cluster, so it needs no sync.
     package static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
-        let endsSeen = shard.accounts.authenticator.endsSoFar
+        let endsSeen = shard.accounts.authenticator.revocationCursor
         return shard.takeWalk(&read, flow).map {
             Self($0, $1, endsSeen: endsSeen, needsSync: false)
         }
@@ -200,8 +200,8 @@ package struct PrefixDeletion: GatherJob {
             return .more
         }
         guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
-        if let ends = shard.accounts.authenticator.ends(since: &endsSeen),
-            credential.isEnded(by: ends, shard.store.owners)
+        if let ends = shard.accounts.authenticator.revocations(since: &endsSeen),
+            credential.isRevoked(by: ends, owners: shard.store.owners)
         {
             return unsafe .done(
                 PrefixResult(.error(.unauthorized, "The login ended during the request")))

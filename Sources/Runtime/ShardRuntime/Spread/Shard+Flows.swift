@@ -100,10 +100,10 @@ extension Shard {
         guard !table.outgoing.isEmpty else { return }
         for (peer, packets) in table.outgoing {
             if peer == store.pendingChanges.origin {
-                peers.exchange.deliver(packets, from: peer)
+                peers.exchange.deliverToShards(packets, from: peer)
             } else {
                 let generation = table.generations[peer] ?? 0
-                peers.exchange.queue(.flows(packets, to: peer, generation: generation))
+                peers.exchange.enqueueForThread(.flows(packets, to: peer, generation: generation))
             }
         }
         table.outgoing.removeAll(keepingCapacity: true)

@@ -157,7 +157,8 @@ extension Shard {
         }
         gathering.avoided.insert(replica)
         var retry = gathering.retry ?? Retry(at: turn.nowMs)
-        let verdict = retry.failed(isWrite: Job.writes, mayHaveRun: mayHaveRun, at: turn.nowMs)
+        let verdict = retry.recordFailure(
+            isWrite: Job.writes, mayHaveRun: mayHaveRun, at: turn.nowMs)
         gathering.retry = retry
         guard verdict == .again else {
             return end(gathering, verdict == .unconfirmed ? .unconfirmed : .unanswered)

@@ -34,7 +34,7 @@ extension Shard {
         } while Clock.monotonicNs() < endNs && store.hasJournalCapacity(changes: 1)
         let isEnd = walk.isAtEnd && walk.long.isEmpty
         peers.walks[request.number] = isEnd ? nil : walk
-        peers.exchange.send(.swept(number: request.number, isClean: isClean, isEnd: isEnd))
+        peers.exchange.sendToThread(.swept(number: request.number, isClean: isClean, isEnd: isEnd))
         return true
     }
 
@@ -43,7 +43,7 @@ extension Shard {
         guard let mapView = store.mapView, mapView.kept != mapView.served, !store.limits.evicts,
             store.keyspace.freeBytes == 0
         else { return }
-        peers.exchange.send(.noRoom)
+        peers.exchange.sendToThread(.outOfMemory)
     }
 
     mutating func reportIfEmpty(_ name: [UInt8]) {
@@ -51,7 +51,7 @@ extension Shard {
             return
         }
         checkConsistencyChange(of: table) { shard, refusal in
-            if refusal == nil { shard.peers.exchange.send(.foundEmpty(table: name)) }
+            if refusal == nil { shard.peers.exchange.sendToThread(.foundEmpty(table: name)) }
         }
     }
 }

@@ -12,7 +12,7 @@ extension Shard {
     package func newestWriteStamp(isAgreed: Bool = false) -> Stamp {
         Stamp(
             rawValue: isAgreed
-                ? peers.exchange.agreedStamp.load(ordering: .acquiring) & ~0xFF
+                ? peers.exchange.committedStamp.load(ordering: .acquiring) & ~0xFF
                 : peers.exchange.newestStamp.value.load(ordering: .relaxed))
     }
 

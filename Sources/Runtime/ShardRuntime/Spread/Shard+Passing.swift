@@ -22,7 +22,7 @@ package final class Passing {
     }
 
     final class Key {
-        var queue = PassQueue<Request>()
+        var queue = ForwardQueue<Request>()
         /// nil during the pause before another attempt.
         var flow: Flow?
     }
@@ -108,7 +108,7 @@ extension Shard {
             peers.passing.keys[name] = key
             open(key, name)
         } else if let flow = key.flow {
-            for request in key.queue.send() { send(request.bytes, on: flow) }
+            for request in key.queue.takeRequestsToSend() { send(request.bytes, on: flow) }
         }
     }
 
@@ -139,7 +139,7 @@ extension Shard {
         guard let mapView = store.mapView else { return store.pendingChanges.origin }
         let stopping = peers.passing.stopping
         let nowMs = turn.nowMs
-        return mapView.replica(of: group, attempts: attempts) {
+        return mapView.chooseReplica(of: group, attempts: attempts) {
             stopping[$0] ?? 0 > nowMs || failed.contains($0)
         }
     }
@@ -149,7 +149,7 @@ extension Shard {
         guard let replica = replica(of: name, group: group, attempts: key.queue.attempts) else {
             return after(ms: 0) { shard in
                 shard.peers.passing.keys[name] = nil
-                for request in key.queue.send() { shard.fail(request, .noReplica) }
+                for request in key.queue.takeRequestsToSend() { shard.fail(request, .noReplica) }
             }
         }
         let writes = lastWrites(in: group)
@@ -167,12 +167,12 @@ extension Shard {
             }
         }
         key.flow = flow
-        for request in key.queue.send() { send(request.bytes, on: flow) }
+        for request in key.queue.takeRequestsToSend() { send(request.bytes, on: flow) }
     }
 
     private mutating func retry(_ key: Passing.Key, _ name: KeyName, isRefused: Bool) {
         key.flow = nil
-        let failed = key.queue.ended(isRefused: isRefused, at: turn.nowMs)
+        let failed = key.queue.flowDidEnd(isRefused: isRefused, at: turn.nowMs)
         if key.queue.isEmpty {
             peers.passing.keys[name] = nil
         } else {
@@ -185,7 +185,9 @@ extension Shard {
         _ key: Passing.Key, _ name: KeyName, in group: Int, _ bytes: [UInt8]
     ) {
         var from = Unpacker(bytes)
-        guard let request = key.queue.answered(from.read(UInt32.self)) else { return }
+        guard let request = key.queue.completeRequest(number: from.read(UInt32.self)) else {
+            return
+        }
         if key.queue.isEmpty, let flow = key.flow {
             close(flow)
             peers.passing.keys[name] = nil

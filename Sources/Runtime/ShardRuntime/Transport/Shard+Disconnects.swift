@@ -199,7 +199,7 @@ extension Shard {
             log.warn(
                 "clients disconnected", ("pool", name.rawValue),
                 ("client", self.name(of: payer(of: connection))),
-                ("peer", PeerAddress.of(transport.fd(of: connection)).text),
+                ("peer", PeerAddress.read(ofSocket: transport.fd(of: connection)).text),
                 ("hint", "the pool is full, and the client that holds most of it loses first"))
         }
         recordEnding(connection, because: "The node has no room: its pool \(name.rawValue) is full")

@@ -25,7 +25,7 @@ extension Shard {
         if let carrier {
             bill = Bill(payer: payer(of: carrier), isProxied: isProxied(carrier))
         } else if fd >= 0 {
-            let peer = PeerAddress.of(fd)
+            let peer = PeerAddress.read(ofSocket: fd)
             bill.isProxied = isTrustedProxy(peer)
             bill.payer = .address(peer.network)
         }
@@ -73,7 +73,7 @@ extension Shard {
         let bill = transport.bills[Int(connection.number)]
         guard payer != bill.payer, bill.isCounted else { return }
         if payer == .backend, transport.hasSocket(connection), transport.isSecure(connection) {
-            let network = PeerAddress.of(transport.fd(of: connection)).network
+            let network = PeerAddress.read(ofSocket: transport.fd(of: connection)).network
             nodeState.backendAddresses.insert(.address(network))
         }
         forEachLimit(of: connection) { limit, amount in limit.move(amount, of: bill, to: payer) }

@@ -26,37 +26,39 @@ public struct AccountMirror {
     }
 
     /// Reads all rows. `adopt` gets the accounts, a page at a time.
-    mutating func readAll(adopt: ([Account]) -> Void) throws(Postgres.Failure) {
-        // Read first: a row that changes between two pages is then read again by `follow`.
-        let latest = try postgres.number(Statements.revision)
+    mutating func readAllRows(adopt: ([Account]) -> Void) throws(Postgres.Failure) {
+        // Read first: a row that changes between two pages is then read again by `readChangedRows`.
+        let latest = try postgres.queryInteger(Statements.revision)
         var gone = credentials.keys.identifiers
         for statement in [Statements.accounts, Statements.keys] {
             var rows = try postgres.run(statement, [""])
             while let last = rows.last {
-                apply(rows, adopt)
-                gone.subtract(rows.compactMap { Self.identifier($0[1]) })
+                applyRows(rows, adopt: adopt)
+                gone.subtract(rows.compactMap { Self.parseIdentifier($0[1]) })
                 rows = try postgres.run(statement, [last[1]])
             }
         }
-        for id in gone { replace(id, with: nil) }
+        for id in gone { replaceKey(id, with: nil) }
         revision = latest
     }
 
     /// Reads the rows that have changed.
-    mutating func follow(adopt: ([Account]) -> Void) throws(Postgres.Failure) {
+    mutating func readChangedRows(adopt: ([Account]) -> Void) throws(Postgres.Failure) {
         while true {
             let rows = try postgres.run(Statements.changes, ["\(revision)"])
             guard let last = rows.last else { return }
             // If the revisions have a gap, this node has missed changes. So it reads all rows
             // again.
-            guard Int(last[3]) == revision + rows.count else { return try readAll(adopt: adopt) }
-            apply(rows, adopt)
+            guard Int(last[3]) == revision + rows.count else {
+                return try readAllRows(adopt: adopt)
+            }
+            applyRows(rows, adopt: adopt)
             revision += rows.count
             if rows.count < Statements.pageRows { return }
         }
     }
 
-    private func apply(_ rows: [[String]], _ adopt: ([Account]) -> Void) {
+    private func applyRows(_ rows: [[String]], adopt: ([Account]) -> Void) {
         var accounts: [Account] = []
         for row in rows {
             let table = row[0]
@@ -68,10 +70,10 @@ public struct AccountMirror {
                     accounts.append(account)
                     continue
                 }
-            } else if let id = Self.identifier(id) {
+            } else if let id = Self.parseIdentifier(id) {
                 // A key that can't be decoded is treated as deleted.
                 let key = json.isEmpty ? nil : StoredKey(encoded: json)
-                replace(id, with: key)
+                replaceKey(id, with: key)
                 if key != nil || json.isEmpty { continue }
             }
             log.warn("unreadable row in the database", ("table", table), ("id", id))
@@ -79,19 +81,19 @@ public struct AccountMirror {
         if !accounts.isEmpty { adopt(accounts) }
     }
 
-    private func replace(_ id: Identifier, with key: StoredKey?) {
+    private func replaceKey(_ id: Identifier, with key: StoredKey?) {
         if var known = credentials.keys.key(id) {
             known.lastUsedAtMs = key?.lastUsedAtMs ?? 0
-            if known == key { return credentials.keys.noteUse(of: id, atMs: known.lastUsedAtMs) }
+            if known == key { return credentials.keys.recordUse(of: id, atMs: known.lastUsedAtMs) }
             credentials.keys.remove(id)
-            credentials.ends.end(key: known)
+            credentials.revocations.revoke(key: known)
             // Event streams that use a revoked API key must end at once, even on a sleeping shard.
             for waker in shardWakers { waker.wake() }
         }
-        if let key { credentials.keys.adopt(key) }
+        if let key { credentials.keys.add(key) }
     }
 
-    private static func identifier(_ text: String) -> Identifier? {
+    private static func parseIdentifier(_ text: String) -> Identifier? {
         let bytes = Array(text.utf8)
         return Identifier(bytes.bytes)
     }

@@ -8,7 +8,7 @@ public final class DatabaseExchange: Sendable {
     public enum Work: Sendable {
         /// Stores a new or changed account. `former` is nil for a new one.
         case store(Account, former: Account?)
-        /// `KeyRing` has reserved room for the key.
+        /// `KeyRing` has reserved capacity for the key.
         case addKey(StoredKey, secret: [UInt8])
         case deleteKey(Identifier)
         case showUsage(UsageHistory.View, owner: UInt32)
@@ -40,10 +40,10 @@ public final class DatabaseExchange: Sendable {
         /// The user's history as JSON.
         case usage([UInt8])
         /// The database does not answer. A change may or may not have been made.
-        case away
+        case unavailable
     }
 
-    public enum DatabaseAnswer: Sendable {
+    public enum ShardMessage: Sendable {
         case reply(Request, Reply)
         /// `stored` and `adopt` go to `AccountService` on shard 0.
         case stored(serial: UInt64, isStored: Bool)
@@ -54,13 +54,13 @@ public final class DatabaseExchange: Sendable {
     private static let requestsMax = 1024
     /// The limit per user, so that one user can't fill the queue.
     private static let requestsOfUserMax = 32
-    /// Answers that a shard takes in one turn. One may be a page of accounts.
-    private static let answersPerTurn = 8
+    /// Messages that a shard takes in one turn. One may be a page of accounts.
+    private static let messagesPerTurn = 8
 
     private struct State {
         var requests: [Request] = []
-        var answers: [[DatabaseAnswer]]
-        var isAway = false
+        var messages: [[ShardMessage]]
+        var isUnavailable = false
         var isStopping = false
         var hasStopped = false
     }
@@ -73,50 +73,50 @@ public final class DatabaseExchange: Sendable {
     init(shardWakers: [Waker]) throws(SystemError) {
         waker = try Waker.make()
         self.shardWakers = shardWakers
-        state = Guarded(State(answers: shardWakers.map { _ in [] }))
+        state = Guarded(State(messages: shardWakers.map { _ in [] }))
     }
 
-    public var isAway: Bool {
-        get { state.withLock { $0.isAway } }
-        set { state.withLock { $0.isAway = newValue } }
+    public var isUnavailable: Bool {
+        get { state.withLock { $0.isUnavailable } }
+        set { state.withLock { $0.isUnavailable = newValue } }
     }
 
     // MARK: For shards
 
-    /// False: the database is unreachable or the queue is full, and there will be no answer.
+    /// False: the database is unreachable or the queue is full, and there will be no reply.
     public func submit(_ request: Request) -> Bool {
         invariant(shardWakers.indices.contains(request.shard), "a request of an unknown shard")
-        let isTaken = state.withLock { state in
-            guard !state.isAway, state.requests.count < Self.requestsMax,
+        let isAccepted = state.withLock { state in
+            guard !state.isUnavailable, state.requests.count < Self.requestsMax,
                 state.requests.count(where: { $0.user == request.user }) < Self.requestsOfUserMax
             else { return false }
             state.requests.append(request)
             return true
         }
-        if isTaken { waker.wake() }
-        return isTaken
+        if isAccepted { waker.wake() }
+        return isAccepted
     }
 
-    public func takeAnswers(for shard: Int) -> [DatabaseAnswer] {
-        let taken = state.withLock { state -> [DatabaseAnswer] in
+    public func takeMessages(for shard: Int) -> [ShardMessage] {
+        let taken = state.withLock { state -> [ShardMessage] in
             // An empty result would share its buffer with the queue.
-            if state.answers[shard].isEmpty { return [] }
-            let taken = Array(state.answers[shard].prefix(Self.answersPerTurn))
-            state.answers[shard].removeFirst(taken.count)
+            if state.messages[shard].isEmpty { return [] }
+            let taken = Array(state.messages[shard].prefix(Self.messagesPerTurn))
+            state.messages[shard].removeFirst(taken.count)
             return taken
         }
-        if taken.count == Self.answersPerTurn { shardWakers[shard].wake() }
+        if taken.count == Self.messagesPerTurn { shardWakers[shard].wake() }
         return taken
     }
 
     // MARK: For the thread
 
-    func nextRequest() -> Request? {
+    func takeNextRequest() -> Request? {
         state.withLock { $0.requests.isEmpty ? nil : $0.requests.removeFirst() }
     }
 
-    func send(_ answer: DatabaseAnswer, to shard: Int) {
-        state.withLock { $0.answers[shard].append(answer) }
+    func send(_ message: ShardMessage, to shard: Int) {
+        state.withLock { $0.messages[shard].append(message) }
         shardWakers[shard].wake()
     }
 
@@ -124,7 +124,7 @@ public final class DatabaseExchange: Sendable {
 
     var isStopping: Bool { state.withLock { $0.isStopping } }
 
-    func stopped() { state.withLock { $0.hasStopped = true } }
+    func markStopped() { state.withLock { $0.hasStopped = true } }
 
     /// Lets the thread save the last counts. False: it has not finished in time.
     func stop(withinMs: UInt64) -> Bool {

@@ -4,7 +4,7 @@ public import Identity
 public import Machine
 public import Options
 
-/// The thread that talks to PostgreSQL, over the node's one connection. It carries out the shards'
+/// The thread that talks to PostgreSQL, over the node's one connection. It executes the shards'
 /// requests in order, follows the changes of other nodes, and saves usage.
 ///
 /// The main thread uses this object until `start`, and only the new thread after it.
@@ -13,7 +13,7 @@ public final class DatabaseThread: @unchecked Sendable {
 
     /// How often the thread polls for changes without a notification. Polling also detects a dead
     /// connection.
-    private static let followEveryMs: UInt64 = 1000
+    private static let pollEveryMs: UInt64 = 1000
     private static let reconnectAfterMs: UInt64 = 500
     /// The most keys whose last use is saved per poll. Each takes one statement.
     private static let keyUsesMax = 64
@@ -25,7 +25,7 @@ public final class DatabaseThread: @unchecked Sendable {
     private let usage: UsageCounters
     private let log: Logger
     private var mirror: AccountMirror
-    private var followDueMs: UInt64 = 0
+    private var pollDueMs: UInt64 = 0
     private var usageDueMs: UInt64 = 0
     private let runID = Randomness.identifier()
     private var batchCount = 0
@@ -44,7 +44,7 @@ public final class DatabaseThread: @unchecked Sendable {
 
     private static func connect(_ postgres: Postgres) throws(Postgres.Failure) {
         try postgres.connect()
-        try Migrations.requireLatest(postgres)
+        try Migrations.requireLatestVersion(postgres)
         try postgres.run(Statements.startSession)
     }
 
@@ -65,14 +65,15 @@ public final class DatabaseThread: @unchecked Sendable {
                     + "move them; unset DATABASE_URL, or start with a new --dir")
         }
         do throws(Postgres.Failure) {
-            try mirror.readAll { accounts += $0 }
+            try mirror.readAllRows { accounts += $0 }
         } catch {
             throw LoadFailure("\(error)")
         }
         // An operator may have disabled a user while this node was down.
         for account in accounts where account.state != .active {
             let nowS = Clock.wallMs() / 1000
-            _ = mirror.credentials.ends.apply(.all(user: account.id, issuedUpToS: nowS), nowS: nowS)
+            _ = mirror.credentials.revocations.apply(
+                .all(user: account.id, issuedUpToS: nowS), nowS: nowS)
         }
         log.info(
             "database read", ("accounts", accounts.count), ("keys", mirror.credentials.keys.count))
@@ -84,7 +85,7 @@ public final class DatabaseThread: @unchecked Sendable {
 
     /// Called by the main thread when the shards have ended.
     public func stop() {
-        if !exchange.stop(withinMs: Self.stopMs) || exchange.isAway {
+        if !exchange.stop(withinMs: Self.stopMs) || exchange.isUnavailable {
             log.warn("usage not saved", ("why", "the database is unreachable"))
         }
     }
@@ -96,46 +97,46 @@ public final class DatabaseThread: @unchecked Sendable {
         while !isLast {
             isLast = exchange.isStopping
             do throws(Postgres.Failure) {
-                if exchange.isAway { try reconnect() }
+                if exchange.isUnavailable { try reconnect() }
                 if isLast {
                     try saveUsage()
-                    try saveKeyUses(most: .max)
+                    try saveKeyUses(limit: .max)
                 } else {
-                    try step()
+                    try runTurn()
                 }
             } catch {
-                lose(error)
-                if !isLast { wait(ms: Self.reconnectAfterMs) }
+                handleConnectionLoss(error)
+                if !isLast { waitForActivity(ms: Self.reconnectAfterMs) }
             }
         }
         postgres.disconnect()
-        exchange.stopped()
+        exchange.markStopped()
     }
 
-    private func step() throws(Postgres.Failure) {
+    private func runTurn() throws(Postgres.Failure) {
         let nowMs = Clock.monotonicMs()
         if nowMs >= usageDueMs { try saveUsage() }
-        if nowMs >= followDueMs {
-            try saveKeyUses(most: Self.keyUsesMax)
-            try follow()
-            followDueMs = Clock.monotonicMs() + Self.followEveryMs
+        if nowMs >= pollDueMs {
+            try saveKeyUses(limit: Self.keyUsesMax)
+            try readChangedRows()
+            pollDueMs = Clock.monotonicMs() + Self.pollEveryMs
         }
-        let isNotified = try postgres.takeNotifications()
-        if isNotified { try follow() }
-        guard let request = exchange.nextRequest() else {
+        let isNotified = try postgres.consumeNotifications()
+        if isNotified { try readChangedRows() }
+        guard let request = exchange.takeNextRequest() else {
             // A statement may have read the next notification from the socket.
-            if !isNotified { wait(ms: Self.followEveryMs) }
+            if !isNotified { waitForActivity(ms: Self.pollEveryMs) }
             return
         }
         do throws(Postgres.Failure) {
-            try carryOut(request)
+            try execute(request)
         } catch {
-            lose(error)
+            handleConnectionLoss(error)
             refuse(request)
         }
     }
 
-    private func wait(ms: UInt64) {
+    private func waitForActivity(ms: UInt64) {
         var wanted = [exchange.waker.descriptor, postgres.socket].map {
             pollfd(fd: $0, events: Int16(POLLIN), revents: 0)
         }
@@ -144,64 +145,64 @@ public final class DatabaseThread: @unchecked Sendable {
         _ = unsafe read(wanted[0].fd, &count, 8)
     }
 
-    private func lose(_ failure: Postgres.Failure) {
+    private func handleConnectionLoss(_ failure: Postgres.Failure) {
         postgres.disconnect()
-        if !exchange.isAway {
+        if !exchange.isUnavailable {
             log.error(
                 "database away", ("error", failure.reason),
                 ("hint", "tokens and keys still work; accounts and keys can't be changed"))
         }
-        exchange.isAway = true
-        while let request = exchange.nextRequest() { refuse(request) }
+        exchange.isUnavailable = true
+        while let request = exchange.takeNextRequest() { refuse(request) }
     }
 
     private func reconnect() throws(Postgres.Failure) {
         try Self.connect(postgres)
         // This may be a standby that took over, or a backup: its revisions need not continue ours.
-        try mirror.readAll { exchange.send(.adopt($0), to: 0) }
-        exchange.isAway = false
+        try mirror.readAllRows { exchange.send(.adopt($0), to: 0) }
+        exchange.isUnavailable = false
         usageDueMs = 0
         log.info("database back")
     }
 
-    private func follow() throws(Postgres.Failure) {
-        try mirror.follow { exchange.send(.adopt($0), to: 0) }
+    private func readChangedRows() throws(Postgres.Failure) {
+        try mirror.readChangedRows { exchange.send(.adopt($0), to: 0) }
     }
 
     // MARK: Requests
 
     /// Answers the request, unless it throws.
-    private func carryOut(_ request: Request) throws(Postgres.Failure) {
+    private func execute(_ request: Request) throws(Postgres.Failure) {
         switch request.work {
         case .store(let account, let former):
-            let isStored = try write(
+            let isStored = try writeRow(
                 former == nil ? Statements.addAccount : Statements.changeAccount,
-                [account, former].compactMap { $0.map { Self.text($0.encoded) } })
+                values: [account, former].compactMap { $0.map { Self.utf8String($0.encoded) } })
             // Another node wrote first. `AccountService` needs that account to report whether the name
             // or the address is taken.
-            if !isStored { try follow() }
+            if !isStored { try readChangedRows() }
             exchange.send(.stored(serial: request.ticket, isStored: isStored), to: request.shard)
         case .addKey(let key, let secret):
-            guard try write(Statements.addKey, [Self.text(key.encoded)]) else {
-                return reply(request, .keyRefused)
+            guard try writeRow(Statements.addKey, values: [Self.utf8String(key.encoded)]) else {
+                return sendReply(to: request, reply: .keyRefused)
             }
-            try follow()
-            reply(request, .keyAdded(key.shown(secret: secret)))
+            try readChangedRows()
+            sendReply(to: request, reply: .keyAdded(key.publicJSON(secret: secret)))
         case .deleteKey(let id):
-            let wasThere = try write(Statements.deleteKey, [id.text, request.user.text])
-            try follow()
-            reply(request, wasThere ? .keyDeleted : .noSuchKey)
+            let wasThere = try writeRow(Statements.deleteKey, values: [id.text, request.user.text])
+            try readChangedRows()
+            sendReply(to: request, reply: wasThere ? .keyDeleted : .noSuchKey)
         case .showUsage(let view, let owner):
             let text = try postgres.run(Statements.history, [request.user.text]).first?.first
             var history = text.flatMap { UsageHistory(encoded: Array($0.utf8)) } ?? UsageHistory()
-            let unsaved = usage.unsaved(of: owner)
+            let unsaved = usage.unsavedCounts(of: owner)
             if unsaved.requests > 0 { history.add(unsaved, atMs: Clock.wallMs()) }
-            reply(request, .usage(history.shown(view, atMs: Clock.wallMs())))
+            sendReply(to: request, reply: .usage(history.publicJSON(view, atMs: Clock.wallMs())))
         }
     }
 
     /// Whether a row was written. A value that the database refuses is one user's error, and no outage.
-    private func write(_ sql: String, _ values: [String]) throws(Postgres.Failure) -> Bool {
+    private func writeRow(_ sql: String, values: [String]) throws(Postgres.Failure) -> Bool {
         do throws(Postgres.Failure) {
             return try !postgres.run(sql, values).isEmpty
         } catch {
@@ -213,13 +214,13 @@ public final class DatabaseThread: @unchecked Sendable {
 
     private func refuse(_ request: Request) {
         guard case .store = request.work else {
-            return reply(request, .away)
+            return sendReply(to: request, reply: .unavailable)
         }
         exchange.send(.stored(serial: request.ticket, isStored: false), to: request.shard)
     }
 
-    private func reply(_ request: Request, _ reply: DatabaseExchange.Reply) {
-        if case .addKey = request.work { mirror.credentials.keys.release(request.user) }
+    private func sendReply(to request: Request, reply: DatabaseExchange.Reply) {
+        if case .addKey = request.work { mirror.credentials.keys.releaseKeySlot(for: request.user) }
         exchange.send(.reply(request, reply), to: request.shard)
     }
 
@@ -229,27 +230,27 @@ public final class DatabaseThread: @unchecked Sendable {
     /// shard.
     private func saveUsage() throws(Postgres.Failure) {
         usageDueMs = Clock.monotonicMs() + UsageCounters.savedEveryMs
-        guard try sendBatch() else { return }
+        guard try sendUsageBatch() else { return }
         for shard in mirror.shardWakers.indices {
             // Bounded, because users go on making requests meanwhile.
             for _ in 0...(usage.userCount(on: shard) / Statements.pageRows) {
-                let members = usage.take(from: shard, most: Statements.pageRows).map {
-                    "\"\(mirror.owners.identifier(of: $0.owner).text)\":\(Self.text($0.counts.encoded))"
+                let fields = usage.takeCounts(from: shard, limit: Statements.pageRows).map {
+                    "\"\(mirror.owners.identifier(of: $0.owner).text)\":\(Self.utf8String($0.counts.encoded))"
                 }
-                if members.isEmpty { break }
+                if fields.isEmpty { break }
                 batchCount += 1
                 batch = [
                     runID.text, "\(batchCount)", "\(Clock.wallMs())",
-                    "{\(members.joined(separator: ","))}",
+                    "{\(fields.joined(separator: ","))}",
                 ]
-                guard try sendBatch() else { return }
+                guard try sendUsageBatch() else { return }
             }
         }
     }
 
     /// False: the database has rejected the batch, which is kept. That is no outage: changes of
     /// accounts and keys must still reach this node.
-    private func sendBatch() throws(Postgres.Failure) -> Bool {
+    private func sendUsageBatch() throws(Postgres.Failure) -> Bool {
         do throws(Postgres.Failure) {
             if let batch { try postgres.run(Statements.addUsage, batch) }
         } catch {
@@ -261,13 +262,15 @@ public final class DatabaseThread: @unchecked Sendable {
         return true
     }
 
-    private func saveKeyUses(most: Int) throws(Postgres.Failure) {
-        usedKeys += mirror.credentials.keys.takeUnsaved(most: most - usedKeys.count)
+    private func saveKeyUses(limit: Int) throws(Postgres.Failure) {
+        usedKeys += mirror.credentials.keys.takeUnsaved(limit: limit - usedKeys.count)
         while let key = usedKeys.last {
-            _ = try write(Statements.noteKeyUse, [key.id.text, "\(key.lastUsedAtMs)"])
+            _ = try writeRow(Statements.recordKeyUse, values: [key.id.text, "\(key.lastUsedAtMs)"])
             usedKeys.removeLast()
         }
     }
 
-    private static func text(_ json: [UInt8]) -> String { String(decoding: json, as: UTF8.self) }
+    private static func utf8String(_ json: [UInt8]) -> String {
+        String(decoding: json, as: UTF8.self)
+    }
 }

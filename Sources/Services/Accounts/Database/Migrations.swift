@@ -18,13 +18,14 @@ public enum Migrations {
         try postgres.run(
             "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(\(lock))",
             timeoutMs: timeoutMs)
-        let found = try version(postgres)
+        let found = try readSchemaVersion(postgres)
         for done in found..<latest {
             let sql = unsafe String(cString: postgres_series_sql(purpose.series, Int32(done + 1)))
             try postgres.run(sql, timeoutMs: timeoutMs)
         }
         // An owner that has waited for this migration has not stopped, although it has no lease.
-        let handover = purpose == .outbox && found == latest ? try handOver(postgres) : ""
+        let handover =
+            purpose == .outbox && found == latest ? try releaseOutboxOwnership(postgres) : ""
         try postgres.run("COMMIT")
         let name = purpose == .outbox ? "outbox" : "database"
         return found == latest
@@ -34,7 +35,9 @@ public enum Migrations {
 
     /// Frees the outbox for another cluster. People repeat the command at each deployment, so it
     /// takes nothing from an owner that still reads.
-    private static func handOver(_ postgres: Postgres) throws(Postgres.Failure) -> String {
+    private static func releaseOutboxOwnership(_ postgres: Postgres) throws(Postgres.Failure)
+        -> String
+    {
         try postgres.run("LOCK TABLE needletail.outbox_lease IN EXCLUSIVE MODE")
         let rows = try postgres.run(
             "SELECT ends_at > clock_timestamp() FROM needletail.outbox_lease WHERE cluster_id <> ''"
@@ -49,8 +52,8 @@ public enum Migrations {
     }
 
     /// A node never migrates the schema itself, so its role does not need that privilege.
-    public static func requireLatest(_ postgres: Postgres) throws(Postgres.Failure) {
-        let found = try version(postgres)
+    public static func requireLatestVersion(_ postgres: Postgres) throws(Postgres.Failure) {
+        let found = try readSchemaVersion(postgres)
         let latest = postgres.purpose.latestVersion
         guard found < latest else { return }
         throw Postgres.Failure(
@@ -59,13 +62,13 @@ public enum Migrations {
             isAboutVersion: true)
     }
 
-    private static func version(_ postgres: Postgres) throws(Postgres.Failure) -> Int {
+    private static func readSchemaVersion(_ postgres: Postgres) throws(Postgres.Failure) -> Int {
         let table = postgres.purpose == .outbox ? "outbox_migrations" : "migrations"
-        let tables = try postgres.number(
+        let tables = try postgres.queryInteger(
             "SELECT count(*) FROM pg_tables WHERE schemaname = 'needletail' AND tablename = '\(table)'"
         )
         guard tables > 0 else { return 0 }
-        let found = try postgres.number(
+        let found = try postgres.queryInteger(
             "SELECT greatest(max(version), 0) FROM needletail.\(table)")
         guard found <= postgres.purpose.latestVersion else {
             throw Postgres.Failure(

@@ -87,21 +87,21 @@ import Safety
     }
 
     /// Runs a statement that returns one number.
-    func number(_ sql: String) throws(Failure) -> Int {
+    func queryInteger(_ sql: String) throws(Failure) -> Int {
         guard let text = try run(sql).first?.first, let number = Int(text) else {
-            throw unexpectedAnswer
+            throw unexpectedReply
         }
         return number
     }
 
     /// Whether a notification has arrived since the last call. Does not wait.
-    public func takeNotifications() throws(Failure) -> Bool {
+    public func consumeNotifications() throws(Failure) -> Bool {
         var isNotified: Int32 = 0
         guard unsafe postgres_listen(handle, &isNotified) != 0 else { throw failure }
         return isNotified != 0
     }
 
-    public var unexpectedAnswer: Failure {
+    public var unexpectedReply: Failure {
         Failure(purpose: purpose, reason: "the database sent an unexpected reply")
     }
 

@@ -3,9 +3,9 @@ import Identity
 /// The SQL of a running node. deploy/migrations has the tables.
 ///
 /// Accounts, keys and histories travel as the JSON that the node's own store keeps. So both stores share
-/// one reader and one writer, and the statements turn members into columns and back.
+/// one reader and one writer, and the statements turn fields into columns and back.
 enum Statements {
-    /// Rows in one answer, and users in one batch of counts.
+    /// Rows in one result, and users in one batch of counts.
     static let pageRows = 500
 
     /// The server gives up before the node does, so that no statement outlives its connection for long.
@@ -16,11 +16,11 @@ enum Statements {
         DELETE FROM needletail.usage_batches WHERE added_at < now() - interval '90 days'
         """
 
-    private static func time(_ ms: String) -> String {
+    private static func timestampSQL(fromMs ms: String) -> String {
         "(timestamptz 'epoch' + (\(ms))::bigint * interval '1 millisecond')"
     }
 
-    private static func ms(_ time: String) -> String {
+    private static func epochMsSQL(from time: String) -> String {
         "(CASE WHEN isfinite(\(time)) THEN extract(epoch FROM \(time)) * 1000 END)::bigint"
     }
 
@@ -28,7 +28,7 @@ enum Statements {
 
     private static let account = """
         json_strip_nulls(json_build_object('id', id, 'name', name, 'email', email,
-            'password', password_hash, 'state', state, 'created_at', \(ms("created_at"))))
+            'password', password_hash, 'state', state, 'created_at', \(epochMsSQL(from: "created_at"))))
         """
 
     /// A node reads an expiry of 0 as "never". So an expiry at or before the Unix epoch is moved to
@@ -37,16 +37,16 @@ enum Statements {
         json_strip_nulls(json_build_object('id', id, 'user', user_id, 'owner', user_name,
             'hash', key_hash, 'name', name, 'key_prefix', key_prefix, 'scopes', scopes,
             'read', read_topics, 'write', write_topics,
-            'expires_at', CASE WHEN expires_at < \(time("1")) THEN 1 ELSE \(ms("expires_at")) END,
-            'created_at', \(ms("created_at")), 'last_used_at', \(ms("last_used_at"))))
+            'expires_at', CASE WHEN expires_at < \(timestampSQL(fromMs: "1")) THEN 1 ELSE \(epochMsSQL(from: "expires_at")) END,
+            'created_at', \(epochMsSQL(from: "created_at")), 'last_used_at', \(epochMsSQL(from: "last_used_at"))))
         """
 
     static let revision = "SELECT latest FROM needletail.revision"
 
     /// `accounts`, `keys` and `changes` return the table, the id and the JSON of each row after
     /// `$1`. A deleted row has no JSON.
-    static let accounts = page(of: "accounts", account)
-    static let keys = page(of: "api_keys", key)
+    static let accounts = selectPageSQL(of: "accounts", json: account)
+    static let keys = selectPageSQL(of: "api_keys", json: key)
     static let changes = """
         SELECT source, id, CASE source
             WHEN 'accounts' THEN (SELECT \(account) FROM needletail.accounts WHERE id = c.id)
@@ -54,7 +54,7 @@ enum Statements {
         FROM needletail.changes c WHERE revision > $1 ORDER BY revision LIMIT \(pageRows)
         """
 
-    private static func page(of table: String, _ json: String) -> String {
+    private static func selectPageSQL(of table: String, json: String) -> String {
         "SELECT '\(table)', id, \(json) FROM needletail.\(table) WHERE id > $1 ORDER BY id LIMIT \(pageRows)"
     }
 
@@ -62,7 +62,7 @@ enum Statements {
 
     static let addAccount = """
         INSERT INTO needletail.accounts (id, name, email, password_hash, state, created_at)
-        SELECT j->>'id', j->>'name', j->>'email', j->>'password', j->>'state', \(time("j->>'created_at'"))
+        SELECT j->>'id', j->>'name', j->>'email', j->>'password', j->>'state', \(timestampSQL(fromMs: "j->>'created_at'"))
         FROM (SELECT $1::jsonb AS j) given ON CONFLICT DO NOTHING RETURNING id
         """
 
@@ -81,16 +81,16 @@ enum Statements {
         INSERT INTO needletail.api_keys (id, user_id, user_name, name, key_prefix, key_hash, scopes,
             read_topics, write_topics, expires_at, created_at)
         SELECT j->>'id', j->>'user', j->>'owner', j->>'name', j->>'key_prefix', j->>'hash', j->'scopes',
-            j->'read', j->'write', \(time("j->>'expires_at'")), \(time("j->>'created_at'"))
+            j->'read', j->'write', \(timestampSQL(fromMs: "j->>'expires_at'")), \(timestampSQL(fromMs: "j->>'created_at'"))
         FROM (SELECT $1::jsonb AS j) given RETURNING id
         """
 
     static let deleteKey =
         "DELETE FROM needletail.api_keys WHERE id = $1 AND user_id = $2 RETURNING id"
 
-    static let noteKeyUse = """
-        UPDATE needletail.api_keys SET last_used_at = \(time("$2"))
-        WHERE id = $1 AND (last_used_at IS NULL OR last_used_at < \(time("$2")))
+    static let recordKeyUse = """
+        UPDATE needletail.api_keys SET last_used_at = \(timestampSQL(fromMs: "$2"))
+        WHERE id = $1 AND (last_used_at IS NULL OR last_used_at < \(timestampSQL(fromMs: "$2")))
         """
 
     // MARK: Usage
@@ -110,10 +110,10 @@ enum Statements {
         ), dropped AS (
             DELETE FROM needletail.usage u USING counts, periods
             WHERE u.user_id = counts.user_id AND u.period = periods.period
-                AND starts_at <= \(time("($3::bigint / ms - kept) * ms"))
+                AND starts_at <= \(timestampSQL(fromMs: "($3::bigint / ms - kept) * ms"))
         )
         INSERT INTO needletail.usage AS u
-        SELECT user_id, period, \(time("coalesce($3::bigint / ms * ms, 0)")), (c->>0)::bigint,
+        SELECT user_id, period, \(timestampSQL(fromMs: "coalesce($3::bigint / ms * ms, 0)")), (c->>0)::bigint,
             (c->>1)::bigint, (c->>2)::bigint, (c->>3)::bigint, (c->>4)::bigint, (c->>5)::bigint
         FROM fresh, counts, periods ORDER BY user_id, period
         ON CONFLICT (user_id, period, starts_at) DO UPDATE SET reads = u.reads + excluded.reads,
@@ -124,7 +124,7 @@ enum Statements {
 
     static let history = """
         WITH own AS (
-            SELECT period, \(ms("starts_at")) AS ms,
+            SELECT period, \(epochMsSQL(from: "starts_at")) AS ms,
                 ARRAY[reads, writes, deletes, failures, bytes_in, bytes_out] AS counts
             FROM needletail.usage WHERE user_id = $1
         )

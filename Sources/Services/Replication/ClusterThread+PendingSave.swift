@@ -7,14 +7,14 @@ import Safety
 /// Keeps the cluster file up to date, without waiting for the disk.
 extension ClusterThread {
     /// What follows the write of a version of the file.
-    struct Saving {
+    struct PendingSave {
         var number: UInt64
         var then: (ClusterThread, _ isSaved: Bool) -> Void
     }
 
     /// Begins to replace the file, and returns the number of the new version.
     @discardableResult
-    func save(
+    func beginSaving(
         _ file: ClusterFile, then: @escaping (ClusterThread, _ isSaved: Bool) -> Void = { _, _ in }
     ) -> UInt64 {
         var file = file
@@ -23,8 +23,8 @@ extension ClusterThread {
         }
         journal.latest = file
         let writer = exchange.fileWriter
-        writer.write(file, in: settings.directory) { [exchange] in exchange.wakeThread() }
-        savings.append(Saving(number: writer.lastNumber, then: then))
+        writer.beginWriting(file, in: settings.directory) { [exchange] in exchange.wakeThread() }
+        pendingSaves.append(PendingSave(number: writer.lastNumber, then: then))
         return writer.lastNumber
     }
 
@@ -33,23 +33,23 @@ extension ClusterThread {
     func saveAndWait(_ file: ClusterFile) -> Bool {
         abandonSaves()
         var isSaved = false
-        save(file) { isSaved = $1 }
+        beginSaving(file) { isSaved = $1 }
         exchange.fileWriter.waitUntilIdle()
-        finishSaves()
+        handleFinishedSaves()
         return isSaved
     }
 
     /// Waits for the writes in progress, and drops what was to follow them: a sync or a new epoch.
     func abandonSaves() {
-        savings = []
+        pendingSaves = []
         syncing = nil
         isSavingEpoch = false
         exchange.fileWriter.waitUntilIdle()
-        finishSaves()
+        handleFinishedSaves()
     }
 
     /// Once a turn.
-    func finishSaves() {
+    func handleFinishedSaves() {
         for outcome in exchange.fileWriter.takeOutcomes() {
             if let failure = outcome.failure {
                 log.error("cluster file", ("error", "\(failure)"))
@@ -57,8 +57,8 @@ extension ClusterThread {
                 journal.written = outcome.file
             }
             if outcome.number == exchange.fileWriter.lastNumber { journal.latest = journal.written }
-            while let first = savings.first, first.number <= outcome.number {
-                savings.removeFirst()
+            while let first = pendingSaves.first, first.number <= outcome.number {
+                pendingSaves.removeFirst()
                 first.then(self, outcome.failure == nil)
             }
         }
@@ -67,7 +67,7 @@ extension ClusterThread {
     // MARK: Syncs
 
     /// Asks the shards to sync, so that the cluster file can record their progress.
-    func beginSync() {
+    func requestShardSync() {
         invariant(syncing == nil, "a sync began during another one")
         guard var replica else { return }
         defer { self.replica = replica }
@@ -84,13 +84,13 @@ extension ClusterThread {
         file.journalEnds = JournalEnds(
             epoch: settings.journalEpoch() ?? 0,
             positions: Array(repeating: 0, count: exchange.shardCount))
-        syncing = Syncing(
+        syncing = ActiveSync(
             number: lastSync, point: replica.beginSync(at: wallMs), file: file,
             left: exchange.shardCount, opens: isClosed && !replica.isNew)
-        exchange.sendAll(.sync(number: lastSync))
+        exchange.sendToAllShards(.sync(number: lastSync))
     }
 
-    func synced(_ number: UInt64, _ stamp: Stamp, shard: Int, position: CommitPosition) {
+    func shardDidSync(number: UInt64, upTo stamp: Stamp, shard: Int, position: CommitPosition) {
         guard var sync = syncing, sync.number == number else { return }
         sync.clock = min(sync.clock, stamp)
         sync.file.journalEnds.positions[shard] = position
@@ -99,8 +99,8 @@ extension ClusterThread {
         guard sync.left == 0 else { return }
         invariant(sync.file.epoch == ownReplica.epoch, "a sync would store an earlier epoch")
         // The tombstones of strong tables stay until every member has read the log up to them.
-        sync.point.limit(to: sync.file.agreedStamp)
-        sync.point.reach(sync.clock)
+        sync.point.limitCoverage(to: sync.file.committedStamp)
+        sync.point.advanceClaim(to: sync.clock)
         if covered == nil, !ownReplica.isRepeating {
             covered = (ownReplica.end.position, sync.clock)
         }
@@ -112,16 +112,18 @@ extension ClusterThread {
         journal.next.reserved = sync.point.reserved
         journal.next.last = sync.file.last
         journal.next.journalEnds = sync.file.journalEnds
-        save(journal.withEpochs(sync.file)) { [sync] in $0.endSync(sync, isSaved: $1) }
+        beginSaving(journal.addingNewEpochs(to: sync.file)) { [sync] in
+            $0.finishShardSync(sync, isSaved: $1)
+        }
     }
 
-    private func endSync(_ sync: Syncing, isSaved: Bool) {
+    private func finishShardSync(_ sync: ActiveSync, isSaved: Bool) {
         guard syncing?.number == sync.number else { return }
         syncing = nil
-        if isSaved { ownReplica.synced(sync.point) }
+        if isSaved { ownReplica.didSync(sync.point) }
         if sync.opens, isClosed {
             isClosed = false
-            exchange.sendAll(.open(after: ownReplica.newestClaim))
+            exchange.sendToAllShards(.open(after: ownReplica.newestClaim))
             viewDueMs = 0
             log.info("cluster joined", ("ms", Int(nowMs - startedMs)))
         }

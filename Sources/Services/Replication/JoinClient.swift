@@ -5,7 +5,7 @@ import Machine
 import Options
 
 /// The joining node's side of the handshake, which runs before the node serves clients.
-struct Joining {
+struct JoinClient {
     let member: Address
     /// Why this node cannot run with the cluster's rules; nil if it can.
     let objection: ([String]) -> String?
@@ -15,7 +15,7 @@ struct Joining {
     let engine: EngineSource
     let engineListen: String
     /// How long to keep trying while the member is unreachable or its cluster has no leader.
-    let patienceMs: UInt64
+    let timeoutMs: UInt64
 
     static let onlyMemberMs: UInt64 = 60_000
     /// Another member of the list may do better. All trials must fit in this time.
@@ -29,21 +29,21 @@ struct Joining {
     func join(
         _ describe: (SocketAddress?) -> Membership.Member
     ) throws(SystemError) -> ClusterFile {
-        let endMs = Clock.monotonicMs() + patienceMs
-        var why = ""
+        let endMs = Clock.monotonicMs() + timeoutMs
+        var lastProblem = ""
         var met: [String] = []
         var failedTrials = 0
         var advertise = ""
         while Clock.monotonicMs() < endMs {
             let reason: String
-            let answer = ask(met: met) { local in
+            let reply = requestJoin(met: met) { local in
                 let me = describe(local)
                 advertise = me.engineAddress
                 return me
             }
-            switch answer {
+            switch reply {
             case .meet(let clusterID, let members):
-                let silent = try meet(members, of: clusterID, advertise: advertise)
+                let silent = try probeEngines(members, of: clusterID, advertise: advertise)
                 met += members.map(\.engineAddress).filter { !silent.contains($0) }
                 if silent.isEmpty { continue }
                 reason =
@@ -54,25 +54,27 @@ struct Joining {
                     throw SystemError("join \(member)", EHOSTUNREACH, hint: reason)
                 }
             case .joined(let file):
-                try file.write(directory)
+                try file.write(in: directory)
                 return file
             case .refused(let text): throw SystemError("join \(member)", EACCES, hint: text)
             case .wait(let text): reason = text
             }
-            if reason != why {
+            if reason != lastProblem {
                 log.info("joining", ("member", "\(member)"), ("waits", reason))
                 Systemd.notifyReady(status: "Waiting to join \(member): \(reason)", log: log)
             }
-            why = reason
+            lastProblem = reason
             if Signals().wait(timeoutMs: Self.pauseMs) != nil {
-                throw SystemError("join \(member)", EINTR, hint: "stopped while it waited: \(why)")
+                throw SystemError(
+                    "join \(member)", EINTR, hint: "stopped while it waited: \(lastProblem)")
             }
         }
-        throw SystemError("join \(member)", ETIMEDOUT, hint: why)
+        throw SystemError("join \(member)", ETIMEDOUT, hint: lastProblem)
     }
 
-    /// Runs a trial engine, and returns the addresses of the members' engines that it did not hear.
-    private func meet(
+    /// Runs a trial engine, and returns the addresses of the members' engines that it did not
+    /// reach.
+    private func probeEngines(
         _ members: [Membership.Member], of clusterID: String, advertise: String
     ) throws(SystemError) -> [String] {
         guard case .own(let path) = engine else { return [] }
@@ -87,40 +89,47 @@ struct Joining {
         var silent = members
         let endMs = Clock.monotonicMs() + Self.trialMs
         while !silent.isEmpty, Clock.monotonicMs() < endMs {
-            trial.beat(as: 0)
+            trial.sendHeartbeat(as: 0)
             usleep(5000)
-            let heard = trial.listen(timeoutMs: 5)
-            silent.removeAll { heard.contains($0.origin) }
+            let reachable = trial.receiveHeartbeats(timeoutMs: 5)
+            silent.removeAll { reachable.contains($0.origin) }
         }
         return silent.map(\.engineAddress)
     }
 
-    private func ask(met: [String], _ describe: (SocketAddress?) -> Membership.Member) -> JoinAnswer
+    private func requestJoin(met: [String], describe: (SocketAddress?) -> Membership.Member)
+        -> JoinReply
     {
         let nonce = Randomness.bytes(JoinMessages.nonceBytes)
         let port = MemberPort(member: member, keys: keys)
-        let first = port.post(JoinMessages.hello(nonce, keys))
-        guard case .success(let reply, let local) = first else { return first.failure }
-        guard let sealed = JoinMessages.sealed(in: reply),
-            let theirs = keys.open(sealed, for: JoinMessages.purpose("hello", nonce))
+        let first = port.post(JoinMessages.helloBody(nonce: nonce, keys: keys))
+        guard case .success(let helloReply, let local) = first else { return first.failure }
+        guard let sealed = JoinMessages.parseSealedBytes(in: helloReply),
+            let theirs = keys.open(
+                sealed, for: JoinMessages.encryptionPurpose("hello", nonce: nonce))
         else { return .refused("CLUSTER_SECRET is different there") }
-        guard let rules = port.ask("rules", answeredFor: "rules").flatMap(JoinMessages.rules) else {
+        guard
+            let rules = port.request("rules", replyPurpose: "rules").flatMap(
+                JoinMessages.unpackRules)
+        else {
             return .wait("\(member) does not report its options")
         }
-        if let why = objection(rules) { return .refused(why) }
-        let answered = Array(theirs.dropFirst())
+        if let lastProblem = objection(rules) { return .refused(lastProblem) }
+        let memberNonce = Array(theirs.dropFirst())
         var request = JoinRequest(
-            describe(local), rules: rules, nonce: answered, nowMs: Int64(Clock.wallMs()))
+            describe(local), rules: rules, nonce: memberNonce, nowMs: Int64(Clock.wallMs()))
         request.met = met
-        let second = port.post(JoinMessages.body(keys.seal(request.packed, for: "join request")))
-        guard case .success(let answer, _) = second else { return second.failure }
-        guard let sealed = JoinMessages.sealed(in: answer),
-            let text = keys.open(sealed, for: JoinMessages.purpose("answer", answered)),
-            let answer = JoinAnswer(packed: text)
+        let second = port.post(
+            JoinMessages.body(sealed: keys.seal(request.packed, for: "join request")))
+        guard case .success(let body, _) = second else { return second.failure }
+        guard let sealed = JoinMessages.parseSealedBytes(in: body),
+            let text = keys.open(
+                sealed, for: JoinMessages.encryptionPurpose("answer", nonce: memberNonce)),
+            let joinReply = JoinReply(packed: text)
         else {
             return .refused("the other node runs an incompatible version: update one of the two")
         }
-        guard case .joined(var file) = answer else { return answer }
+        guard case .joined(var file) = joinReply else { return joinReply }
         file.rules = rules
         return .joined(file)
     }

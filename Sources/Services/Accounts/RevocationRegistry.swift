@@ -3,7 +3,7 @@ import Machine
 public import Synchronization
 
 /// A revocation of credentials that have not expired yet.
-enum EarlyEnd: Hashable {
+enum RevocationEvent: Hashable {
     /// A login or an API key, by the lower half of its identifier, which is random.
     case login(UInt64)
     /// All credentials of a user.
@@ -22,14 +22,14 @@ enum EarlyEnd: Hashable {
 }
 
 /// The revocations that a shard has not seen yet.
-public struct EarlyEnds {
+public struct RevocationSet {
     private var logins: Set<UInt64> = []
     private var users: Set<Identifier> = []
     private var unprivileged: Set<UInt64> = []
     private var isOfEverybody = false
     private var hasApplicationKey = false
 
-    mutating func add(_ end: EarlyEnd) {
+    mutating func add(_ end: RevocationEvent) {
         switch end {
         case .login(let login): logins.insert(login)
         case .user(let user), .password(let user): users.insert(user)
@@ -39,7 +39,7 @@ public struct EarlyEnds {
         }
     }
 
-    func revoke(login: UInt64, of user: Identifier, opensTopics: Bool, isPrivileged: Bool = false)
+    func covers(login: UInt64, of user: Identifier, opensTopics: Bool, isPrivileged: Bool = false)
         -> Bool
     {
         logins.contains(login) || users.contains(user) || isOfEverybody
@@ -53,7 +53,7 @@ public struct EarlyEnds {
 /// A revocation takes effect at once: a shard reads `changes` before it accepts a credential or
 /// delivers an event, so it sees every acknowledged revocation. This costs one load per token. A
 /// shard reads the revocations only when the counter has changed.
-public final class LoginEnds: Sendable {
+public final class RevocationRegistry: Sendable {
     /// At this many revocations the older half is dropped.
     private static let recentMax = 4096
     /// Beyond this many users in `dropped`, `everybody` stands for the older ones.
@@ -64,11 +64,11 @@ public final class LoginEnds: Sendable {
         var revocations = Revocations()
         /// Once a revocation is dropped, `wider` stands for it: all credentials of its user. So a
         /// shard that is far behind ends too many sessions, but not those of other users.
-        var recent: [(end: EarlyEnd, wider: EarlyEnd)] = []
+        var recent: [(end: RevocationEvent, wider: RevocationEvent)] = []
         /// How many revocations were dropped from `recent`.
-        var forgotten = 0
+        var droppedCount = 0
         /// The number of the last dropped revocation that each key stands for.
-        var dropped: [EarlyEnd: Int] = [:]
+        var dropped: [RevocationEvent: Int] = [:]
     }
 
     private let state = Guarded(State())
@@ -77,8 +77,8 @@ public final class LoginEnds: Sendable {
     /// Increases with every revocation.
     @inlinable public var changes: Int { count.load(ordering: .acquiring) }
 
-    func read<Answer: Sendable>(_ ask: (borrowing EndedLogins) -> Answer) -> Answer {
-        state.withLock { ask($0.ended) }
+    func withEndedLogins<Value: Sendable>(_ body: (borrowing EndedLogins) -> Value) -> Value {
+        state.withLock { body($0.ended) }
     }
 
     /// Returns the keys of the records that `end` makes needless. Only `AccountService` checks refresh
@@ -87,19 +87,23 @@ public final class LoginEnds: Sendable {
         state.withLock { state in
             switch end {
             case .one(let login):
-                note(.login(login.id.low), login.user.map { .user($0) } ?? .everybody, &state)
-            case .all(let user, _): note(.user(user), .user(user), &state)
+                recordRevocation(
+                    .login(login.id.low), wider: login.user.map { .user($0) } ?? .everybody,
+                    in: &state)
+            case .all(let user, _): recordRevocation(.user(user), wider: .user(user), in: &state)
             case .application(let revoked):
                 guard state.revocations.add(revoked, nowS: nowS) else { break }
                 if revoked.sparesPrivileged {
-                    note(
-                        .unprivileged(revoked.session.low), .unprivileged(revoked.user.low), &state)
+                    recordRevocation(
+                        .unprivileged(revoked.session.low), wider: .unprivileged(revoked.user.low),
+                        in: &state)
                     break
                 }
-                let user = EarlyEnd.user(revoked.user)
-                note(
-                    revoked.session == revoked.user ? user : .login(revoked.session.low), user,
-                    &state)
+                let user = RevocationEvent.user(revoked.user)
+                recordRevocation(
+                    revoked.session == revoked.user ? user : .login(revoked.session.low),
+                    wider: user,
+                    in: &state)
             case .renewed: break
             }
             return state.ended.apply(end, nowS: nowS)
@@ -107,77 +111,91 @@ public final class LoginEnds: Sendable {
     }
 
     /// Ends the logins that were made with another password than the account has now.
-    public func adopt(_ account: Account) {
+    public func updatePassword(of account: Account) {
         state.withLock { state in
-            if state.ended.adopt(account) { note(.password(account.id), .user(account.id), &state) }
+            if state.ended.updatePassword(of: account) {
+                recordRevocation(.password(account.id), wider: .user(account.id), in: &state)
+            }
         }
     }
 
     /// Call before any token is checked.
-    func adopt(adminTags: [AdminPasswordTag]) {
-        state.withLock { $0.ended.adopt(adminTags: adminTags) }
+    func setAdminTags(_ adminTags: [AdminPasswordTag]) {
+        state.withLock { $0.ended.setAdminTags(adminTags) }
     }
 
     /// `session` is that of an application's token, or else the user.
-    public func era(of user: Identifier, session: Identifier, isPrivileged: Bool, nowS: UInt64)
+    public func currentEra(
+        of user: Identifier, session: Identifier, isPrivileged: Bool, nowS: UInt64
+    )
         -> EndedLogins.Era
     {
         state.withLock { state in
             let era = state.ended.era(of: user)
-            let revokedS = state.revocations.issuedUpToS(
+            let revokedS = state.revocations.revokedUpToS(
                 user: user, session: session, isPrivileged: isPrivileged, nowS: nowS)
             return EndedLogins.Era(
                 password: era.password, loggedOutS: max(era.loggedOutS, revokedS))
         }
     }
 
-    func refuses(_ claims: ApplicationClaims, nowS: UInt64) -> Bool {
-        state.withLock { $0.revocations.refuses(claims, nowS: nowS) }
+    func isRevoked(_ claims: ApplicationClaims, nowS: UInt64) -> Bool {
+        state.withLock { $0.revocations.isRevoked(claims, nowS: nowS) }
     }
 
-    func joined(_ new: Revocation) -> Revocation { state.withLock { $0.revocations.joined(new) } }
+    func mergedWithExisting(_ new: Revocation) -> Revocation {
+        state.withLock { $0.revocations.mergedWithExisting(new) }
+    }
 
     /// The memory of the revocations of application tokens.
     var bytes: Int { state.withLock { $0.revocations.bytes } }
 
-    func end(key: StoredKey) { state.withLock { note(.login(key.id.low), .user(key.user), &$0) } }
+    func revoke(key: StoredKey) {
+        state.withLock { recordRevocation(.login(key.id.low), wider: .user(key.user), in: &$0) }
+    }
 
-    func endApplicationKey() { state.withLock { note(.applicationKey, .applicationKey, &$0) } }
+    func revokeApplicationTokens() {
+        state.withLock { recordRevocation(.applicationKey, wider: .applicationKey, in: &$0) }
+    }
 
-    private func note(_ end: EarlyEnd, _ wider: EarlyEnd, _ state: inout State) {
+    private func recordRevocation(
+        _ end: RevocationEvent, wider: RevocationEvent, in state: inout State
+    ) {
         if state.recent.count >= Self.recentMax {
             for old in state.recent.prefix(Self.recentMax / 2) {
-                state.forgotten += 1
-                state.dropped[old.wider] = state.forgotten
+                state.droppedCount += 1
+                state.dropped[old.wider] = state.droppedCount
             }
             state.recent.removeFirst(Self.recentMax / 2)
             if state.dropped.count > Self.droppedMax {
-                let last = state.forgotten - Self.droppedMax / 2
+                let last = state.droppedCount - Self.droppedMax / 2
                 state.dropped = state.dropped.filter { $0.value > last }
                 state.dropped[.everybody] = state.dropped[.everybody] ?? last
             }
         }
         state.recent.append((end, wider))
-        count.store(state.forgotten + state.recent.count, ordering: .releasing)
+        count.store(state.droppedCount + state.recent.count, ordering: .releasing)
     }
 
     /// Returns the revocations since `seen` and advances `seen`.
-    func takeNew(since seen: inout Int) -> EarlyEnds {
+    func readRevocations(since seen: inout Int) -> RevocationSet {
         state.withLock { state in
-            var ends = EarlyEnds()
-            if seen < state.forgotten {
-                for (wider, number) in state.dropped where number > seen { ends.add(wider) }
+            var revocations = RevocationSet()
+            if seen < state.droppedCount {
+                for (wider, number) in state.dropped where number > seen { revocations.add(wider) }
             }
-            for new in state.recent.dropFirst(max(0, seen - state.forgotten)) { ends.add(new.end) }
-            seen = state.forgotten + state.recent.count
-            return ends
+            for new in state.recent.dropFirst(max(0, seen - state.droppedCount)) {
+                revocations.add(new.end)
+            }
+            seen = state.droppedCount + state.recent.count
+            return revocations
         }
     }
 
     /// The revocation of all the user's logins, if there was one since `seen`.
-    func endOfAll(of user: Identifier, since seen: Int) -> EndedLogins.End? {
+    func revocationOfAllLogins(of user: Identifier, since seen: Int) -> EndedLogins.End? {
         state.withLock { state in
-            let new = state.recent.dropFirst(max(0, seen - state.forgotten))
+            let new = state.recent.dropFirst(max(0, seen - state.droppedCount))
             guard new.contains(where: { $0.end == .user(user) }) else { return nil }
             return .all(user: user, issuedUpToS: state.ended.issueTimeS(for: user, nowS: 0) - 1)
         }

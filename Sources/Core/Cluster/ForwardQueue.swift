@@ -1,9 +1,9 @@
-/// The requests about one key that this node passes to a replica, from their arrival to their
-/// answers.
+/// The requests about one key that this node forwards to a replica, from their arrival to their
+/// replies.
 ///
 /// They travel on one flow at a time, so they keep their order. If the flow ends, `Retry` decides
 /// which of them are sent again.
-public struct PassQueue<Request> {
+public struct ForwardQueue<Request> {
     private struct Entry {
         let request: Request
         let isWrite: Bool
@@ -11,7 +11,7 @@ public struct PassQueue<Request> {
     }
 
     public var flaw: Flaw?
-    /// How many flows have ended since the last answer.
+    /// How many flows have ended since the last reply.
     public private(set) var attempts = 0
     private var waiting: [Entry] = []
     /// By their numbers, which count the requests of the present flow.
@@ -30,7 +30,7 @@ public struct PassQueue<Request> {
     }
 
     /// The requests to send now, in their order.
-    public mutating func send() -> [Request] {
+    public mutating func takeRequestsToSend() -> [Request] {
         defer { waiting = [] }
         for entry in waiting {
             sent[sentCount] = entry
@@ -39,19 +39,20 @@ public struct PassQueue<Request> {
         return waiting.map(\.request)
     }
 
-    public mutating func answered(_ number: UInt32) -> Request? {
+    public mutating func completeRequest(number: UInt32) -> Request? {
         attempts = 0
         return sent.removeValue(forKey: number)?.request
     }
 
     /// The flow has ended. Returns the requests that are not sent again.
-    public mutating func ended(isRefused: Bool, at nowMs: UInt64) -> [(Request, Retry.Verdict)] {
+    public mutating func flowDidEnd(isRefused: Bool, at nowMs: UInt64) -> [(Request, Retry.Verdict)]
+    {
         let count = sentCount
         let entries = sent.sorted { $0.key &- count < $1.key &- count }.map(\.value)
         var again = [Entry]()
         var failed = [(Request, Retry.Verdict)]()
         for var entry in entries {
-            let verdict = entry.retry.failed(
+            let verdict = entry.retry.recordFailure(
                 isWrite: entry.isWrite, mayHaveRun: !isRefused, at: nowMs, flaw: flaw)
             if verdict == .again {
                 again.append(entry)
@@ -70,7 +71,7 @@ public struct PassQueue<Request> {
 extension MapView {
     /// Where a request goes after `attempts` flows have ended: to this node if it is a replica,
     /// else to the living replicas in turn. An avoided one is asked only if there is no other.
-    public func replica(of group: Int, attempts: Int, avoiding isAvoided: (Origin) -> Bool)
+    public func chooseReplica(of group: Int, attempts: Int, avoiding isAvoided: (Origin) -> Bool)
         -> Origin?
     {
         if served.has(group), !isAvoided(me) { return me }

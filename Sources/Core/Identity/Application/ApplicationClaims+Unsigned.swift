@@ -2,7 +2,7 @@ import Wire
 
 extension ApplicationClaims {
     /// The claims of an application token that the command line creates.
-    public struct Made: Sendable {
+    public struct Unsigned: Sendable {
         public var subject: [UInt8]
         public var expiresAtS: UInt64
         /// If `read` and `write` are both nil, the token has no topic lists.
