@@ -24,7 +24,7 @@ import Wire
                 end: .zero, closes: false, Producer(id: [1], epoch: 2, sequence: 5))
             rules.ofProducer = LastAppend(stored: last.stored)
             rules.ofProducer?.isLost = isLost
-            return rules.replyInstead(of: Producer(id: [1], epoch: 2, sequence: sequence))?.status
+            return rules.earlyReply(to: Producer(id: [1], epoch: 2, sequence: sequence))?.status
         }
         #expect(
             (4...7).map { status($0, isLost: false) } == [.noContent, .noContent, nil, .conflict])
@@ -41,7 +41,9 @@ import Wire
     @Test func `a batch of too many messages is refused`() {
         let body = Array(("[" + String(repeating: "0,", count: 65_536) + "0]").utf8)
         let refusal = #expect(throws: DurableReply.self) {
-            try body.withUnsafeBytes { try AppendRules.entries(in: $0.bytes, MediaType([])) }
+            try body.withUnsafeBytes {
+                try AppendRules.entryRanges(in: $0.bytes, type: MediaType([]))
+            }
         }
         #expect(refusal?.status == .contentTooLarge)
     }

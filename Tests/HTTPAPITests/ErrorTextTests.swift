@@ -5,13 +5,13 @@ import Testing
 
 @Suite("Errors as JSON") struct ErrorTextTests {
     private func body(_ message: ErrorText) -> String {
-        let written = written(message.bodyCount) { message.write(into: &$0) }
+        let written = written(message.bodyByteCount) { message.write(into: &$0) }
         #expect(bytes(written) == message.body)
         return written
     }
 
     private func naming(_ name: [UInt8]) -> String {
-        withExact(name) { body("There is no \(SentText($0.bytes)) here") }
+        withExact(name) { body("There is no \(ClientText($0.bytes)) here") }
     }
 
     @Test func `a message with quotes in it is still JSON`() {

@@ -28,7 +28,8 @@ private func refusal(_ body: () throws -> Void) -> HTTPStatus? {
         let query = bytes(text)
         let items = QueryItems(ByteRange(start: 0, count: UInt32(query.count)))
         return try deletes
-            ? EntryQuery.deletion(items, in: query.bytes) : EntryQuery.page(items, in: query.bytes)
+            ? EntryQuery.parseDeletion(items, in: query.bytes)
+            : EntryQuery.parsePage(items, in: query.bytes)
     }
 
     @Test func `a batch has its keys and its value in any order`() throws {

@@ -18,7 +18,7 @@ import Testing
     }
 
     @Test func `a healthy node is described in five lines`() {
-        #expect(status()?.isWell == true)
+        #expect(status()?.isHealthy == true)
         #expect(
             status()?.lines == [
                 "All is well.", "node     one at a:1, version 1.0, up for 2 h 1 min",
@@ -33,7 +33,7 @@ import Testing
             + #"{"name":"b","since":200000,"message":"It is late.","remedy":"Hurry."}"#
         let own = #","groups":64,"map":{"number":7,"replicas":3,"moving":2}"#
         let found = status(problems: problems, own: own)
-        #expect(found?.isWell == false)
+        #expect(found?.isHealthy == false)
         #expect(found?.lines[0] == "It is full. Empty it. (a, for 2 min 14 s)")
         #expect(found?.lines[1] == "It is late. Hurry. (b, for 0 s)")
         #expect(
@@ -44,7 +44,7 @@ import Testing
         let full = #"{"name":"a","since":200000,"message":"Full.","remedy":"Empty.","node":"b:1"}"#
         let dead = #"{"name":"member_dead","since":200000,"message":"Dead.","remedy":"Start."}"#
         let others = #","b:1":{"status":"alive","problems":[\#(full),\#(dead)]}"#
-        #expect(status(others: others)?.isWell == false)
+        #expect(status(others: others)?.isHealthy == false)
         let lines = status(problems: "\(full),\(dead)", others: others)?.lines ?? []
         #expect(
             lines.filter { $0.hasSuffix(")") } == [
@@ -54,7 +54,7 @@ import Testing
     }
 
     @Test func `a node that lists no problems at all is not taken for a healthy one`() {
-        #expect(status(problems: nil)?.isWell == false)
+        #expect(status(problems: nil)?.isHealthy == false)
     }
 
     @Test func `another server's answer is never taken for a healthy node`() {

@@ -7,7 +7,9 @@ import Wire
 @Suite("Raw events") struct RawEventTests {
     private func rawData(of string: String) -> String? {
         let event = Array(#"{"event":"Appended","value":"\#(string)"}"#.utf8)
-        return StreamForm.rawData(of: event.bytes).map { String(decoding: $0, as: UTF8.self) }
+        return EventStreamFormat.rawData(of: event.bytes).map {
+            String(decoding: $0, as: UTF8.self)
+        }
     }
 
     @Test func `each line break begins a data line`() {

@@ -48,9 +48,10 @@ import Wire
                 guard let told = path?.operations.first(where: { $0.method == "\(method.name)" })
                 else { continue }
                 let name = "\(method.name) \(route.row.path)"
-                if operation.takes != .any {
+                if operation.parameters != .any {
                     let query = told.parameters.filter { $0.place == .query }.map(\.name)
-                    #expect(Set(query) == Set(operation.takes.names.map { "\($0)" }), "\(name)")
+                    #expect(
+                        Set(query) == Set(operation.parameters.names.map { "\($0)" }), "\(name)")
                 }
                 #expect((told.body != nil) == (operation.body != .none), "\(name)")
                 #expect(told.access == Self.access(operation.access), "\(name)")

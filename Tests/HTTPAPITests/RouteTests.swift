@@ -28,6 +28,6 @@ import Testing
     }
 
     private static func route(at path: String) -> Route? {
-        Array(path.utf8).withUnsafeBytes { Route.fixed($0.bytes) }
+        Array(path.utf8).withUnsafeBytes { Route.matchFixedPath($0.bytes) }
     }
 }

@@ -197,12 +197,12 @@ import Wire
         {
             withExact(bytes(id)) { id in
                 withExact(bytes(body)) { body in
-                    let answer = SocketAnswer(
+                    let answer = SocketReply(
                         id: id.bytes, status: status, body: body.bytes, isRecord: isRecord)
                     let text = written { writer in
                         answer.writeHead(into: &writer)
                         writer.write(answer.rest)
-                        writer.write(SocketAnswer.tail)
+                        writer.write(SocketReply.tail)
                     }
                     #expect(text.utf8.count == answer.byteCount)
                     return text

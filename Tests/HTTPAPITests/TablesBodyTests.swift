@@ -8,9 +8,9 @@ import Wire
 @Suite("Bodies of the table API") struct TablesBodyTests {
     private func value(_ body: String) -> String {
         withExact(bytes(body)) { body in
-            switch BodyMember.value.find(in: body.bytes) {
+            switch BodyField.value.find(in: body.bytes) {
             case .found(let place): text(UnsafeRawBufferPointer(rebasing: body[place]))
-            case .refused(let fault): BodyMember.value.message(fault, in: body.bytes).text
+            case .refused(let fault): BodyField.value.errorText(for: fault, in: body.bytes).text
             }
         }
     }
@@ -18,9 +18,9 @@ import Wire
     enum Form: CaseIterable { case store, keys }
 
     private func check(
-        _ walk: ManyBody, in body: RawSpan, scratch: ByteWriter
-    ) -> (last: ManyBodyCheck.Step, isOverridden: [Bool]) {
-        var check = ManyBodyCheck(walk)
+        _ walk: ManyKeysParser, in body: RawSpan, scratch: ByteWriter
+    ) -> (last: ManyKeysValidator.Step, isOverridden: [Bool]) {
+        var check = ManyKeysValidator(walk)
         while true {
             let step = check.next(in: body, hashing: KeyHash(seed: 7), scratch: scratch)
             if step != .item { return (step, check.isOverridden) }
@@ -30,12 +30,12 @@ import Wire
     /// The keys and values a walk yields, then how it ended.
     private func walk(_ form: Form, _ body: [UInt8]) -> [String] {
         withExact(body) { body in
-            withScratch(ManyBody.scratchBytesMin) { scratch in
-                let scratch = ByteWriter(scratch, capacity: ManyBody.scratchBytesMin)
+            withScratch(ManyKeysParser.scratchBytesMin) { scratch in
+                let scratch = ByteWriter(scratch, capacity: ManyKeysParser.scratchBytesMin)
                 var walk =
                     form == .store
-                    ? ManyBody.store(body.bytes)
-                    : ManyBody.keys(body.bytes)
+                    ? ManyKeysParser.forRecords(body.bytes)
+                    : ManyKeysParser.forKeys(body.bytes)
                 let checked = check(walk, in: body.bytes, scratch: scratch)
                 var steps: [String] = []
                 while true {
@@ -51,7 +51,7 @@ import Wire
                         return steps + ["goes on"]
                     case .refused(let refusal):
                         if checked.last != .refused(refusal) { steps.append("check disagrees") }
-                        steps.append("! \(refusal.message(in: body.bytes).text)")
+                        steps.append("! \(refusal.errorText(in: body.bytes).text)")
                         if case .refused(refusal) = walk.next(in: body.bytes, scratch: scratch) {
                             return steps
                         }
@@ -97,7 +97,7 @@ import Wire
         func body(repeating member: String, count: Int) -> String {
             "{\"value\":1" + String(repeating: ",\(member):0", count: count)
         }
-        let most = BodyMember.extraMembersMax
+        let most = BodyField.extraFieldsMax
         #expect(value(body(repeating: "\"owner\"", count: most) + "}") == "1")
         // These bodies have no end, which would be the error if they were read that far.
         #expect(value(body(repeating: "\"owner\"", count: most + 1)).contains("too many fields"))
@@ -109,7 +109,7 @@ import Wire
         let whole = "{\"owner\":[\"\\u00e4\"],\"value\":{\"b\":1.5e3}}"
         for count in 0..<whole.utf8.count {
             let found = withExact(Array(bytes(whole)[..<count])) { body in
-                if case .refused(.invalid) = BodyMember.value.find(in: body.bytes) { return true }
+                if case .refused(.invalid) = BodyField.value.find(in: body.bytes) { return true }
                 return false
             }
             #expect(found, "\(count)")
@@ -127,12 +127,12 @@ import Wire
     @Test func `of a key that is there more than once the last is the one that counts`() {
         func overridden(_ form: Form, _ body: String) -> [Int] {
             withExact(bytes(body)) { body in
-                withScratch(ManyBody.scratchBytesMin) { scratch in
-                    let scratch = ByteWriter(scratch, capacity: ManyBody.scratchBytesMin)
+                withScratch(ManyKeysParser.scratchBytesMin) { scratch in
+                    let scratch = ByteWriter(scratch, capacity: ManyKeysParser.scratchBytesMin)
                     let walk =
                         form == .store
-                        ? ManyBody.store(body.bytes)
-                        : ManyBody.keys(body.bytes)
+                        ? ManyKeysParser.forRecords(body.bytes)
+                        : ManyKeysParser.forKeys(body.bytes)
                     let flags = check(walk, in: body.bytes, scratch: scratch).isOverridden
                     return flags.indices.filter { flags[$0] }
                 }
@@ -199,7 +199,7 @@ import Wire
     }
 
     @Test func `one request has at most 100000 keys`() {
-        let most = Array(repeating: "\"k\"", count: ManyBody.keysMax).joined(separator: ",")
+        let most = Array(repeating: "\"k\"", count: ManyKeysParser.keysMax).joined(separator: ",")
         #expect(walk(.keys, "[\(most)]").count == 100_000)
         let tooMany = walk(.keys, "[\(most),\"k\"]")
         #expect(tooMany.count == 100_001)
@@ -289,9 +289,9 @@ import Wire
             #expect(settings(body) == .refused(.badConsistency))
         }
         #expect(settings("{\"spread\":\"true\"}") == .refused(.badSpread))
-        #expect(settings("{\"raed\":\"owner\"}") == .refused(.unknownMember(1..<7)))
+        #expect(settings("{\"raed\":\"owner\"}") == .refused(.unknownField(1..<7)))
         #expect(
-            settings("{\"read\":\"owner\",\"read\":\"public\"}") == .refused(.repeatedMember))
+            settings("{\"read\":\"owner\",\"read\":\"public\"}") == .refused(.repeatedField))
         #expect(settings("[]") == .refused(.invalid(offset: 0, .notAnObject)))
         #expect(settings("{\"read\":\"owner\"") == .refused(.invalid(offset: 15, .unexpectedEnd)))
     }

@@ -20,7 +20,7 @@ struct Listed: Equatable {
             withScratch(ListQuery.scratchBytesMin) { scratch in
                 let range = ByteRange(start: 0, count: UInt32(query.count))
                 let parsed = ListQuery.parse(
-                    QueryItems(range), query.bytes,
+                    QueryItems(range), in: query.bytes,
                     scratch: ByteWriter(scratch, capacity: ListQuery.scratchBytesMin))
                 switch parsed {
                 case .query(let query):
@@ -140,7 +140,7 @@ struct Listed: Equatable {
                         withScratch(ListQuery.scratchBytesMin) { scratch in
                             let range = ByteRange(start: 0, count: UInt32(query.count))
                             let parsed = ListQuery.parse(
-                                QueryItems(range), query.bytes,
+                                QueryItems(range), in: query.bytes,
                                 scratch: ByteWriter(scratch, capacity: ListQuery.scratchBytesMin))
                             guard case .query(let list) = parsed else { return "refused" }
                             return written(HTTPLimits.headBytesCeiling) {

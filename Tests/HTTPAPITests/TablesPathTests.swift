@@ -151,7 +151,7 @@ struct Led: Equatable {
             if path.hasPrefix("/key/") {
                 #expect(kind == .key)
             } else if path == "/v1/subscribe/k" {
-                #expect(kind == .ownStream)
+                #expect(kind == .privateStream)
             } else {
                 #expect(kind == .none && isReserved, "\(path)")
             }
@@ -235,12 +235,12 @@ struct Led: Equatable {
         let allowed = Set(
             "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-".utf8)
         for byte in UInt8.min...UInt8.max {
-            let inside = withExact([0x74, byte]) { TableName.judge($0.bytes) }
-            #expect(inside == (allowed.contains(byte) ? .good : .malformed), "\(byte)")
-            let first = withExact([byte, 0x74]) { TableName.judge($0.bytes) }
+            let inside = withExact([0x74, byte]) { TableName.validate($0.bytes) }
+            #expect(inside == (allowed.contains(byte) ? .valid : .malformed), "\(byte)")
+            let first = withExact([byte, 0x74]) { TableName.validate($0.bytes) }
             let mayBegin = allowed.contains(byte) && byte != 0x2E && byte != 0x5F
-            #expect(first == (mayBegin ? .good : .malformed), "\(byte)")
+            #expect(first == (mayBegin ? .valid : .malformed), "\(byte)")
         }
-        #expect(withExact([]) { TableName.judge($0.bytes) } == .malformed)
+        #expect(withExact([]) { TableName.validate($0.bytes) } == .malformed)
     }
 }

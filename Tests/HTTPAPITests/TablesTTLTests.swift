@@ -45,16 +45,16 @@ import Wire
     @Test func `a query's ttl is found once, decoded, or refused`() {
         #expect(find("") == .absent)
         #expect(find("limit=3&TTL=4") == .absent)
-        #expect(find("a=b&ttl=30s&c") == .lasts(30_000))
-        #expect(find("ttl=30%73") == .lasts(30_000))
-        #expect(find("%74tl=30s") == .lasts(30_000))
+        #expect(find("a=b&ttl=30s&c") == .duration(30_000))
+        #expect(find("ttl=30%73") == .duration(30_000))
+        #expect(find("%74tl=30s") == .duration(30_000))
         #expect(find("ttl=30s&ttl=30s") == .malformed)
         #expect(find("ttl=30s&%74tl=1s") == .malformed)
         #expect(find("ttl=x&ttl=30s") == .malformed)
         for bad in ["ttl", "ttl=", "ttl=+30s", "ttl=30%", "ttl=%zz", "ttl=0"] {
             #expect(find(bad) == .malformed, "\(bad)")
         }
-        #expect(find("ttl=" + String(repeating: "%30", count: 31) + "1") == .lasts(1000))
+        #expect(find("ttl=" + String(repeating: "%30", count: 31) + "1") == .duration(1000))
         #expect(find("ttl=" + String(repeating: "%30", count: 5000) + "1") == .malformed)
     }
 

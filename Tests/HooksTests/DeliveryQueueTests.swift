@@ -10,18 +10,18 @@ func bytes(_ text: String) -> [UInt8] { Array(text.utf8) }
 func makeHook(isPush: Bool = false, url: String = "https://a.example/", waitMs: Int64 = 0) -> Hook {
     Hook(
         topics: [Subject(bytes("t/*"))], url: bytes(url), secret: [1, 2, 3],
-        point: isPush ? [4] : [], waitMs: waitMs,
-        maker: Hook.Maker(
+        publicKey: isPush ? [4] : [], waitMs: waitMs,
+        creator: Hook.Creator(
             user: .admin, apiKey: nil, rights: 0, grants: nil,
             era: EndedLogins.Era(password: 0, loggedOutS: 0)), createdMs: 1, sinceMs: 2, putMs: 1)
 }
 
 func offset(_ number: Int) -> LogOffset { LogOffset(stamp: Stamp(rawValue: UInt64(number))) }
 
-func makeNote(_ key: String, _ event: HookEvent, owner: UInt32 = 1) -> HookNote {
-    HookNote(
+func makeNote(_ key: String, _ event: HookEvent, owner: UInt32 = 1) -> HookTrigger {
+    HookTrigger(
         Subject(bytes("t/\(key)")), event, owner: owner, stamp: Stamp(rawValue: event.revision),
-        expiry: nil, isFound: false)
+        expiry: nil, isFromScan: false)
 }
 
 /// A queue with a clock, and a store for its records.
@@ -40,21 +40,22 @@ private struct Host {
     ) {
         let note = makeNote(
             key, HookEvent(kind, revision: revision, version: revision), owner: owner)
-        queue.note(note, for: hook, id: bytes("\(hook)"), hooks[hook]!, atMs: nowMs)
+        queue.enqueueChange(note, for: hook, id: bytes("\(hook)"), hook: hooks[hook]!, atMs: nowMs)
     }
 
     mutating func append(_ number: Int, closes: Bool = false, isRecovered: Bool = false) {
         let entries = HookEvent.Entries(
             after: offset(number - 1), end: offset(number), count: 1, closes: closes)
         let event = HookEvent(.updated, revision: UInt64(number), version: 1, entries: entries)
-        queue.note(
-            makeNote("log", event), for: 0, id: bytes("0"), hooks[0]!, isRecovered: isRecovered,
+        queue.enqueueChange(
+            makeNote("log", event), for: 0, id: bytes("0"), hook: hooks[0]!,
+            isRecovered: isRecovered,
             atMs: nowMs)
     }
 
     mutating func due() -> [DeliveryQueue.Attempt] {
         var attempts: [DeliveryQueue.Attempt] = []
-        while let attempt = queue.next(atMs: nowMs) { attempts.append(attempt) }
+        while let attempt = queue.startNextAttempt(atMs: nowMs) { attempts.append(attempt) }
         return attempts
     }
 
@@ -68,7 +69,7 @@ private struct Host {
         _ attempt: DeliveryQueue.Attempt, _ outcome: DeliveryQueue.Outcome = .delivered(.all),
         random: UInt64 = 0
     ) {
-        queue.finish(attempt, outcome, atMs: nowMs, random: random)
+        queue.finishAttempt(attempt, outcome: outcome, atMs: nowMs, random: random)
     }
 
     mutating func save() {
@@ -85,17 +86,17 @@ private struct Host {
     mutating func crash() {
         queue.removeAll()
         for (key, value) in stored {
-            _ = queue.restore(
-                value, isStatus: key.isEmpty, of: 0, id: bytes("0"), hooks[0]!, atMs: nowMs)
+            _ = queue.restoreRecord(
+                value, isStatus: key.isEmpty, of: 0, id: bytes("0"), hook: hooks[0]!, atMs: nowMs)
         }
     }
 
     mutating func putAgain() {
         hooks[0]!.putMs += 1
-        queue.update(0, to: hooks[0], atMs: nowMs)
+        queue.updateHook(0, to: hooks[0], atMs: nowMs)
     }
 
-    var status: HookStatus { queue.status(of: 0) }
+    var status: HookStatus { queue.status(ofHook: 0) }
 }
 
 @Suite("Pending deliveries") struct DeliveryQueueTests {
@@ -110,7 +111,7 @@ private struct Host {
         let second = try host.one()
         #expect(second.event == HookEvent(.deleted, revision: 3, version: 3))
         host.finish(second)
-        #expect(host.queue.owed == 0 && host.queue.nextDueMs == nil)
+        #expect(host.queue.pendingCount == 0 && host.queue.nextDueMs == nil)
     }
 
     @Test func `a change that was read before its note came is not sent twice`() throws {
@@ -119,7 +120,7 @@ private struct Host {
         let attempt = try host.one()
         host.change("k", 2)
         host.finish(attempt, .delivered(.value(revision: 2)))
-        #expect(host.queue.owed == 0)
+        #expect(host.queue.pendingCount == 0)
     }
 
     @Test func `wait counts from the first change that is not sent`() throws {
@@ -183,7 +184,7 @@ private struct Host {
     {
         var host = Host()
         let missed = MissedChanges(of: .user(1), sinceMs: 7)
-        host.queue.miss(missed, for: 0, id: bytes("0"), makeHook(), atMs: host.nowMs)
+        host.queue.recordMissed(missed, for: 0, id: bytes("0"), hook: makeHook(), atMs: host.nowMs)
         host.append(2)
         #expect(host.due().isEmpty)
         host.save()
@@ -192,7 +193,7 @@ private struct Host {
         host.nowMs = try #require(host.queue.recoveryDueMs)
         let next = host.queue.nextRecovery(atMs: host.nowMs)
         host.append(1, isRecovered: true)
-        host.queue.finish(try #require(next), atMs: host.nowMs)
+        host.queue.finishRecovery(try #require(next), atMs: host.nowMs)
         #expect(try host.one().event.entries?.after == offset(0))
         host.save()
         #expect(host.queue.missedSinceMs == 7)
@@ -206,7 +207,7 @@ private struct Host {
         var host = Host(makeHook(waitMs: 60_000))
         func isLate(afterMs: Int64) -> Bool {
             host.nowMs += afterMs
-            return host.queue.checkWebhooks(lateMs: 30_000, atMs: host.nowMs).isAnyLate
+            return host.queue.checkForLateWebhooks(lateMs: 30_000, atMs: host.nowMs).isAnyLate
         }
         host.change("k")
         #expect([isLate(afterMs: 89_999), isLate(afterMs: 1)] == [false, true])
@@ -224,7 +225,7 @@ private struct Host {
         }
         #expect(host.due().count == 256)
         host.hooks[0] = makeHook(isPush: true)
-        host.hooks[0]?.maker.user = Identifier(high: 7, low: 7)
+        host.hooks[0]?.creator.user = Identifier(high: 7, low: 7)
         host.change("k")
         #expect(host.due().map(\.hook) == [0])
     }
@@ -236,7 +237,7 @@ private struct Host {
             host.change("k", hook: hook)
         }
         let attempts = host.due()
-        #expect(attempts.count == DeliveryQueue.ofLaneMax)
+        #expect(attempts.count == DeliveryQueue.inFlightPerLaneMax)
         host.hooks[0] = makeHook(isPush: true)
         host.change("k")
         #expect(host.due().map(\.hook) == [0])
@@ -267,7 +268,7 @@ private struct Host {
     @Test func `a push hook owes the newest 100 changes, and sends one a second after ten`() {
         var host = Host(makeHook(isPush: true))
         for key in 0..<150 { host.change("\(key)") }
-        #expect(host.queue.owed == 100)
+        #expect(host.queue.pendingCount == 100)
         let startMs = host.nowMs
         var sent: [(key: [UInt8], ms: Int64)] = []
         while let dueMs = host.queue.nextDueMs {
@@ -287,15 +288,15 @@ private struct Host {
         host.change("k", 1)
         host.change("k", 2, .deleted)
         for entry in 1...3 { host.append(entry) }
-        #expect(host.queue.owed == 3)
-        host.queue.see(Subject(bytes("t/log")), upTo: offset(3), for: 0, atMs: host.nowMs)
-        #expect(host.queue.owed == 0 && host.queue.nextDueMs == nil)
+        #expect(host.queue.pendingCount == 3)
+        host.queue.markLogSeen(Subject(bytes("t/log")), upTo: offset(3), for: 0, atMs: host.nowMs)
+        #expect(host.queue.pendingCount == 0 && host.queue.nextDueMs == nil)
     }
 
     @Test func `a log's entries go one by one, over a crash, and Closed comes last`() throws {
         var host = Host()
         for entry in 1...3 { host.append(entry, closes: entry == 3) }
-        #expect(host.queue.owed == 4)
+        #expect(host.queue.pendingCount == 4)
         for entry in 1...3 {
             let attempt = try host.one()
             #expect(attempt.event.entries?.after == offset(entry - 1))
@@ -325,13 +326,13 @@ private struct Host {
         let attempt = try host.one()
         let stored = host.stored
         host.hooks[0]!.createdMs += 1
-        host.queue.update(0, to: host.hooks[0], atMs: host.nowMs)
+        host.queue.updateHook(0, to: host.hooks[0], atMs: host.nowMs)
         host.finish(attempt, .failed("500"))
         host.save()
-        #expect(host.queue.owed == 0 && host.stored.isEmpty)
+        #expect(host.queue.pendingCount == 0 && host.stored.isEmpty)
         host.stored = stored
         host.crash()
-        #expect(host.queue.owed == 0)
+        #expect(host.queue.pendingCount == 0)
     }
 
     @Test(arguments: 1...20 as ClosedRange<UInt64>)
@@ -368,6 +369,6 @@ private struct Host {
         }
         host.save()
         #expect(delivered == newest)
-        #expect(host.queue.owed == 0 && host.stored.isEmpty)
+        #expect(host.queue.pendingCount == 0 && host.stored.isEmpty)
     }
 }

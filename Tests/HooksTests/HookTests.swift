@@ -8,7 +8,7 @@ import Testing
     @Test func `a hook is read as it was stored, and a cut one is refused`() {
         var hook = makeHook(isPush: true, waitMs: 10_000)
         hook.unless = Subject(bytes("online/ada"))
-        hook.maker = Hook.Maker(
+        hook.creator = Hook.Creator(
             user: Identifier(high: .max, low: 7), apiKey: Identifier(high: 0, low: 9), rights: 2,
             grants: [], era: EndedLogins.Era(password: .max, loggedOutS: 5))
         let encoded = hook.encoded
@@ -20,7 +20,7 @@ import Testing
     func `a webhook keeps its parallel requests`(_ session: Identifier?) {
         var hook = makeHook()
         hook.parallel = 64
-        hook.maker.session = session
+        hook.creator.session = session
         #expect(Hook(encoded: hook.encoded) == hook)
     }
 
@@ -56,9 +56,9 @@ import Testing
 
     @Test func `the index says when a topic gets its first hook and loses its last`() {
         var index = HookIndex()
-        let (first, second) = (index.set([7], of: 1), index.set([7, 8], of: 2))
-        #expect(first.added == [7] && second.added == [8] && index.hooks(of: 7) == [1, 2])
-        let (third, fourth) = (index.set([], of: 2), index.set([9], of: 1))
+        let (first, second) = (index.setTopics([7], ofHook: 1), index.setTopics([7, 8], ofHook: 2))
+        #expect(first.added == [7] && second.added == [8] && index.hooks(withTopic: 7) == [1, 2])
+        let (third, fourth) = (index.setTopics([], ofHook: 2), index.setTopics([9], ofHook: 1))
         #expect(third.removed == [8] && fourth.removed == [7] && index.count == 1)
     }
 
@@ -67,7 +67,7 @@ import Testing
             Stamp(milliseconds: ms, counter: 0, origin: origin)
         }
         var (seen, checkpoint) = (Checkpoint(), Checkpoint())
-        seen.cover(stamp(100, 1))
+        seen.extend(toCover: stamp(100, 1))
         checkpoint.advance(to: seen, upTo: stamp(90, 1))
         checkpoint = Checkpoint(encoded: checkpoint.encoded)
         #expect(checkpoint.covers(stamp(90, 1)) && !checkpoint.covers(stamp(91, 1)))
@@ -81,7 +81,7 @@ import Testing
         for (key, revision) in [("a", 1), ("b", 2), ("a", 3)] as [(String, UInt64)] {
             backlog.add(makeNote(key, HookEvent(.updated, revision: revision, version: 1)))
         }
-        let revisions = (0..<3).map { _ in backlog.next()?.event.revision }
+        let revisions = (0..<3).map { _ in backlog.takeNext()?.event.revision }
         #expect(revisions == [3, 2, nil])
     }
 }

@@ -8,13 +8,13 @@ import Testing
         var queue = NoticeQueue()
         _ = queue.add([1], for: .user(1), merges: false)
         var timesS: [Int64] = []
-        while let dueMs = queue.nextDueMs, let attempt = queue.next(atMs: dueMs) {
+        while let dueMs = queue.nextDueMs, let attempt = queue.startNextAttempt(atMs: dueMs) {
             timesS.append(dueMs / 1000)
-            queue.finish(attempt.number, isDelivered: false, atMs: dueMs)
+            queue.finishAttempt(attempt.number, isDelivered: false, atMs: dueMs)
         }
         #expect(timesS == [0, 1, 3, 7, 15, 31, 63, 127, 255])
         #expect(queue.metrics.drops == 1)
-        #expect(queue.metrics.owed == 0)
+        #expect(queue.metrics.pendingCount == 0)
     }
 
     @Test func `equal notices merge, and a flood leaves room and a turn for the others`() {
@@ -26,7 +26,7 @@ import Testing
         let added = [1, 1, 2, 3].map { add($0, for: .address(1)) } + [add(4, for: .address(2))]
         #expect(added == [true, false, true, false, true])
         #expect(queue.metrics.drops == 1)
-        let sent = (0..<3).map { _ in queue.next(atMs: 0)?.message.first }
+        let sent = (0..<3).map { _ in queue.startNextAttempt(atMs: 0)?.message.first }
         #expect(sent == [1, 4, 2])
     }
 }

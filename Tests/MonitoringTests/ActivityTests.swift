@@ -18,7 +18,7 @@ private func refusal(
     @Test func `many addresses push out no user, and many users only the oldest`() {
         var activity = Activity()
         func knows(_ user: String) -> Bool {
-            !activity.events(ClientSearch(names: [user]), limit: 1).isEmpty
+            !activity.events(matching: ClientSearch(names: [user]), limit: 1).isEmpty
         }
         activity.add(refusal(of: "alice"), atMs: 0)
         for number in 1...20_000 {
@@ -33,7 +33,7 @@ private func refusal(
         var activity = Activity()
         activity.add(refusal(status: 401), atMs: 0)
         for number in 1...100 { activity.add(refusal(reason: "\(number)"), atMs: Int64(number)) }
-        let events = activity.events(ClientSearch(), limit: 100)
+        let events = activity.events(matching: ClientSearch(), limit: 100)
         #expect(events.count == 16 && events.first?.reason == "100" && events.last?.status == 401)
     }
 
@@ -49,7 +49,7 @@ private func refusal(
 
     @Test func `a long key is shown as a prefix of whole characters`() {
         let key = "\r" + String(repeating: "я", count: 500)
-        let text = TopicText.of(table: Array("t".utf8), key: Array(key.utf8), isKey: true)
+        let text = TopicText.make(table: Array("t".utf8), key: Array(key.utf8), isKey: true)
         #expect(text == "t/?" + String(repeating: "я", count: 98) + "*")
     }
 }

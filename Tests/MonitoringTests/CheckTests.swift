@@ -7,11 +7,12 @@ private let mib = 1 << 20
 @Suite struct `The check of memory` {
     private var check = MemoryCheck(limitBytes: 96 * mib)
 
-    init() { _ = check.sample(residentExcess: 0, heapExcess: { 0 }, nowMs: 0) }
+    init() { _ = check.sampleAndDecideToTrim(residentExcess: 0, heapExcess: { 0 }, nowMs: 0) }
 
     @discardableResult
     private mutating func sample(resident: Int, heap: Int, at nowMs: UInt64) -> Bool {
-        check.sample(residentExcess: resident * mib, heapExcess: { heap * mib }, nowMs: nowMs)
+        check.sampleAndDecideToTrim(
+            residentExcess: resident * mib, heapExcess: { heap * mib }, nowMs: nowMs)
     }
 
     @Test mutating func `refuses after two seconds above the margin, until the memory is freed`() {
@@ -51,10 +52,14 @@ private let mib = 1 << 20
     @Test func `a request does not pay for the delivery before it, nor for a pause`() {
         var check = TimeCheck()
         // A delivery of 512 ns, then a request during which the thread hardly ran.
-        #expect(check.measure(since: 3 * 512, now: reading(4096, ran: 520)).lowerBound == 8)
-        #expect(check.measure(since: 3 * 4096, now: reading(8192, ran: 620)) == 100...100)
+        #expect(
+            check.takeProcessorTimeRange(since: 3 * 512, now: reading(4096, ran: 520)).lowerBound
+                == 8)
+        #expect(
+            check.takeProcessorTimeRange(since: 3 * 4096, now: reading(8192, ran: 620)) == 100...100
+        )
         // An outer pair that began earlier gets only what is left.
-        #expect(check.measure(since: 0, now: reading(8200, ran: 628)) == 8...8)
+        #expect(check.takeProcessorTimeRange(since: 0, now: reading(8200, ran: 628)) == 8...8)
     }
 
     @Test func `the requests of one client add up within a turn`() {

@@ -15,23 +15,25 @@ import Wire
         for ns in Self.samples {
             let index = DurationBuckets.index(ofNs: ns)
             #expect((0..<DurationBuckets.count).contains(index))
-            if let bound = DurationBuckets.boundNs(index) { #expect(ns <= bound, "\(ns)") }
-            if index > 0, let before = DurationBuckets.boundNs(index - 1) {
+            if let bound = DurationBuckets.upperBoundNs(ofBucket: index) {
+                #expect(ns <= bound, "\(ns)")
+            }
+            if index > 0, let before = DurationBuckets.upperBoundNs(ofBucket: index - 1) {
                 #expect(ns > before, "\(ns)")
             }
         }
     }
 
     @Test func `bounds grow by a quarter at most, and only the last bucket has none`() throws {
-        var before = try #require(DurationBuckets.boundNs(0))
+        var before = try #require(DurationBuckets.upperBoundNs(ofBucket: 0))
         #expect(before == 1024)
         for index in 1..<DurationBuckets.count - 1 {
-            let bound = try #require(DurationBuckets.boundNs(index))
+            let bound = try #require(DurationBuckets.upperBoundNs(ofBucket: index))
             #expect(bound > before && bound - before <= before / 4, "\(before) to \(bound)")
             before = bound
         }
         #expect(before > 8_000_000_000)
-        #expect(DurationBuckets.boundNs(DurationBuckets.count - 1) == nil)
+        #expect(DurationBuckets.upperBoundNs(ofBucket: DurationBuckets.count - 1) == nil)
     }
 
     @Test func `a quantile is the bound that so many do not exceed`() {
@@ -50,13 +52,13 @@ import Wire
 @Suite("Figures of a shard") struct ShardFiguresTests {
     @Test func `what a shard counted is read by others as it was published`() {
         var counters = ShardCounters()
-        counters.answers2xx = 3
+        counters.replies2xx = 3
         counters.serviceNs = 77
         let figures = ShardMetrics.make()
         #expect(figures.counters.requests == 0)
         figures.publish(&counters)
-        counters.answers2xx = 4
-        #expect(figures.counters.answers2xx == 3)
+        counters.replies2xx = 4
+        #expect(figures.counters.replies2xx == 3)
         #expect(figures.counters.serviceNs == 77)
     }
 
@@ -67,8 +69,8 @@ import Wire
         figures.countTurn(ns: 9_000_000, requests: 1)
         var turns = [UInt64](repeating: 0, count: DurationBuckets.count)
         var requests = turns
-        figures.addTurns(to: &turns)
-        figures.addRequests(to: &requests)
+        figures.addTurnHistogram(to: &turns)
+        figures.addRequestHistogram(to: &requests)
         #expect(turns[DurationBuckets.index(ofNs: 5_000)] == 2)
         #expect(requests[DurationBuckets.index(ofNs: 5_000)] == 16)
         #expect(turns.reduce(0, +) == 3)
@@ -81,12 +83,12 @@ import Wire
             .switchingProtocols, .ok, .created, .noContent, .notModified, .badRequest, .notFound,
             .internalServerError, .insufficientStorage,
         ]
-        for status in statuses { counters.countAnswer(status) }
-        #expect(counters.answers1xx == 1)
-        #expect(counters.answers2xx == 3)
-        #expect(counters.answers3xx == 1)
-        #expect(counters.answers4xx == 2)
-        #expect(counters.answers5xx == 2)
+        for status in statuses { counters.countReply(status) }
+        #expect(counters.replies1xx == 1)
+        #expect(counters.replies2xx == 3)
+        #expect(counters.replies3xx == 1)
+        #expect(counters.replies4xx == 2)
+        #expect(counters.replies5xx == 2)
         #expect(counters.requests == 9)
     }
 }

@@ -40,10 +40,11 @@ import Wire
         case .anyHook: ("/admin/hooks/some", [])
         case .hooks, .allHooks: (path, [])
         case .pushKey: (path, ["GET"])
-        case .ownRecord: ("/v1/kv/hers", [])
+        case .privateRecord: ("/v1/kv/hers", [])
         case .file: ("/file/carol/hers", [])
-        case .ownStream: ("/v1/subscribe/hers", [])
-        case .logout, .password, .users, .apiKeys, .usage, .usageStats, .ownKeys, .ownStreams,
+        case .privateStream: ("/v1/subscribe/hers", [])
+        case .logout, .password, .users, .apiKeys, .usage, .usageStats, .privateKeys,
+            .privateStreams,
             .snapshot, .backup, .restore, .tables, .connections, .activity, .problems, .channels,
             .revocation:
             (path, [])

@@ -10,7 +10,7 @@ import Wire
     @Test func `both walks of the body take at most 1,024 keys in a step`() {
         let keys = (0..<10_000).map { "\"\($0)\"" }.joined(separator: ",")
         let body = Array("[\(keys)]".utf8)
-        let items = ManyKeysItems(.keys(body.span.bytes), copying: body.span.bytes)
+        let items = ManyKeysItems(.forKeys(body.span.bytes), copying: body.span.bytes)
         var checkSteps = 0
         while !items.isChecked {
             items.beginStep()

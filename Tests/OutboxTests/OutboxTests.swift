@@ -25,33 +25,33 @@ private func numbers(_ runs: [CallRun]) -> [[UInt64]] { runs.map { $0.calls.map(
     @Test func `a key's calls keep their order, and one that waits holds no other up`() {
         var batch = batch("put t/a", "append t/b", "delete t/a", "publish t/a", "append t/b")
         #expect(numbers(batch.nextRound) == [[1, 3], [2, 5]])
-        batch.finishRound([applied(1), RunResult(delay: "full")])
+        batch.finishRound([applied(1), RunResult(delayReason: "full")])
         #expect(numbers(batch.nextRound) == [[3]])
         batch.finishRound([applied(1)])
         #expect(numbers(batch.nextRound) == [[4]])
         batch.finishRound([applied(1)])
-        #expect(batch.isFinished && batch.settlement.finished == [1, 3, 4])
-        #expect(batch.settlement.delayed == [Array("t/b".utf8)])
+        #expect(batch.isFinished && batch.outcome.finished == [1, 3, 4])
+        #expect(batch.outcome.delayed == [Array("t/b".utf8)])
     }
 
     @Test func `a topic whose run was cut short is passed over`() {
         var batch = batch("publish t/a", "publish t/a", "publish t/a")
         var result = applied(1)
-        result.delay = "busy"
+        result.delayReason = "busy"
         batch.finishRound([result])
-        #expect(batch.isFinished && batch.settlement.finished == [1])
-        #expect(batch.settlement.delayed == [Array("t/a".utf8)])
+        #expect(batch.isFinished && batch.outcome.finished == [1])
+        #expect(batch.outcome.delayed == [Array("t/a".utf8)])
     }
 
     @Test func `a batch does not both append to a log and delete it`() {
         var batch = batch("append t/a", "delete t/a", "append t/a")
         batch.finishRound([applied(1)])
-        #expect(batch.isFinished && batch.settlement.finished == [1])
+        #expect(batch.isFinished && batch.outcome.finished == [1])
     }
 
     @Test(arguments: ["put files/a", "put _accounts/a", "put admin/a", "put t/", "put t", "x t/a"])
     func `a row that bypassed the functions fails`(call: String) {
-        #expect(batch(call).isFinished && batch(call).settlement.failures.count == 1)
+        #expect(batch(call).isFinished && batch(call).outcome.failures.count == 1)
     }
 
     @Test func `runs reach another node whole or not at all`() {
@@ -63,38 +63,40 @@ private func numbers(_ runs: [CallRun]) -> [[UInt64]] { runs.map { $0.calls.map(
 
     @Test func `every deadline is inside the lease, counted from the question`() {
         var state = ReaderState()
-        #expect(state.deadline(at: 0) == nil)
-        let request = state.request(at: 1000, mayRead: true)
-        state.answered(request, askedMs: 1000, leaseLeftMs: 5000, isBehind: false)
-        #expect(state.deadline(at: 1000) == 3000)
-        #expect(state.deadline(at: 3500) == nil)
-        #expect(state.request(at: 3500, mayRead: false).leaseMs == 0)
+        #expect(state.roundDeadlineMs(at: 0) == nil)
+        let request = state.nextLeaseRequest(at: 1000, mayRead: true)
+        state.recordLeaseReply(to: request, requestedMs: 1000, leaseLeftMs: 5000, isBehind: false)
+        #expect(state.roundDeadlineMs(at: 1000) == 3000)
+        #expect(state.roundDeadlineMs(at: 3500) == nil)
+        #expect(state.nextLeaseRequest(at: 3500, mayRead: false).leaseMs == 0)
     }
 
     @Test func `a member's lease is short, unless that has just left it too little time`() {
         var state = ReaderState()
         state.isInCluster = true
-        let request = state.request(at: 0, mayRead: true)
+        let request = state.nextLeaseRequest(at: 0, mayRead: true)
         #expect(request.leaseMs + state.pauseMs(at: 0) < 3000)
-        state.answered(request, askedMs: 0, leaseLeftMs: request.leaseMs * 4 / 5, isBehind: false)
-        #expect(state.deadline(at: 100) == 1300)
-        #expect(state.deadline(at: 900) == nil)
-        state.ranOutOfTime(at: 900)
-        #expect(state.request(at: 900, mayRead: true).leaseMs == 5000)
-        #expect(state.request(at: 10_900, mayRead: true).leaseMs == request.leaseMs)
+        state.recordLeaseReply(
+            to: request, requestedMs: 0, leaseLeftMs: request.leaseMs * 4 / 5, isBehind: false)
+        #expect(state.roundDeadlineMs(at: 100) == 1300)
+        #expect(state.roundDeadlineMs(at: 900) == nil)
+        state.recordTimeout(at: 900)
+        #expect(state.nextLeaseRequest(at: 900, mayRead: true).leaseMs == 5000)
+        #expect(state.nextLeaseRequest(at: 10_900, mayRead: true).leaseMs == request.leaseMs)
     }
 
     @Test(arguments: [true, false])
     func `only a member that makes no progress lets another try`(isInCluster: Bool) {
-        var (state, settlement) = (ReaderState(), Settlement())
+        var (state, settlement) = (ReaderState(), BatchOutcome())
         state.isInCluster = isInCluster
         settlement.delayed = [[]]
         var resignedAtMs: UInt64?
         for nowMs in stride(from: UInt64(0), to: 20_000, by: 100) where resignedAtMs == nil {
-            let request = state.request(at: nowMs, mayRead: true)
+            let request = state.nextLeaseRequest(at: nowMs, mayRead: true)
             if request.leaseMs == 0 { resignedAtMs = nowMs }
-            state.answered(request, askedMs: nowMs, leaseLeftMs: request.leaseMs, isBehind: false)
-            if request.retries { state.finished(settlement, at: nowMs) }
+            state.recordLeaseReply(
+                to: request, requestedMs: nowMs, leaseLeftMs: request.leaseMs, isBehind: false)
+            if request.retries { state.recordBatchOutcome(settlement, at: nowMs) }
         }
         #expect(isInCluster ? (10_000...13_000).contains(resignedAtMs ?? 0) : resignedAtMs == nil)
     }

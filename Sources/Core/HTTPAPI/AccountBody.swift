@@ -6,7 +6,7 @@ import Wire
 public enum AccountBody {
     /// The value of the body's only member, `name`. nil: the body has another member, or the value
     /// is not a boolean.
-    public static func flag(_ name: StaticString, in body: RawSpan) -> Bool? {
+    public static func parseFlag(named name: StaticString, in body: RawSpan) -> Bool? {
         var members = JSONMembers(body)
         var found: Bool?
         while true {
@@ -31,51 +31,52 @@ public enum AccountBody {
     }
 
     /// The name and the secret of `POST /auth/{user}`, decoded one after the other into `scratch`.
-    public static func login(
-        _ request: borrowing Request, _ scratch: UnsafeMutablePointer<UInt8>, _ scratchBytes: Int
+    public static func parseLogin(
+        _ request: borrowing Request, scratch: UnsafeMutablePointer<UInt8>,
+        capacity scratchBytes: Int
     ) throws(RequestRefusal) -> (name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer) {
         let user = request.path.extracting(droppingFirst: "/auth/".utf8.count)
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
             throw RequestRefusal(status: .unsupportedMediaType, message: .notSentAsJSON)
         }
-        var room = unsafe ByteWriter(scratch, capacity: scratchBytes)
-        guard PercentEncoding.decode(user, as: .path, into: &room) != nil else {
-            throw .bad(.badEscape)
+        var buffer = unsafe ByteWriter(scratch, capacity: scratchBytes)
+        guard PercentEncoding.decode(user, as: .path, into: &buffer) != nil else {
+            throw .badRequest(.badEscape)
         }
-        let name = room.bytes()
+        let name = buffer.bytes()
         let raw: RawSpan
-        switch BodyMember.secret.find(in: request.bodySpan) {
+        switch BodyField.secret.find(in: request.bodySpan) {
         case .found(let range):
             raw = request.bodySpan.extracting(range)
         case .refused(let fault):
-            throw .bad(BodyMember.secret.message(fault, in: request.bodySpan))
+            throw .badRequest(BodyField.secret.errorText(for: fault, in: request.bodySpan))
         }
         guard JSONKind(of: raw) == .string else {
-            throw .bad("The secret has to be a string")
+            throw .badRequest("The secret has to be a string")
         }
 
         guard raw.count <= secretTextBytesMax,
-            JSONString.writeDecoded(raw, bytesMax: room.remaining, into: &room)
-        else { throw .bad("A secret must be 1 to 1024 bytes") }
-        return unsafe (name.unsafeBuffer, room.bytes(from: name.count).unsafeBuffer)
+            JSONString.writeDecoded(raw, bytesMax: buffer.remaining, into: &buffer)
+        else { throw .badRequest("A secret must be 1 to 1024 bytes") }
+        return unsafe (name.unsafeBuffer, buffer.bytes(from: name.count).unsafeBuffer)
     }
 
-    /// `secret` and `new_secret`, decoded into `room`.
-    public static func secrets(
-        in body: RawSpan, _ room: UnsafeMutableRawBufferPointer
+    /// `secret` and `new_secret`, decoded into `buffer`.
+    public static func parseSecrets(
+        in body: RawSpan, into buffer: UnsafeMutableRawBufferPointer
     ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer)? {
         var members = JSONMembers(body)
-        var present: Range<Int>?
+        var current: Range<Int>?
         var new: Range<Int>?
-        var writer = unsafe ByteWriter(over: room)
+        var writer = unsafe ByteWriter(over: buffer)
         while true {
             switch members.next() {
             case .invalid: return nil
             case .end:
-                guard let present, let new else { return nil }
+                guard let current, let new else { return nil }
                 let text = writer.bytes()
                 return unsafe (
-                    text.extracting(present).unsafeBuffer, text.extracting(new).unsafeBuffer
+                    text.extracting(current).unsafeBuffer, text.extracting(new).unsafeBuffer
                 )
             case .member(let member):
                 let raw = body.extracting(member.value)
@@ -84,11 +85,11 @@ public enum AccountBody {
                     JSONString.writeDecoded(raw, bytesMax: writer.remaining, into: &writer),
                     (1...Secret.bytesMax).contains(writer.count - start)
                 else { return nil }
-                let place = start..<writer.count
-                if member.isNamed("secret", in: body), present == nil {
-                    present = place
+                let range = start..<writer.count
+                if member.isNamed("secret", in: body), current == nil {
+                    current = range
                 } else if member.isNamed("new_secret", in: body), new == nil {
-                    new = place
+                    new = range
                 } else {
                     return nil
                 }
@@ -97,19 +98,20 @@ public enum AccountBody {
     }
 
     /// The body of `POST /token/revoke`.
-    public static func revocation(_ body: [UInt8], nowS: UInt64) throws(RequestRefusal)
+    public static func parseRevocation(_ body: [UInt8], nowS: UInt64) throws(RequestRefusal)
         -> Revocation
     {
         let object = JSONText(object: body, membersMax: 8)
         if let other = object?.names.first(where: { !["sub", "sid", "iss", "keep"].contains($0) }) {
-            throw .bad(unknownMember(Array(other.utf8)))
+            throw .badRequest(unknownFieldError(Array(other.utf8)))
         }
         guard let object, let (user, session) = Revocation.parseTarget(of: object) else {
-            throw .bad("The body must be JSON like {'sub':'alice'}. sub and sid must not be empty")
+            throw .badRequest(
+                "The body must be JSON like {'sub':'alice'}. sub and sid must not be empty")
         }
         let keep = object["keep"]?.text ?? Array("30d".utf8)
         guard let keepMs = TTL.parse(keep.bytes) else {
-            throw .bad("keep must be a duration such as 90d")
+            throw .badRequest("keep must be a duration such as 90d")
         }
         let untilS = nowS + 1 + UInt64(keepMs + 999) / 1000
         return Revocation(user: user, session: session, issuedUpToS: nowS, untilS: untilS)
@@ -118,10 +120,10 @@ public enum AccountBody {
     /// JSON may escape each byte of a secret as six characters.
     static var secretTextBytesMax: Int { 6 * Secret.bytesMax + 2 }
 
-    public static func message(_ fault: KeyRequest.Fault) -> ErrorText {
+    public static func errorText(for fault: KeyRequest.Fault) -> ErrorText {
         switch fault {
         case .notAnObject: "The body must be JSON like {'name':'my program'}"
-        case .unknown(let name): unknownMember(name)
+        case .unknown(let name): unknownFieldError(name)
         case .name: "name must be a string of 1 to 100 characters, without control characters"
         case .scopes: "scopes must be a list of read, write, backend and admin"
         case .expiry: "expires_in_days must be a whole number from 1 to 3650"
@@ -130,13 +132,13 @@ public enum AccountBody {
         }
     }
 
-    public static func message(_ fault: SignupRequest.Fault, isSignup: Bool) -> ErrorText {
+    public static func errorText(for fault: SignupRequest.Fault, isSignup: Bool) -> ErrorText {
         switch fault {
         case .notAnObject:
             return isSignup
                 ? "The body must be JSON like {'email':…,'username':…,'password':…}"
                 : "The body must be JSON like {'email':…,'password':…}"
-        case .unknown(let name): return unknownMember(name)
+        case .unknown(let name): return unknownFieldError(name)
         case .email: return "email must be an address such as ada@example.org"
         case .username:
             return
@@ -148,7 +150,7 @@ public enum AccountBody {
         }
     }
 
-    private static func unknownMember(_ name: [UInt8]) -> ErrorText {
-        "Unknown field \(SentText(name.bytes))"
+    private static func unknownFieldError(_ name: [UInt8]) -> ErrorText {
+        "Unknown field \(ClientText(name.bytes))"
     }
 }

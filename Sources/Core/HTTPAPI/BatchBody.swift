@@ -8,8 +8,8 @@ public struct BatchBody {
     /// A short request must not fill the memory and the journal with copies of one value.
     static var storedBytesMax: Int { 16 << 20 }
 
-    /// A walk over the keys, which are not checked yet.
-    public let keys: ManyBody
+    /// A parser of the keys, which are not checked yet.
+    public let keys: ManyKeysParser
     /// The value's position in the body.
     public let value: Range<Int>
 
@@ -21,22 +21,27 @@ public struct BatchBody {
         while true {
             switch members.next() {
             case .member(let member) where member.isNamed("keys", in: body):
-                guard keys == nil else { throw .bad("The body has more than one field 'keys'") }
+                guard keys == nil else {
+                    throw .badRequest("The body has more than one field 'keys'")
+                }
                 keys = member.value
             case .member(let member) where member.isNamed("value", in: body):
-                guard value == nil else { throw .bad("The body has more than one field 'value'") }
+                guard value == nil else {
+                    throw .badRequest("The body has more than one field 'value'")
+                }
                 value = member.value
             case .member(let member):
-                let name = SentText(member: member.name, in: body)
-                throw .bad("Unknown field \(name): the body should look like \(example)")
+                let name = ClientText(member: member.name, in: body)
+                throw .badRequest("Unknown field \(name): the body should look like \(example)")
             case .invalid(_, .notAnObject):
-                throw .bad("The body is not an object: it should look like \(example)")
-            case .invalid(let offset, let reason): throw .bad(.notJSON(at: offset, reason))
+                throw .badRequest("The body is not an object: it should look like \(example)")
+            case .invalid(let offset, let reason):
+                throw .badRequest(.notJSON(at: offset, reason: reason))
             case .end:
                 guard let keys, let value, JSONKind(of: body.extracting(keys)) == .array else {
-                    throw .bad("The body needs a list of keys and a value, as in \(example)")
+                    throw .badRequest("The body needs a list of keys and a value, as in \(example)")
                 }
-                self.keys = .keys(at: keys)
+                self.keys = .forKeys(at: keys)
                 self.value = value
                 return
             }
@@ -74,16 +79,17 @@ public struct BatchReply {
         let offset = singleReply.dropFirst("{\"offset\":".utf8.count).prefix {
             $0 != UInt8(ascii: ",") && $0 != UInt8(ascii: "}")
         }
-        Self.addMember(key, value: offset, to: &offsets)
+        Self.appendField(key, value: offset, to: &offsets)
     }
 
     public mutating func add(_ key: [UInt8], status: HTTPStatus, error: ErrorText) {
         let value = Array("{\"status\":\(status.rawValue),".utf8) + error.body.dropFirst()
-        Self.addMember(key, value: value[...], to: &errors)
+        Self.appendField(key, value: value[...], to: &errors)
     }
 
-    private static func addMember(_ key: [UInt8], value: ArraySlice<UInt8>, to text: inout [UInt8])
-    {
+    private static func appendField(
+        _ key: [UInt8], value: ArraySlice<UInt8>, to text: inout [UInt8]
+    ) {
         if !text.isEmpty { text.append(UInt8(ascii: ",")) }
         text += LossyJSONString.quoted(key)
         text.append(UInt8(ascii: ":"))

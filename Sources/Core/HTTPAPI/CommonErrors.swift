@@ -2,7 +2,7 @@ public import Identity
 
 /// Errors that several routes and protocols share. Each says what is wrong and what helps.
 extension ErrorText {
-    public static func overQuota(owner: SentText) -> ErrorText {
+    public static func overQuota(owner: ClientText) -> ErrorText {
         "This write would exceed the key or byte quota of the owner \(owner): delete records, or write with a backend's token"
     }
 
@@ -25,7 +25,7 @@ extension ErrorText {
     public static var badTTL: ErrorText {
         "ttl must be a duration such as 30s, 5m or 1h30m, given once"
     }
-    public static var databaseAway: ErrorText {
+    public static var databaseUnavailable: ErrorText {
         "The accounts database does not answer: try again. A change may or may not have been made"
     }
     public static var keyNotStorable: ErrorText {
@@ -42,8 +42,8 @@ extension ErrorText {
         "The value has \(count) bytes, and --max-value allows \(max)"
     }
 
-    public static func tokenRefused(_ why: TokenRefusal) -> ErrorText {
-        switch why {
+    public static func tokenRefused(_ reason: TokenRefusal) -> ErrorText {
+        switch reason {
         case .expired: "The token has expired: get a new one with POST /auth/NAME"
         case .notYetValid: "The token's nbf or iat is in the future: check the clocks"
         case .wrongUse: "This is a refresh token: exchange it with POST /token/refresh"

@@ -16,42 +16,42 @@ public struct CrossOrigins: Sendable {
         named = items.filter { $0 != "*" }.map { Array($0.lowercased().utf8) }
     }
 
-    /// The place of an origin in the list, from 1; 0 if it is not named.
-    public func number(of origin: RawSpan?) -> UInt8 {
+    /// The position of an origin in the list, from 1; 0 if it is not named.
+    public func originID(of origin: RawSpan?) -> UInt8 {
         guard let origin,
-            let place = named.firstIndex(where: { origin.equals($0.bytes) })
+            let index = named.firstIndex(where: { origin.equals($0.bytes) })
         else { return 0 }
-        return UInt8(place + 1)
+        return UInt8(index + 1)
     }
 
     /// The same for a head that could not be parsed, so that its page can read the refusal.
-    public func number(inHead bytes: RawSpan) -> UInt8 {
+    public func originID(inHead bytes: RawSpan) -> UInt8 {
         if named.isEmpty { return 0 }
         let lines = Array(bytes.extracting(first: 16 * 1024)).split(separator: 0x0A)
         for line in lines.prefix(while: { $0.count > 1 })
         where line.lazy.map({ $0 | 0x20 }).starts(with: "origin:".utf8) {
             let origin = line.dropFirst(7).filter { $0 > 0x20 }
-            return number(of: origin.bytes)
+            return originID(of: origin.bytes)
         }
         return 0
     }
 
     /// Lets a page that may read a reply also see its HTTP version.
-    public func allowTiming(_ number: UInt8, into writer: inout ByteWriter) {
-        if number > 0 {
+    public func writeTimingAllowOrigin(_ id: UInt8, into writer: inout ByteWriter) {
+        if id > 0 {
             HTTPReplyHead.writeFieldName("Timing-Allow-Origin", into: &writer)
-            let origin = named[Int(number) - 1]
+            let origin = named[Int(id) - 1]
             writer.write(origin.bytes)
         } else if allowsAny {
             HTTPReplyHead.writeField("Timing-Allow-Origin", "*", into: &writer)
         }
     }
 
-    /// Writes the header fields that let the origin with this number read a reply.
-    public func allow(_ number: UInt8, into writer: inout ByteWriter) {
-        if number > 0 {
+    /// Writes the header fields that let the origin with this id read a reply.
+    public func writeAllowOrigin(_ id: UInt8, into writer: inout ByteWriter) {
+        if id > 0 {
             HTTPReplyHead.writeFieldName("Access-Control-Allow-Origin", into: &writer)
-            let origin = named[Int(number) - 1]
+            let origin = named[Int(id) - 1]
             writer.write(origin.bytes)
             HTTPReplyHead.writeField("Access-Control-Allow-Credentials", "true", into: &writer)
         } else if allowsAny {

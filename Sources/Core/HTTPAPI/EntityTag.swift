@@ -47,17 +47,17 @@ public enum EntityTag {
         var writer = unsafe ByteWriter(
             (start + 9).assumingMemoryBound(to: UInt8.self), capacity: 32)
         writer.write(decimal: version)
-        let place = unsafe start + 9 + writer.count
-        unsafe place.storeBytes(of: 0x2D, as: UInt8.self)
-        unsafe place.storeBytes(
+        let pointer = unsafe start + 9 + writer.count
+        unsafe pointer.storeBytes(of: 0x2D, as: UInt8.self)
+        unsafe pointer.storeBytes(
             of: DigitText.packEightHexDigits(UInt32(truncatingIfNeeded: stamp.rawValue >> 32)),
             toByteOffset: 1, as: UInt64.self)
-        unsafe place.storeBytes(
+        unsafe pointer.storeBytes(
             of: DigitText.packEightHexDigits(UInt32(truncatingIfNeeded: stamp.rawValue)),
             toByteOffset: 9, as: UInt64.self)
         // The quote, and two line ends.
-        unsafe place.storeBytes(of: 0x0A_0D0A_0D22, toByteOffset: 17, as: UInt64.self)
-        return unsafe place + 22
+        unsafe pointer.storeBytes(of: 0x0A_0D0A_0D22, toByteOffset: 17, as: UInt64.self)
+        return unsafe pointer + 22
     }
 
     @inlinable public static var fieldBytes: Int { 31 }
@@ -69,7 +69,7 @@ public enum EntityTag {
     }
 
     /// The parsed meaning of a tag.
-    enum Named: Equatable, Sendable, BitwiseCopyable {
+    enum Value: Equatable, Sendable, BitwiseCopyable {
         /// A complete tag of this node.
         case exactly(UInt64, Stamp)
         /// A bare version.
@@ -84,13 +84,13 @@ public enum EntityTag {
     public static func matches(
         _ field: RawSpan, version: UInt64, stamp: Stamp, allowsWeak: Bool = true
     ) -> Bool? {
-        var tags = Tags(field)
+        var tags = EntityTagParser(field)
         var isMatch = false
         while true {
             switch tags.next() {
             case .tag(let tag):
                 if tag.isWeak && !allowsWeak { continue }
-                switch tag.named {
+                switch tag.value {
                 case .exactly(version, stamp), .version(version): isMatch = true
                 default: break
                 }
@@ -105,11 +105,12 @@ public enum EntityTag {
 extension EntityTag {
     /// The content coding of the client's cached copy, taken from the first tag in the field that
     /// matches the record.
-    public static func heldCoding(_ field: RawSpan, version: UInt64, stamp: Stamp) -> ContentCoding
+    public static func cachedCoding(_ field: RawSpan, version: UInt64, stamp: Stamp)
+        -> ContentCoding
     {
-        var tags = Tags(field)
+        var tags = EntityTagParser(field)
         while case .tag(let tag) = tags.next() {
-            if tag.named == .exactly(version, stamp) { return tag.coding }
+            if tag.value == .exactly(version, stamp) { return tag.coding }
         }
         return .identity
     }
@@ -117,7 +118,7 @@ extension EntityTag {
 
 /// The entity tags of a field value, one after the other. Empty elements are skipped (RFC 9110
 /// 5.6.1.2), but there must be at least one tag.
-private struct Tags: ~Escapable {
+private struct EntityTagParser: ~Escapable {
     enum Step {
         case tag(Tag)
         /// The whole field is `*`.
@@ -128,44 +129,44 @@ private struct Tags: ~Escapable {
 
     struct Tag {
         var isWeak: Bool
-        var named: EntityTag.Named
+        var value: EntityTag.Value
         var coding = ContentCoding.identity
     }
 
     private let field: RawSpan
-    private var at = 0
+    private var offset = 0
     private var count = 0
 
     @_lifetime(copy field)
     init(_ field: RawSpan) { self.field = field }
 
     mutating func next() -> Step {
-        while at < field.count, isBlank(field[at]) || field[at] == 0x2C { at += 1 }
-        guard at < field.count else { return count > 0 ? .end : .malformed }
-        if field[at] == 0x2A { return isOnlyStar() ? .any : .malformed }
-        let isWeak = at + 1 < field.count && field[at] == 0x57 && field[at + 1] == 0x2F
-        if isWeak { at += 2 }
-        guard at < field.count, field[at] == 0x22 else { return .malformed }
-        let start = at + 1
-        at = start
-        while at < field.count, isOpaque(field[at]) { at += 1 }
-        guard at < field.count, field[at] == 0x22 else { return .malformed }
-        var opaque = field.extracting(start..<at)
-        at += 1
-        while at < field.count, isBlank(field[at]) { at += 1 }
-        guard at == field.count || field[at] == 0x2C else { return .malformed }
+        while offset < field.count, isBlank(field[offset]) || field[offset] == 0x2C { offset += 1 }
+        guard offset < field.count else { return count > 0 ? .end : .malformed }
+        if field[offset] == 0x2A { return isLoneWildcard() ? .any : .malformed }
+        let isWeak = offset + 1 < field.count && field[offset] == 0x57 && field[offset + 1] == 0x2F
+        if isWeak { offset += 2 }
+        guard offset < field.count, field[offset] == 0x22 else { return .malformed }
+        let start = offset + 1
+        offset = start
+        while offset < field.count, isTagCharacter(field[offset]) { offset += 1 }
+        guard offset < field.count, field[offset] == 0x22 else { return .malformed }
+        var opaque = field.extracting(start..<offset)
+        offset += 1
+        while offset < field.count, isBlank(field[offset]) { offset += 1 }
+        guard offset == field.count || field[offset] == 0x2C else { return .malformed }
         count += 1
         var coding = ContentCoding.identity
-        if Self.ends(opaque, with: ContentCoding.gzip.name) { coding = .gzip }
-        if Self.ends(opaque, with: ContentCoding.zstd.name) { coding = .zstd }
+        if Self.hasCodingSuffix(opaque, named: ContentCoding.gzip.name) { coding = .gzip }
+        if Self.hasCodingSuffix(opaque, named: ContentCoding.zstd.name) { coding = .zstd }
         if coding != .identity {
             opaque = opaque.extracting(droppingLast: 1 + coding.name.utf8CodeUnitCount)
         }
-        return .tag(Tag(isWeak: isWeak, named: understand(opaque), coding: coding))
+        return .tag(Tag(isWeak: isWeak, value: parseValue(opaque), coding: coding))
     }
 
     /// Whether a tag ends with a dash and this name. A bare version does not.
-    private static func ends(_ tag: RawSpan, with name: StaticString) -> Bool {
+    private static func hasCodingSuffix(_ tag: RawSpan, named name: StaticString) -> Bool {
         let count = name.utf8CodeUnitCount
         guard tag.count > count + 17, tag[tag.count - count - 1] == 0x2D else {
             return false
@@ -173,8 +174,8 @@ private struct Tags: ~Escapable {
         return tag.extracting(last: count).equals(name)
     }
 
-    private func isOnlyStar() -> Bool {
-        for index in 0..<field.count where index != at && !isBlank(field[index]) {
+    private func isLoneWildcard() -> Bool {
+        for index in 0..<field.count where index != offset && !isBlank(field[index]) {
             return false
         }
         return true
@@ -183,23 +184,25 @@ private struct Tags: ~Escapable {
     private func isBlank(_ byte: UInt8) -> Bool { byte == 0x20 || byte == 0x09 }
 
     /// RFC 9110 8.8.3 `etagc`.
-    private func isOpaque(_ byte: UInt8) -> Bool { byte >= 0x21 && byte != 0x22 && byte != 0x7F }
+    private func isTagCharacter(_ byte: UInt8) -> Bool {
+        byte >= 0x21 && byte != 0x22 && byte != 0x7F
+    }
 
     /// Accepts only the spelling that `write` uses. A tag in another spelling is not from this
     /// node, so it matches nothing.
-    private func understand(_ opaque: RawSpan) -> EntityTag.Named {
+    private func parseValue(_ opaque: RawSpan) -> EntityTag.Value {
         var version: UInt64 = 0
-        var at = 0
+        var index = 0
         // 19 digits fit 64 bits; a version has 12 at most.
-        while at < opaque.count, at < 19, opaque[at] &- 0x30 < 10 {
-            version = version * 10 + UInt64(opaque[at] &- 0x30)
-            at += 1
+        while index < opaque.count, index < 19, opaque[index] &- 0x30 < 10 {
+            version = version * 10 + UInt64(opaque[index] &- 0x30)
+            index += 1
         }
-        guard at > 0, opaque[0] != 0x30 else { return .foreign }
-        if at == opaque.count { return .version(version) }
-        guard opaque.count == at + 17, opaque[at] == 0x2D else { return .foreign }
+        guard index > 0, opaque[0] != 0x30 else { return .foreign }
+        if index == opaque.count { return .version(version) }
+        guard opaque.count == index + 17, opaque[index] == 0x2D else { return .foreign }
         var stamp: UInt64 = 0
-        for index in (at + 1)..<opaque.count {
+        for index in (index + 1)..<opaque.count {
             let byte = opaque[index]
             let digit: UInt8
             switch byte {

@@ -17,19 +17,19 @@ public struct EntryQuery: Equatable, Sendable, BitwiseCopyable {
     }
 
     /// `?before=O&limit=N`
-    public static func page(_ items: QueryItems, in bytes: RawSpan) throws(RequestRefusal)
+    public static func parsePage(_ items: QueryItems, in bytes: RawSpan) throws(RequestRefusal)
         -> EntryQuery
     {
         var query = EntryQuery()
-        if let range = try value(of: "before", items, in: bytes) {
+        if let range = try valueRange(of: "before", items, in: bytes) {
             guard let offset = LogOffset(bytes.slice(range)) else {
-                throw .bad("before must be the offset of an entry")
+                throw .badRequest("before must be the offset of an entry")
             }
             query.offset = offset
         }
-        if let range = try value(of: "limit", items, in: bytes) {
+        if let range = try valueRange(of: "limit", items, in: bytes) {
             guard let limit = WholeNumber.parse(bytes.slice(range)), limits.contains(limit) else {
-                throw .bad("limit must be a number from 1 to \(limits.upperBound)")
+                throw .badRequest("limit must be a number from 1 to \(limits.upperBound)")
             }
             query.limit = limit
         }
@@ -37,23 +37,26 @@ public struct EntryQuery: Equatable, Sendable, BitwiseCopyable {
     }
 
     /// `?offset=O`
-    public static func deletion(_ items: QueryItems, in bytes: RawSpan) throws(RequestRefusal)
+    public static func parseDeletion(_ items: QueryItems, in bytes: RawSpan) throws(RequestRefusal)
         -> EntryQuery
     {
-        guard let range = try value(of: "offset", items, in: bytes),
+        guard let range = try valueRange(of: "offset", items, in: bytes),
             let offset = LogOffset(bytes.slice(range))
-        else { throw .bad("Name the entry to delete with ?offset=, as its event or page shows it") }
+        else {
+            throw .badRequest(
+                "Name the entry to delete with ?offset=, as its event or page shows it")
+        }
         return EntryQuery(offset: offset)
     }
 
-    private static func value(of name: StaticString, _ items: QueryItems, in bytes: RawSpan)
+    private static func valueRange(of name: StaticString, _ items: QueryItems, in bytes: RawSpan)
         throws(RequestRefusal) -> ByteRange?
     {
         var items = items
         var found: ByteRange?
         while let item = items.next(in: bytes) {
             guard QueryName.isNamed(bytes.slice(item.name), name) else { continue }
-            guard found == nil else { throw .bad("\(name) is given more than once") }
+            guard found == nil else { throw .badRequest("\(name) is given more than once") }
             found = item.value
         }
         return found

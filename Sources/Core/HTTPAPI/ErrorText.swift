@@ -1,8 +1,8 @@
 import Safety
 public import Wire
 
-/// A name or another word that the client sent, to be quoted in an error.
-public struct SentText {
+/// A name or other text that the client sent, to be quoted in an error.
+public struct ClientText {
     /// What is shown, and one more byte to tell whether and where the text must be cut.
     fileprivate let bytes: [UInt8]
 
@@ -71,14 +71,14 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     }
 
     /// In single quotes: double ones would need escapes in JSON.
-    public mutating func appendInterpolation(_ name: SentText) {
+    public mutating func appendInterpolation(_ name: ClientText) {
         append("'")
         appendInterpolation(part: name)
         append("'")
     }
 
     /// A part of a path or of an example, without quotes.
-    public mutating func appendInterpolation(part: SentText) {
+    public mutating func appendInterpolation(part: ClientText) {
         let name = part.bytes
         var end = min(name.count, Self.nameBytesMax)
         // Do not cut in the middle of a character.
@@ -96,8 +96,8 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
         if case .fixed = content { content = .built(withBytes { Array($0) }) }
         guard case .built(var bytes) = content else { return }
         content = .built([])
-        let room = Self.bytesMax - bytes.count
-        bytes.append(bytes: text.extracting(first: room))
+        let space = Self.bytesMax - bytes.count
+        bytes.append(bytes: text.extracting(first: space))
         content = .built(bytes)
     }
 
@@ -114,15 +114,15 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     // MARK: The body
 
     /// How many bytes `write` writes.
-    public var bodyCount: Int { withBytes { Self.bodyCount($0) } }
+    public var bodyByteCount: Int { withBytes { Self.bodyByteCount($0) } }
 
     public func write(into writer: inout ByteWriter) {
         withBytes { Self.write($0, into: &writer) }
     }
 
     /// The body's length for a fixed sentence, computed without a copy.
-    public static func bodyCount(_ message: StaticString) -> Int {
-        bodyCount(message.bytes)
+    public static func bodyByteCount(_ message: StaticString) -> Int {
+        bodyByteCount(message.bytes)
     }
 
     public static func write(_ message: StaticString, into writer: inout ByteWriter) {
@@ -131,12 +131,12 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
 
     /// The whole body, for a caller that keeps it and sends it later.
     public var body: [UInt8] {
-        [UInt8](capacity: bodyCount, writing: write)
+        [UInt8](capacity: bodyByteCount, writing: write)
     }
 
     private static let opening: StaticString = "{\"error\":"
 
-    public static func bodyCount(_ message: RawSpan) -> Int {
+    public static func bodyByteCount(_ message: RawSpan) -> Int {
         opening.utf8CodeUnitCount + LossyJSONString.encodedCount(message) + 1
     }
 

@@ -5,7 +5,7 @@ public import Wire
 /// What a request below `/file/` asks for: its path, query, preconditions and range (RFC 9110 13, 14).
 public struct FileTarget {
     public enum Verdict: Equatable {
-        case whole, part(Range<Int>), notModified, failed, beyondEnd
+        case whole, part(Range<Int>), notModified, preconditionFailed, rangeNotSatisfiable
     }
 
     /// Decoded, without `/file/` and a last slash.
@@ -19,7 +19,7 @@ public struct FileTarget {
     public private(set) var after: [UInt8] = []
     public private(set) var ttlMs: Int64 = 0
     public private(set) var type: String?
-    /// Where an upload goes on, and the length of its body; nil: it is chunked.
+    /// Where an upload resumes, and the length of its body; nil: it is chunked.
     public private(set) var offset = 0
     public private(set) var length: Int? = 0
     /// By their names in lower case.
@@ -48,22 +48,22 @@ public struct FileTarget {
         }
         let writes = request.method == .put || request.method == .delete
         if [ifMatch, ifNoneMatch].contains(where: {
-            $0 != nil && Self.matches($0, 0, Stamp(rawValue: 0)) == nil
+            $0 != nil && Self.matchesETag($0, version: 0, stamp: Stamp(rawValue: 0)) == nil
         }) {
             refusal = "If-Match and If-None-Match take an ETag from a reply, or *"
         } else if writes, fields["if-unmodified-since"] != nil {
             refusal = "A write takes If-Match, not a date, because clients can set a file's time"
         } else if request.method == .put {
-            refusal = readUpload(request)
+            refusal = parseUploadFields(request)
         } else if !writes {
-            refusal = readList(request, scratch)
+            refusal = parseListQuery(request, scratch: scratch)
         }
     }
 
-    private mutating func readUpload(_ request: borrowing Request) -> ErrorText? {
+    private mutating func parseUploadFields(_ request: borrowing Request) -> ErrorText? {
         switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
-        case .lasts(let milliseconds): ttlMs = milliseconds
+        case .duration(let milliseconds): ttlMs = milliseconds
         case .malformed: return .badTTL
         }
         switch unsafe request.head.pointee.body {
@@ -85,7 +85,7 @@ public struct FileTarget {
         }
         guard let range = fields["content-range"] else { return nil }
         let numbers = range.dropFirst("bytes ".count).split { $0 == "-" || $0 == "/" }.map(
-            Self.number)
+            Self.parseNumber)
         guard range.hasPrefix("bytes "), numbers.count == 3, let first = numbers[0],
             let size = numbers[2],
             numbers[1] == size - 1, length == size - first
@@ -97,10 +97,10 @@ public struct FileTarget {
         return nil
     }
 
-    private mutating func readList(_ request: borrowing Request, _ scratch: ByteWriter)
+    private mutating func parseListQuery(_ request: borrowing Request, scratch: ByteWriter)
         -> ErrorText?
     {
-        switch ListQuery.parse(request.queryItems, request.span, scratch: scratch)
+        switch ListQuery.parse(request.queryItems, in: request.span, scratch: scratch)
         {
         case .malformed(let message): return ErrorText(message)
         case .query(let query):
@@ -112,22 +112,25 @@ public struct FileTarget {
 
     /// What a read of this file gets, in the order of RFC 9110 13.2.2. Several ranges, or a malformed
     /// one, get the whole file.
-    public func verdict(size: Int, timeMs: Int64, version: UInt64, stamp: Stamp) -> Verdict {
+    public func evaluateConditions(size: Int, timeMs: Int64, version: UInt64, stamp: Stamp)
+        -> Verdict
+    {
         func isNewer(than name: String) -> Bool? {
-            fields[name].flatMap(Self.seconds).map { timeMs / 1000 > $0 }
+            fields[name].flatMap(Self.epochSeconds).map { timeMs / 1000 > $0 }
         }
         let isUnchanged =
-            Self.matches(ifMatch, version, stamp, allowsWeak: false)
+            Self.matchesETag(ifMatch, version: version, stamp: stamp, allowsWeak: false)
             ?? (isNewer(than: "if-unmodified-since") != true)
-        guard isUnchanged else { return .failed }
-        if Self.matches(ifNoneMatch, version, stamp)
+        guard isUnchanged else { return .preconditionFailed }
+        if Self.matchesETag(ifNoneMatch, version: version, stamp: stamp)
             ?? (isNewer(than: "if-modified-since") == false)
         {
             return .notModified
         }
-        if let known = fields["if-range"], known != Self.date(timeMs),
+        if let known = fields["if-range"], known != Self.httpDate(epochMs: timeMs),
             known == "*"
-                || Self.matches(Array(known.utf8), version, stamp, allowsWeak: false) != true
+                || Self.matchesETag(
+                    Array(known.utf8), version: version, stamp: stamp, allowsWeak: false) != true
         {
             return .whole
         }
@@ -138,17 +141,17 @@ public struct FileTarget {
             separator: "-", omittingEmptySubsequences: false)
         guard ends.count == 2 else { return .whole }
         var part: (first: Int, last: Int)
-        switch (Self.number(ends[0]), Self.number(ends[1])) {
+        switch (Self.parseNumber(ends[0]), Self.parseNumber(ends[1])) {
         case (let first?, let last?) where first <= last: part = (first, last)
         case (let first?, nil) where ends[1].isEmpty: part = (first, size)
         case (nil, let count?) where ends[0].isEmpty: part = (max(0, size - count), size)
         default: return .whole
         }
         part.last = min(part.last, size - 1)
-        return part.first < size ? .part(part.first..<part.last + 1) : .beyondEnd
+        return part.first < size ? .part(part.first..<part.last + 1) : .rangeNotSatisfiable
     }
 
-    public static func date(_ timeMs: Int64) -> String {
+    public static func httpDate(epochMs timeMs: Int64) -> String {
         let date = HTTPDate(epochSeconds: min(max(0, timeMs / 1000), lastSecond))
         let text = [UInt8](capacity: HTTPDate.byteCount) { $0.write(date) }
         return String(decoding: text, as: UTF8.self)
@@ -158,11 +161,11 @@ public struct FileTarget {
     private static let lastSecond: Int64 = 253_402_300_799
 
     /// Reads `Sun, 06 Nov 1994 08:49:37 GMT`. Years begin in March here, so leap days come last.
-    private static func seconds(_ date: String) -> Int64? {
-        let words = date.split { $0 == " " || $0 == ":" }
+    private static func epochSeconds(httpDate date: String) -> Int64? {
+        let tokens = date.split { $0 == " " || $0 == ":" }
         let months = "Mar Apr May Jun Jul Aug Sep Oct Nov Dec Jan Feb".split(separator: " ")
-        guard words.count == 8, let month = months.firstIndex(of: words[2]),
-            case let parts = [1, 3, 4, 5, 6].compactMap({ UInt16(words[$0]).map { Int($0) } }),
+        guard tokens.count == 8, let month = months.firstIndex(of: tokens[2]),
+            case let parts = [1, 3, 4, 5, 6].compactMap({ UInt16(tokens[$0]).map { Int($0) } }),
             parts.count == 5
         else { return nil }
         let year = parts[1] - (month >= 10 ? 1 : 0)
@@ -171,13 +174,13 @@ public struct FileTarget {
         return Int64(days * 86_400 + parts[2] * 3600 + parts[3] * 60 + parts[4])
     }
 
-    private static func number(_ digits: Substring) -> Int? {
+    private static func parseNumber(_ digits: Substring) -> Int? {
         guard !digits.isEmpty, digits.utf8.allSatisfy({ $0 &- 0x30 < 10 }) else { return nil }
         return min(Int(digits) ?? .max, 1 << 60)
     }
 
-    private static func matches(
-        _ field: [UInt8]?, _ version: UInt64, _ stamp: Stamp, allowsWeak: Bool = true
+    private static func matchesETag(
+        _ field: [UInt8]?, version: UInt64, stamp: Stamp, allowsWeak: Bool = true
     ) -> Bool? {
         guard let field else { return nil }
         return EntityTag.matches(

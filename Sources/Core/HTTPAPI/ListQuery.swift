@@ -35,7 +35,8 @@ public struct ListQuery: ~Escapable {
 
     /// `items` is the query in `bytes`. The result points into `bytes` and `scratch`.
     @_lifetime(copy bytes, copy scratch)
-    public static func parse(_ items: QueryItems, _ bytes: RawSpan, scratch: ByteWriter) -> Parsed {
+    public static func parse(_ items: QueryItems, in bytes: RawSpan, scratch: ByteWriter) -> Parsed
+    {
         invariant(scratch.hasCapacity(scratchBytesMin), "no room to decode the query of a list")
         var writer = scratch
         var items = items
@@ -50,21 +51,21 @@ public struct ListQuery: ~Escapable {
                 if namesPrefix { return .malformed("prefix is given more than once") }
                 namesPrefix = true
                 query.hasPrefix = item.hasValue
-                guard let prefix = decode(raw, bytesMax: Key.bytesMax, &writer) else {
+                guard let prefix = percentDecode(raw, bytesMax: Key.bytesMax, into: &writer) else {
                     return .malformed("prefix must be at most 1024 bytes, percent-encoded")
                 }
                 query.prefix = prefix
             } else if QueryName.isNamed(name, "limit") {
                 if hasLimit { return .malformed("limit is given more than once") }
                 hasLimit = true
-                guard let limit = limit(raw) else {
+                guard let limit = parseLimit(raw) else {
                     return .malformed("limit must be a number from 1 to 10000")
                 }
                 query.limit = limit
             } else if QueryName.isNamed(name, "cursor") {
                 if hasCursor { return .malformed("cursor is given more than once") }
                 hasCursor = true
-                guard let text = decode(raw, bytesMax: Cursor.bytesMax, &writer),
+                guard let text = percentDecode(raw, bytesMax: Cursor.bytesMax, into: &writer),
                     let after = Cursor.parse(text, into: &writer)
                 else {
                     return .malformed(
@@ -76,7 +77,7 @@ public struct ListQuery: ~Escapable {
         return .query(query)
     }
 
-    private static func limit(_ text: RawSpan) -> Int? {
+    private static func parseLimit(_ text: RawSpan) -> Int? {
         guard text.count >= 1, text.count <= 5 else { return nil }
         var number = 0
         for index in 0..<text.count {
@@ -89,8 +90,8 @@ public struct ListQuery: ~Escapable {
 
     /// Nil if the encoding is broken or the text is longer than `bytesMax`.
     @_lifetime(copy raw, copy writer)
-    private static func decode(
-        _ raw: RawSpan, bytesMax: Int, _ writer: inout ByteWriter
+    private static func percentDecode(
+        _ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter
     ) -> RawSpan? {
         if raw.count > 3 * bytesMax { return nil }
         var text = raw
@@ -107,7 +108,8 @@ public struct ListQuery: ~Escapable {
 
 extension ListQuery {
     /// Writes the value of a `Link` field that leads to the page after the key `last`. `path` is
-    /// the request's path, as it was sent. `writer` needs as much room as the longest request head.
+    /// the request's path, as it was sent. `writer` needs as much capacity as the longest request
+    /// head.
     public func writeLink(path: RawSpan, last: RawSpan, into writer: inout ByteWriter) {
         writer.write("<")
         writer.write(path)
@@ -147,10 +149,10 @@ public enum Cursor {
     public static func parse(_ text: RawSpan, into writer: inout ByteWriter) -> RawSpan? {
         guard !text.isEmpty, text.count <= bytesMax else { return nil }
         let before = writer.count
-        let roomCount = Base64.decodedCountMax(text.count)
-        let room = unsafe UnsafeMutableRawBufferPointer(
-            start: writer.appendUninitialized(roomCount), count: roomCount)
-        guard let count = unsafe Base64.decode(text, .urlSafe, into: room), count > 0 else {
+        let capacity = Base64.decodedCountMax(text.count)
+        let buffer = unsafe UnsafeMutableRawBufferPointer(
+            start: writer.appendUninitialized(capacity), count: capacity)
+        guard let count = unsafe Base64.decode(text, .urlSafe, into: buffer), count > 0 else {
             writer.rewind(to: before)
             return nil
         }

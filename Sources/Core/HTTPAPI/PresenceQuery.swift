@@ -7,21 +7,21 @@ public struct PresenceQuery: Sendable {
     /// The most keys that one connection holds.
     public static let keysMax = 16
     public static let tooMany: ErrorText = "A connection may hold at most 16 keys"
-    public static let lingerUsualMs: Int64 = 10_000
+    public static let lingerDefaultMs: Int64 = 10_000
     static let badLinger: ErrorText = "linger must be a duration of at most an hour, such as 10s"
 
     public private(set) var keys: [RecordPath] = []
-    public var lingerMs = lingerUsualMs
+    public var lingerMs = lingerDefaultMs
 
     public init() {}
 
-    mutating func add(_ text: [UInt8]) throws(RequestRefusal) {
-        guard let path = RecordPath(text) else { throw .bad("hold must be table/key") }
+    mutating func addHold(_ text: [UInt8]) throws(RequestRefusal) {
+        guard let path = RecordPath(text) else { throw .badRequest("hold must be table/key") }
         if !keys.contains(path) { keys.append(path) }
-        if keys.count > Self.keysMax { throw .bad(Self.tooMany) }
+        if keys.count > Self.keysMax { throw .badRequest(Self.tooMany) }
     }
 
-    static func linger(_ text: RawSpan) -> Int64? {
+    static func parseLingerMs(_ text: RawSpan) -> Int64? {
         TTL.parse(text).flatMap { $0 <= 3_600_000 ? $0 : nil }
     }
 }
@@ -37,7 +37,7 @@ public struct RecordPath: Equatable, Sendable {
         table = name
         key = Array(text[(slash + 1)...])
         guard (1...Key.bytesMax).contains(key.count),
-            TableName.judge(name.bytes) == .good
+            TableName.validate(name.bytes) == .valid
         else { return nil }
     }
 }

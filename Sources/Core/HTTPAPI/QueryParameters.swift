@@ -42,8 +42,8 @@ public struct QueryParameters: OptionSet, Sendable {
     /// Accepts everything. Links to pages may carry parameters that another site added.
     @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
 
-    private static func name(_ place: Int) -> StaticString {
-        switch place {
+    private static func name(ofBit bit: Int) -> StaticString {
+        switch bit {
         case 0: "ttl"
         case 1: "prefix"
         case 2: "limit"
@@ -85,19 +85,21 @@ public struct QueryParameters: OptionSet, Sendable {
 
     /// The error for the first unknown parameter; nil if all are known.
     @inlinable
-    public func refusal(of query: QueryItems, in bytes: RawSpan) -> ErrorText? {
-        query.isEmpty || self == .any ? nil : firstUnknown(of: query, in: bytes)
+    public func unknownParameterError(of query: QueryItems, in bytes: RawSpan) -> ErrorText? {
+        query.isEmpty || self == .any ? nil : findUnknownParameterError(of: query, in: bytes)
     }
 
-    @usableFromInline func firstUnknown(of query: QueryItems, in bytes: RawSpan) -> ErrorText? {
+    @usableFromInline func findUnknownParameterError(of query: QueryItems, in bytes: RawSpan)
+        -> ErrorText?
+    {
         var items = query
         while let item = items.next(in: bytes) {
-            let isKnown = (0..<Self.count).contains { place in
-                contains(QueryParameters(rawValue: 1 << UInt32(place)))
-                    && QueryName.isNamed(bytes.slice(item.name), Self.name(place))
+            let isKnown = (0..<Self.count).contains { bit in
+                contains(QueryParameters(rawValue: 1 << UInt32(bit)))
+                    && QueryName.isNamed(bytes.slice(item.name), Self.name(ofBit: bit))
             }
             if isKnown { continue }
-            let name = SentText(item.name, in: bytes)
+            let name = ClientText(item.name, in: bytes)
             return "Unknown parameter \(name): this request takes \(list)"
         }
         return nil

@@ -13,9 +13,9 @@ public struct ReplyTemplate {
         text = InlineArray(repeating: 0)
         count = 0
         var span = text.mutableSpan
-        count = unsafe span.withUnsafeMutableBufferPointer { place in
+        count = unsafe span.withUnsafeMutableBufferPointer { buffer in
             var writer = unsafe ByteWriter(
-                place.baseAddress.unsafelyUnwrapped, capacity: place.count)
+                buffer.baseAddress.unsafelyUnwrapped, capacity: buffer.count)
             HTTPReplyHead.writeStatusAndCommonFields(
                 status, keepAlive: true, date: date, into: &writer)
             HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
@@ -29,25 +29,27 @@ public struct ReplyTemplate {
     ///
     /// Successive replies often have the same length, so the text keeps the last one.
     @inlinable @inline(__always)
-    public mutating func prepare(contentLength: Int) -> Int {
-        if contentLength != length { keep(contentLength) }
+    public mutating func prepareHead(contentLength: Int) -> Int {
+        if contentLength != length { setContentLength(contentLength) }
         return countWithLength
     }
 
-    /// Copies the head that `prepare` made. Mutating, so that the template is not copied first.
+    /// Copies the head that `prepareHead` made. Mutating, so that the template is not copied first.
     @inlinable @unsafe @inline(__always)
-    public mutating func copyPrepared(to place: UnsafeMutableRawPointer) {
+    public mutating func copyPreparedHead(to destination: UnsafeMutableRawPointer) {
         let count = countWithLength
-        unsafe withUnsafePointer(to: &text) { unsafe place.copyMemory(from: $0, byteCount: count) }
+        unsafe withUnsafePointer(to: &text) {
+            unsafe destination.copyMemory(from: $0, byteCount: count)
+        }
     }
 
     @inline(never)
-    @usableFromInline mutating func keep(_ contentLength: Int) {
+    @usableFromInline mutating func setContentLength(_ contentLength: Int) {
         length = contentLength
         var span = text.mutableSpan
-        countWithLength = unsafe span.withUnsafeMutableBufferPointer { place in
+        countWithLength = unsafe span.withUnsafeMutableBufferPointer { buffer in
             var writer = unsafe ByteWriter(
-                place.baseAddress.unsafelyUnwrapped, capacity: place.count, count: count)
+                buffer.baseAddress.unsafelyUnwrapped, capacity: buffer.count, count: count)
             writer.write(decimal: UInt64(truncatingIfNeeded: contentLength))
             return writer.count
         }
@@ -55,7 +57,7 @@ public struct ReplyTemplate {
 
     @inlinable @inline(__always)
     public mutating func write(contentLength: Int, into writer: inout ByteWriter) {
-        let headCount = prepare(contentLength: contentLength)
-        unsafe copyPrepared(to: writer.appendUninitialized(headCount))
+        let headCount = prepareHead(contentLength: contentLength)
+        unsafe copyPreparedHead(to: writer.appendUninitialized(headCount))
     }
 }

@@ -5,17 +5,17 @@ public import Wire
 
 /// What single header fields of a request mean.
 extension Request {
-    /// What `X-Consistency` asks for: `inherited` without the field, nil for an unknown word.
+    /// What `X-Consistency` asks for: `inherited` without the field, nil for an unknown value.
     @inlinable @inline(__always)
     public var consistency: TableConsistency? {
-        guard let word = value(of: .xConsistency) else { return .inherited }
-        return Self.consistency(word)
+        guard let text = value(of: .xConsistency) else { return .inherited }
+        return Self.parseConsistency(text)
     }
 
     @inlinable
-    public static func consistency(_ word: RawSpan) -> TableConsistency? {
-        if word.equals("strong") { return .strong }
-        return word.equals("eventual") ? .eventual : nil
+    public static func parseConsistency(_ text: RawSpan) -> TableConsistency? {
+        if text.equals("strong") { return .strong }
+        return text.equals("eventual") ? .eventual : nil
     }
 
     @inlinable
@@ -34,15 +34,15 @@ extension Request {
     }
 
     /// Where the token is in `bytes`: in its field, or in `?access_token=`.
-    public var tokenPlace: Range<Int>? {
+    public var tokenRange: Range<Int>? {
         if let field = unsafe head.pointee.valueRange(of: .xAPIKey) {
             return Int(field.start)..<Int(field.end)
         }
         if let field = unsafe head.pointee.valueRange(of: .authorization) {
-            guard case .bearer(let place) = AuthorizationHeader.parse(slice(field)) else {
+            guard case .bearer(let range) = AuthorizationHeader.parse(slice(field)) else {
                 return nil
             }
-            return Int(field.start) + place.lowerBound..<Int(field.start) + place.upperBound
+            return Int(field.start) + range.lowerBound..<Int(field.start) + range.upperBound
         }
         var items = queryItems
         while let item = items.next(in: span) {
@@ -55,7 +55,7 @@ extension Request {
 
     /// Check this before reading a request that was served. All requests share one head, and serving
     /// this one may have resumed another connection.
-    public var fitsHead: Bool { unsafe Int(head.pointee.headByteCount) <= bytes.count }
+    public var isHeadValid: Bool { unsafe Int(head.pointee.headByteCount) <= bytes.count }
 
     /// Whether the browser says that the page has the origin of the request. A proxy may have changed
     /// the `Host`.
@@ -88,7 +88,7 @@ extension Request {
 
     /// The address of the client, as the trusted proxy `peer` and those before it report it.
     @inlinable
-    public func client(behind peer: IPAddress, trusted: TrustedProxies) -> IPAddress {
+    public func clientAddress(behind peer: IPAddress, trusted: TrustedProxies) -> IPAddress {
         var walk = ForwardedAddress(peer: peer, trusted: trusted)
         // The header lines are evaluated from last to first, but can only be parsed from first to
         // last. So they are collected here. A request has at most a hundred.
@@ -113,13 +113,13 @@ extension Request {
     /// Whether Host and Origin name this machine, and no proxy has forwarded the request.
     public var namesThisMachine: Bool {
         guard !isForwarded,
-            let host = value(of: .host), Self.isThisMachine(host)
+            let host = value(of: .host), Self.isLocalHostName(host)
         else { return false }
         if let origin = value(of: .origin) {
             var rest = origin
             if rest.begins(with: "http://") { rest = rest.extracting(7..<rest.byteCount) }
             if rest.begins(with: "https://") { rest = rest.extracting(8..<rest.byteCount) }
-            guard Self.isThisMachine(rest) else { return false }
+            guard Self.isLocalHostName(rest) else { return false }
         }
         return true
     }
@@ -130,10 +130,11 @@ extension Request {
         guard let origin = value(of: .origin) else { return true }
         guard let host = value(of: .host) else { return false }
         let page = String(decoding: origin)
-        let asked = String(decoding: host)
+        let requestedHost = String(decoding: host)
         return [("http://", 80), ("https://", 443)].contains { scheme, usualPort in
             ["localhost", "127.0.0.1", "[::1]"].contains { name in
-                page == scheme + asked && asked == (port == usualPort ? name : "\(name):\(port)")
+                page == scheme + requestedHost
+                    && requestedHost == (port == usualPort ? name : "\(name):\(port)")
             }
         }
     }
@@ -156,7 +157,7 @@ extension Request {
 
     /// A web page can point its own host name at this machine (DNS rebinding), but it cannot use
     /// these names.
-    private static func isThisMachine(_ host: RawSpan) -> Bool {
+    private static func isLocalHostName(_ host: RawSpan) -> Bool {
         var end = host.byteCount
         var at = end
         while at > 0 {

@@ -26,29 +26,29 @@ public import Wire
     @inlinable public var target: HTTPRequestHead.TargetForm { unsafe head.pointee.target }
     @inlinable public var keepAlive: Bool { unsafe head.pointee.keepAlive }
     @inlinable public var expectsContinue: Bool { unsafe head.pointee.expectsContinue }
-    /// What the reply needs to know about this request, if it is written later. `ofPage` is called
-    /// for a request with an `Origin`.
+    /// What the reply needs to know about this request, if it is written later. `crossOrigin` is
+    /// called for a request with an `Origin`.
     @inlinable @inline(__always)
-    public func shape(ofPage: () -> ReplyShape) -> ReplyShape {
-        var shape: ReplyShape = []
-        if unsafe head.pointee.method == .head { shape.insert(.headOnly) }
-        if unsafe head.pointee.minorVersion == 0 { shape.insert(.version10) }
-        if unsafe head.pointee.has(.origin) { shape.formUnion(ofPage()) }
-        return shape
+    public func replyFormat(crossOrigin: () -> ReplyFormat) -> ReplyFormat {
+        var format: ReplyFormat = []
+        if unsafe head.pointee.method == .head { format.insert(.headOnly) }
+        if unsafe head.pointee.minorVersion == 0 { format.insert(.version10) }
+        if unsafe head.pointee.has(.origin) { format.formUnion(crossOrigin()) }
+        return format
     }
 
-    /// Adds the compression that the client accepts for a long reply to `shape`. HTTP/1.0 gets
+    /// Adds the compression that the client accepts for a long reply to `format`. HTTP/1.0 gets
     /// none: it has no chunks, and the length of a compressed reply is known only at its end.
     @inlinable
-    public func shapeOfLongReply(_ shape: ReplyShape) -> ReplyShape {
-        guard method == .get || method == .head, !shape.contains(.version10),
+    public func addingCompression(to format: ReplyFormat) -> ReplyFormat {
+        guard method == .get || method == .head, !format.contains(.version10),
             let field = value(of: .acceptEncoding)
-        else { return shape }
-        return shape.union(ReplyShape(accepting: field))
+        else { return format }
+        return format.union(ReplyFormat(accepting: field))
     }
 
     /// Whether the request asks to switch to WebSocket.
-    public var opening: WebSocketHandshake.Verdict {
+    public var webSocketHandshake: WebSocketHandshake.Verdict {
         unsafe WebSocketHandshake.validate(head.pointee, in: bytes.bytes)
     }
 

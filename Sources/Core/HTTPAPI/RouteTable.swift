@@ -11,7 +11,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
     case publish, append, batchAppend, entries, log
     case login, signup, session, renewal, revocation, logout, password, users, user
     case apiKeys, apiKey, usage, usageStats
-    case ownRecord, ownKeys, ownStream, ownStreams
+    case privateRecord, privateKeys, privateStream, privateStreams
     case hooks, hook, allHooks, anyHook, pushKey
     case home, page
     case health, ready, metrics, stats, membership
@@ -81,17 +81,17 @@ public enum Route: UInt8, CaseIterable, Sendable {
     /// What one method does at a path.
     public struct Operation: Sendable {
         public let summary: StaticString
-        public let takes: QueryParameters
+        public let parameters: QueryParameters
         public let body: Body
         public let access: Access
 
         @inlinable @inline(__always)
         init(
-            summary: StaticString, takes: QueryParameters = [], body: Body = .none,
+            summary: StaticString, parameters: QueryParameters = [], body: Body = .none,
             access: Access = .anyone
         ) {
             self.summary = summary
-            self.takes = takes
+            self.parameters = parameters
             self.body = body
             self.access = access
         }
@@ -147,62 +147,68 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .record:
             Row(
                 path: "/{table}/key/{key}",
-                get: Operation(summary: "Read a record", takes: [.from, .after], access: .reader),
+                get: Operation(
+                    summary: "Read a record", parameters: [.from, .after], access: .reader),
                 put: Operation(
-                    summary: "Write a record", takes: .ttl, body: .value, access: .writer),
+                    summary: "Write a record", parameters: .ttl, body: .value, access: .writer),
                 patch: Operation(
-                    summary: "Change fields of a record", takes: .ttl, body: .patch,
+                    summary: "Change fields of a record", parameters: .ttl, body: .patch,
                     access: .writer),
                 delete: Operation(summary: "Delete a record", access: .writer))
         case .append:
             Row(
                 path: "/{table}/append/{key}",
                 post: Operation(
-                    summary: "Append an entry to a log", takes: [.ttl, .retention], body: .value,
+                    summary: "Append an entry to a log", parameters: [.ttl, .retention],
+                    body: .value,
                     access: .writer))
         case .batchAppend:
             Row(
                 path: "/{table}/append",
                 post: Operation(
-                    summary: "Append an entry to many logs", takes: [.ttl, .retention],
+                    summary: "Append an entry to many logs", parameters: [.ttl, .retention],
                     body: .batch, access: .writer))
         case .entries:
             Row(
                 path: "/{table}/entries/{key}",
                 get: Operation(
-                    summary: "Read a page of a log's entries", takes: [.before, .limit],
+                    summary: "Read a page of a log's entries", parameters: [.before, .limit],
                     access: .reader),
                 delete: Operation(
-                    summary: "Delete an entry of a log", takes: .offset, access: .writer))
+                    summary: "Delete an entry of a log", parameters: .offset, access: .writer))
         case .log:
             Row(
                 path: "/{table}/log/{key}",
-                get: Operation(summary: "Read or follow a log", takes: .any, access: .reader),
-                put: Operation(summary: "Create a log", takes: .any, body: .bytes, access: .writer),
+                get: Operation(summary: "Read or follow a log", parameters: .any, access: .reader),
+                put: Operation(
+                    summary: "Create a log", parameters: .any, body: .bytes, access: .writer),
                 post: Operation(
-                    summary: "Append to a log", takes: .any, body: .bytes, access: .writer),
-                delete: Operation(summary: "Delete a log", takes: .any, access: .writer))
+                    summary: "Append to a log", parameters: .any, body: .bytes, access: .writer),
+                delete: Operation(summary: "Delete a log", parameters: .any, access: .writer))
         case .keys:
             Row(
                 path: "/{table}/keys",
                 get: Operation(
-                    summary: "List a table's keys", takes: [.prefix, .limit, .cursor],
+                    summary: "List a table's keys", parameters: [.prefix, .limit, .cursor],
                     access: .reader),
                 post: Operation(summary: "Read many records", body: .names, access: .reader),
                 delete: Operation(
-                    summary: "Delete the records with a prefix", takes: .prefix, access: .writer))
+                    summary: "Delete the records with a prefix", parameters: .prefix,
+                    access: .writer))
         case .records:
             Row(
                 path: "/{table}/store",
                 get: Operation(
-                    summary: "List a table's records", takes: [.prefix, .limit, .cursor],
+                    summary: "List a table's records", parameters: [.prefix, .limit, .cursor],
                     access: .reader),
                 post: Operation(
-                    summary: "Write many records", takes: .ttl, body: .values, access: .writer))
+                    summary: "Write many records", parameters: .ttl, body: .values, access: .writer)
+            )
         case .count:
             Row(
                 path: "/{table}/count",
-                get: Operation(summary: "Count a table's records", takes: .prefix, access: .reader))
+                get: Operation(
+                    summary: "Count a table's records", parameters: .prefix, access: .reader))
         case .table:
             Row(
                 path: "/{table}",
@@ -213,14 +219,14 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/{table}/subscribe/{key}",
                 get: Operation(
-                    summary: "Receive every change of a record", takes: Self.stream,
+                    summary: "Receive every change of a record", parameters: Self.stream,
                     access: .reader))
         case .subscribeTable:
             Row(
                 path: "/{table}/subscribe",
                 get: Operation(
                     summary: "Receive every change in a table, or of some of its keys",
-                    takes: Self.stream.union([.key, .prefix]), access: .reader))
+                    parameters: Self.stream.union([.key, .prefix]), access: .reader))
         case .subscribers:
             Row(
                 path: "/{table}/subscribers/{key}",
@@ -230,7 +236,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 path: "/subscribe",
                 get: Operation(
                     summary: "Receive changes of many topics on one connection",
-                    takes: Self.stream.union(.topic), access: .reader))
+                    parameters: Self.stream.union(.topic), access: .reader))
         case .publish:
             Row(
                 path: "/{table}/publish/{key}",
@@ -240,7 +246,8 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/ws",
                 get: Operation(
-                    summary: "Read, write and subscribe over one WebSocket", takes: .accessToken),
+                    summary: "Read, write and subscribe over one WebSocket",
+                    parameters: .accessToken),
                 isUpgrade: true)
         case .login:
             Row(
@@ -249,13 +256,13 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .signup:
             Row(
                 path: "/signup",
-                get: Operation(summary: "The sign-up page", takes: .any),
+                get: Operation(summary: "The sign-up page", parameters: .any),
                 post: Operation(
                     summary: "Create an account with an e-mail address", body: .signup))
         case .session:
             Row(
                 path: "/login",
-                get: Operation(summary: "The login page", takes: .any),
+                get: Operation(summary: "The login page", parameters: .any),
                 post: Operation(
                     summary: "Log in and get an access token and a refresh token",
                     body: .credentials))
@@ -282,7 +289,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/hooks",
                 get: Operation(
-                    summary: "List your hooks", takes: [.limit, .cursor], access: .signedIn))
+                    summary: "List your hooks", parameters: [.limit, .cursor], access: .signedIn))
         case .hook:
             Row(
                 path: "/hooks/{name}",
@@ -296,7 +303,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/admin/hooks",
                 get: Operation(
-                    summary: "List the hooks of all users", takes: [.limit, .cursor, .owner],
+                    summary: "List the hooks of all users", parameters: [.limit, .cursor, .owner],
                     access: .admin))
         case .anyHook:
             Row(
@@ -308,40 +315,41 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/usage",
                 get: Operation(
-                    summary: "Read your usage of /v1 over time", takes: .period,
+                    summary: "Read your usage of /v1 over time", parameters: .period,
                     access: .person))
         case .usageStats:
             Row(
                 path: "/usage/stats",
                 get: Operation(summary: "Read your usage totals", access: .person))
-        case .ownRecord:
+        case .privateRecord:
             Row(
                 path: "/v1/kv/{key}",
                 get: Operation(
-                    summary: "Read bytes from your private space", takes: .local, access: .person),
+                    summary: "Read bytes from your private space", parameters: .local,
+                    access: .person),
                 put: Operation(
-                    summary: "Store bytes in your private space", takes: .ttl, body: .bytes,
+                    summary: "Store bytes in your private space", parameters: .ttl, body: .bytes,
                     access: .person),
                 delete: Operation(summary: "Delete from your private space", access: .person))
-        case .ownKeys:
+        case .privateKeys:
             Row(
                 path: "/v1/kv",
                 get: Operation(
                     summary: "List the keys of your private space",
-                    takes: [.prefix, .limit, .cursor],
+                    parameters: [.prefix, .limit, .cursor],
                     access: .person))
-        case .ownStream:
+        case .privateStream:
             Row(
                 path: "/v1/subscribe/{key}",
                 get: Operation(
                     summary: "Receive every change of a key in your private space",
-                    takes: Self.stream, access: .person))
-        case .ownStreams:
+                    parameters: Self.stream, access: .person))
+        case .privateStreams:
             Row(
                 path: "/v1/subscribe",
                 get: Operation(
                     summary: "Receive every change in your private space, or of some of its keys",
-                    takes: Self.stream.union([.key, .prefix]), access: .person))
+                    parameters: Self.stream.union([.key, .prefix]), access: .person))
         case .logout:
             Row(
                 path: "/logout",
@@ -356,7 +364,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
             Row(
                 path: "/admin/users",
                 get: Operation(
-                    summary: "List the users", takes: [.limit, .cursor], access: .admin))
+                    summary: "List the users", parameters: [.limit, .cursor], access: .admin))
         case .user:
             Row(
                 path: "/admin/users/{user}",
@@ -366,32 +374,33 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .home:
             Row(
                 path: "/",
-                get: Operation(summary: "The landing page", takes: .any),
+                get: Operation(summary: "The landing page", parameters: .any),
                 post: Operation(
-                    summary: "Write many records of the table default", takes: .ttl, body: .values,
+                    summary: "Write many records of the table default", parameters: .ttl,
+                    body: .values,
                     access: .writer))
         case .page:
             Row(
                 path: "/client",
-                get: Operation(summary: "The built-in pages", takes: .any))
+                get: Operation(summary: "The built-in pages", parameters: .any))
         case .health:
             // Probes accept any query: a refused probe would take a healthy node out of service.
             Row(
                 path: "/health",
-                get: Operation(summary: "Liveness check", takes: .any))
+                get: Operation(summary: "Liveness check", parameters: .any))
         case .ready:
             Row(
                 path: "/ready",
-                get: Operation(summary: "Readiness check", takes: .any))
+                get: Operation(summary: "Readiness check", parameters: .any))
         case .metrics:
             Row(
                 path: "/metrics",
-                get: Operation(summary: "Metrics for Prometheus, or as JSON", takes: .history))
+                get: Operation(summary: "Metrics for Prometheus, or as JSON", parameters: .history))
         case .stats: Row(path: "/stats", get: Operation(summary: "A summary of the metrics"))
         case .membership:
             Row(
                 path: "/membership",
-                get: Operation(summary: "The nodes of the cluster", takes: [.detail, .map]))
+                get: Operation(summary: "The nodes of the cluster", parameters: [.detail, .map]))
         case .tables:
             Row(path: "/admin/tables", get: Operation(summary: "List the tables", access: .admin))
         case .problems:
@@ -401,22 +410,24 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .channels:
             Row(
                 path: "/admin/channels",
-                get: Operation(summary: "List Pusher's channels", takes: .prefix, access: .admin))
+                get: Operation(
+                    summary: "List Pusher's channels", parameters: .prefix, access: .admin))
         case .connections:
             Row(
                 path: "/admin/connections",
                 get: Operation(
-                    summary: "List the connections", takes: [.all, .user, .topic], access: .admin))
+                    summary: "List the connections", parameters: [.all, .user, .topic],
+                    access: .admin))
         case .activity:
             Row(
                 path: "/admin/activity",
                 get: Operation(
                     summary: "List recent refusals and ended streams",
-                    takes: [.user, .topic, .limit], access: .admin))
+                    parameters: [.user, .topic, .limit], access: .admin))
         case .connection:
             Row(
                 path: "/admin/connections/{address}",
-                delete: Operation(summary: "Close a connection", takes: .node, access: .admin))
+                delete: Operation(summary: "Close a connection", parameters: .node, access: .admin))
         case .join:
             Row(
                 path: "/cluster/join",
@@ -426,10 +437,10 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 path: "/file/{path}",
                 get: Operation(
                     summary: "Download a file, or list a folder",
-                    takes: [.limit, .cursor, .accessToken],
+                    parameters: [.limit, .cursor, .accessToken],
                     access: .reader),
                 put: Operation(
-                    summary: "Upload a file, or make a folder", takes: .ttl, body: .bytes,
+                    summary: "Upload a file, or make a folder", parameters: .ttl, body: .bytes,
                     access: .writer),
                 delete: Operation(summary: "Delete a file, or an empty folder", access: .writer))
         case .filePiece:
@@ -462,7 +473,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
 
     /// Matches the most frequently requested fixed paths, which are compared first.
     @inlinable @inline(__always)
-    public static func frequent(_ path: RawSpan) -> Route? {
+    public static func matchFrequentPath(_ path: RawSpan) -> Route? {
         if path.equals("/health") { return .health }
         if path.equals("/ready") { return .ready }
         if path.begins(with: "/auth/") { return .login }
@@ -470,8 +481,8 @@ public enum Route: UInt8, CaseIterable, Sendable {
         return nil
     }
 
-    public static func fixed(_ path: RawSpan) -> Route? {
-        if let frequent = frequent(path) { return frequent }
+    public static func matchFixedPath(_ path: RawSpan) -> Route? {
+        if let frequent = matchFrequentPath(path) { return frequent }
         if path.begins(with: "/admin/users/") { return .user }
         if path.begins(with: "/admin/connections/") { return .connection }
         if path.begins(with: "/admin/hooks/") { return .anyHook }

@@ -31,8 +31,8 @@ public struct SocketRequest: ~Escapable {
         }
 
         /// Whether the operation accepts this member. All operations have `id` and `op`.
-        fileprivate func has(_ member: Member) -> Bool {
-            switch member {
+        fileprivate func accepts(_ field: Field) -> Bool {
+            switch field {
             case .id, .op: true
             case .table: self != .ping && self != .auth
             case .key: self != .keys && self != .ping && self != .auth
@@ -62,14 +62,14 @@ public struct SocketRequest: ~Escapable {
         case prefix(RawSpan)
     }
 
-    /// An answer repeats the id as it was sent, so its length is bounded.
+    /// A reply repeats the id as it was sent, so its length is bounded.
     public static let idBytesMax = 64
     /// The scratch memory that `parse` needs: table, key or prefix, conditions, a cursor and its
     /// key.
     public static let scratchBytesMin = 8 * 1024 + ApplicationVerifier.tokenBytesMax
     /// The most keys on one page of `keys`, and the default if the request has no limit.
     static let limitMax = ListQuery.limitMax
-    static let limitUsual = 1000
+    static let limitDefault = 1000
     private static let conditionBytesMax = 1024
 
     public var operation = Operation.ping
@@ -82,16 +82,16 @@ public struct SocketRequest: ~Escapable {
     public var ifMatch: Optional<RawSpan>
     public var ifNoneMatch: Optional<RawSpan>
     public var prefix: RawSpan
-    public var limit = limitUsual
-    public var lingerMs = PresenceQuery.lingerUsualMs
+    public var limit = limitDefault
+    public var lingerMs = PresenceQuery.lingerDefaultMs
     /// The key after which a page of `keys` begins.
     public var after: RawSpan
     public var topics: Topics
     /// Whether the client wants the present records first.
     public var initial = true
     public var lastEventID: Optional<RawSpan>
-    public var from: LogFrom? = nil
-    public var appending = AppendOptions()
+    public var from: LogStart? = nil
+    public var appendOptions = AppendOptions()
     public var token: RawSpan
 
     @_lifetime(immortal)
@@ -115,7 +115,7 @@ public struct SocketRequest: ~Escapable {
         case refused(id: RawSpan, ErrorText)
     }
 
-    fileprivate enum Member: Int {
+    fileprivate enum Field: Int {
         case id, op, table, key, keys, prefix, value, ttl, ifMatch, ifNoneMatch, limit, cursor
         case initial, lastEventID, token, linger
         case from, keep, keepBytes, keepFor
@@ -151,14 +151,14 @@ extension SocketRequest {
     @_lifetime(copy message, copy scratch)
     public static func parse(_ message: RawSpan, scratch: ByteWriter) -> Parsed {
         invariant(scratch.hasCapacity(scratchBytesMin), "no room to decode a message")
-        var reading = Reading(message, scratch)
-        let fault = reading.read()
-        if let fault { return .refused(id: reading.request.id, fault) }
-        return .request(reading.request)
+        var parser = Parser(message, scratch)
+        let fault = parser.parse()
+        if let fault { return .refused(id: parser.request.id, fault) }
+        return .request(parser.request)
     }
 
     /// Parses one message: first its members, then their values.
-    private struct Reading: ~Escapable {
+    private struct Parser: ~Escapable {
         private let message: RawSpan
         private var writer: ByteWriter
         private var values = InlineArray<20, Range<Int>?>(repeating: nil)
@@ -172,8 +172,8 @@ extension SocketRequest {
         }
 
         /// What is wrong with the message; nil if `request` is complete.
-        mutating func read() -> ErrorText? {
-            var fault = find()
+        mutating func parse() -> ErrorText? {
+            var fault = locateFields()
             // A message that is refused is also answered with its id, if it has one.
             if let idFault = readID(), fault == nil { fault = idFault }
             if let fault { return fault }
@@ -182,34 +182,34 @@ extension SocketRequest {
                     "op must be subscribe, unsubscribe, get, put, append, delete, keys, publish, hold, release, auth or ping"
             }
             request.operation = operation
-            for place in 0..<values.count where values[place] != nil {
-                guard let member = Member(rawValue: place), operation.has(member) else {
+            for index in 0..<values.count where values[index] != nil {
+                guard let field = Field(rawValue: index), operation.accepts(field) else {
                     return
-                        "Unknown field '\((Member(rawValue: place) ?? .id).name)': the operation \(operation.name) does not take it"
+                        "Unknown field '\((Field(rawValue: index) ?? .id).name)': the operation \(operation.name) does not take it"
                 }
             }
-            if let fault = readNames(operation) { return fault }
+            if let fault = readTableAndKeys(operation) { return fault }
             switch operation {
-            case .put: return readWrite() ?? readConditions()
-            case .append: return readWrite() ?? readConditions() ?? readRetention()
+            case .put: return readValueAndTTL() ?? readConditions()
+            case .append: return readValueAndTTL() ?? readConditions() ?? readRetention()
             case .delete: return readConditions()
             case .keys: return readPage()
             case .subscribe, .unsubscribe: return readTopics() ?? readFrom()
-            case .publish: return readWrite()
+            case .publish: return readValueAndTTL()
             case .hold: return readLinger()
             case .get, .ping, .release: return nil
             case .auth:
-                guard let token = text(.token, bytesMax: ApplicationVerifier.tokenBytesMax)
+                guard let token = decodedString(.token, bytesMax: ApplicationVerifier.tokenBytesMax)
                 else { return "The operation auth needs a token, a string" }
                 request.token = token
                 return nil
             }
         }
 
-        private mutating func find() -> ErrorText? {
+        private mutating func locateFields() -> ErrorText? {
             var members = JSONMembers(message)
             var fault: ErrorText? = nil
-            // After a fault the search goes on only for the id, which the answer needs.
+            // After a fault the search goes on only for the id, which the reply needs.
             for _ in 0..<Self.membersMax {
                 switch members.next() {
                 case .end: return fault
@@ -217,20 +217,20 @@ extension SocketRequest {
                     return
                         "The message is not an object: it should look like {\"id\":1,\"op\":\"ping\"}"
                 case .invalid(let offset, let reason):
-                    return .notJSON(at: offset, reason, "The message")
+                    return .notJSON(at: offset, reason: reason, subject: "The message")
                 case .member(let found):
-                    guard let place = place(of: found) else {
+                    guard let index = fieldIndex(of: found) else {
                         if fault == nil {
-                            let name = SentText(member: found.name, in: message)
+                            let name = ClientText(member: found.name, in: message)
                             fault = "Unknown field \(name)"
                         }
                         continue
                     }
-                    if values[place] != nil {
-                        let name = SentText(member: found.name, in: message)
+                    if values[index] != nil {
+                        let name = ClientText(member: found.name, in: message)
                         fault = "The message has \(name) twice"
                     }
-                    values[place] = found.value
+                    values[index] = found.value
                 }
             }
             return fault
@@ -239,25 +239,25 @@ extension SocketRequest {
         /// More than a valid message can have.
         private static var membersMax: Int { 64 }
 
-        private func place(of found: JSONMember) -> Int? {
-            var place = 0
-            while let member = Member(rawValue: place) {
-                if found.isNamed(member.name, in: message) { return place }
-                place += 1
+        private func fieldIndex(of found: JSONMember) -> Int? {
+            var index = 0
+            while let field = Field(rawValue: index) {
+                if found.isNamed(field.name, in: message) { return index }
+                index += 1
             }
             return nil
         }
 
         @_lifetime(copy self)
-        private func raw(_ member: Member) -> RawSpan? {
-            guard let range = values[member.rawValue] else { return nil }
+        private func rawValue(of field: Field) -> RawSpan? {
+            guard let range = values[field.rawValue] else { return nil }
             return message.extracting(range)
         }
 
         // MARK: Members
 
         private mutating func readID() -> ErrorText? {
-            guard let id = raw(.id) else {
+            guard let id = rawValue(of: .id) else {
                 return
                     "The message has no id: number your messages, as in {\"id\":1,\"op\":\"ping\"}"
             }
@@ -270,31 +270,31 @@ extension SocketRequest {
         }
 
         private func readOperation() -> Operation? {
-            guard let raw = raw(.op) else { return nil }
+            guard let raw = rawValue(of: .op) else { return nil }
             for number in 0..<Operation.count {
                 let operation = Operation(rawValue: number)
-                if let operation, isString(raw, operation.name) { return operation }
+                if let operation, isString(raw, equalTo: operation.name) { return operation }
             }
             return nil
         }
 
-        private mutating func readNames(_ operation: Operation) -> ErrorText? {
-            if raw(.table) != nil {
-                guard let table = text(.table, bytesMax: TableName.bytesMax),
-                    TableName.judge(table) == .good
+        private mutating func readTableAndKeys(_ operation: Operation) -> ErrorText? {
+            if rawValue(of: .table) != nil {
+                guard let table = decodedString(.table, bytesMax: TableName.bytesMax),
+                    TableName.validate(table) == .valid
                 else { return .badTable }
                 request.table = table
             }
-            let needsKey = operation.has(.key) && !operation.has(.keys)
-            if raw(.key) != nil {
-                guard let key = text(.key, bytesMax: Key.bytesMax), !key.isEmpty
+            let needsKey = operation.accepts(.key) && !operation.accepts(.keys)
+            if rawValue(of: .key) != nil {
+                guard let key = decodedString(.key, bytesMax: Key.bytesMax), !key.isEmpty
                 else { return "A key must be a string of 1 to 1024 bytes" }
                 request.key = key
             } else if needsKey {
                 return "The operation \(operation.name) needs a key"
             }
-            if raw(.prefix) != nil {
-                guard let prefix = text(.prefix, bytesMax: Key.bytesMax) else {
+            if rawValue(of: .prefix) != nil {
+                guard let prefix = decodedString(.prefix, bytesMax: Key.bytesMax) else {
                     return "A prefix must be a string of at most 1024 bytes"
                 }
                 request.prefix = prefix
@@ -302,13 +302,13 @@ extension SocketRequest {
             return nil
         }
 
-        private mutating func readWrite() -> ErrorText? {
-            guard let value = raw(.value) else {
+        private mutating func readValueAndTTL() -> ErrorText? {
+            guard let value = rawValue(of: .value) else {
                 return "The operation \(request.operation.name) needs a value"
             }
             request.value = value
-            guard raw(.ttl) != nil else { return nil }
-            guard let written = word(.ttl),
+            guard rawValue(of: .ttl) != nil else { return nil }
+            guard let written = numberOrShortString(.ttl),
                 let milliseconds = TTL.parse(written)
             else { return .badTTL }
             request.ttlMs = milliseconds
@@ -316,59 +316,60 @@ extension SocketRequest {
         }
 
         private mutating func readLinger() -> ErrorText? {
-            guard raw(.linger) != nil else { return nil }
-            guard let written = word(.linger),
-                let milliseconds = PresenceQuery.linger(written)
+            guard rawValue(of: .linger) != nil else { return nil }
+            guard let written = numberOrShortString(.linger),
+                let milliseconds = PresenceQuery.parseLingerMs(written)
             else { return PresenceQuery.badLinger }
             request.lingerMs = milliseconds
             return nil
         }
 
         private mutating func readRetention() -> ErrorText? {
-            if let raw = raw(.keep) {
+            if let raw = rawValue(of: .keep) {
                 guard let count = WholeNumber.parse(raw) else {
                     return .badRetention
                 }
-                request.appending.count = count
+                request.appendOptions.count = count
             }
-            if let raw = raw(.keepBytes) {
+            if let raw = rawValue(of: .keepBytes) {
                 guard let bytes = WholeNumber.parse(raw) else {
                     return .badRetention
                 }
-                request.appending.bytes = bytes
+                request.appendOptions.bytes = bytes
             }
-            guard raw(.keepFor) != nil else { return nil }
-            guard let word = word(.keepFor), let ageMs = AppendOptions.age(word)
+            guard rawValue(of: .keepFor) != nil else { return nil }
+            guard let token = numberOrShortString(.keepFor),
+                let ageMs = AppendOptions.parseAgeMs(token)
             else { return .badRetention }
-            request.appending.ageMs = ageMs
+            request.appendOptions.ageMs = ageMs
             return nil
         }
 
         private mutating func readFrom() -> ErrorText? {
-            guard raw(.from) != nil else { return nil }
-            guard let word = word(.from), let from = LogFrom(word) else {
+            guard rawValue(of: .from) != nil else { return nil }
+            guard let token = numberOrShortString(.from), let from = LogStart(token) else {
                 return .badFrom
             }
             request.from = from
-            let mayBeMany = from.offset == nil && raw(.keys) != nil
-            return raw(.key) != nil || mayBeMany ? nil : .fromNeedsKey
+            let mayBeMany = from.offset == nil && rawValue(of: .keys) != nil
+            return rawValue(of: .key) != nil || mayBeMany ? nil : .fromNeedsKey
         }
 
         /// A number as it was sent, or a short string, decoded.
         @_lifetime(copy self)
-        private mutating func word(_ member: Member) -> RawSpan? {
-            guard let raw = raw(member) else { return nil }
-            return JSONKind(of: raw) == .number ? raw : text(member, bytesMax: 64)
+        private mutating func numberOrShortString(_ field: Field) -> RawSpan? {
+            guard let raw = rawValue(of: field) else { return nil }
+            return JSONKind(of: raw) == .number ? raw : decodedString(field, bytesMax: 64)
         }
 
         private mutating func readConditions() -> ErrorText? {
             let fault: ErrorText = "A condition must be a version, or a string of ETags"
-            if raw(.ifMatch) != nil {
-                guard let condition = condition(.ifMatch) else { return fault }
+            if rawValue(of: .ifMatch) != nil {
+                guard let condition = entityTagCondition(.ifMatch) else { return fault }
                 request.ifMatch = condition
             }
-            if raw(.ifNoneMatch) != nil {
-                guard let condition = condition(.ifNoneMatch) else { return fault }
+            if rawValue(of: .ifNoneMatch) != nil {
+                guard let condition = entityTagCondition(.ifNoneMatch) else { return fault }
                 request.ifNoneMatch = condition
             }
             return nil
@@ -377,10 +378,10 @@ extension SocketRequest {
         /// Converts a condition to the syntax of the header field of the same name. A number is a
         /// version, and gets quotes.
         @_lifetime(copy self)
-        private mutating func condition(_ member: Member) -> RawSpan? {
-            guard let raw = raw(member) else { return nil }
+        private mutating func entityTagCondition(_ field: Field) -> RawSpan? {
+            guard let raw = rawValue(of: field) else { return nil }
             guard JSONKind(of: raw) == .number else {
-                return text(member, bytesMax: SocketRequest.conditionBytesMax)
+                return decodedString(field, bytesMax: SocketRequest.conditionBytesMax)
             }
             guard case .exact(let version) = JSONNumber.parseInteger(raw), version > 0 else {
                 return nil
@@ -393,14 +394,14 @@ extension SocketRequest {
         }
 
         private mutating func readPage() -> ErrorText? {
-            if let raw = raw(.limit) {
+            if let raw = rawValue(of: .limit) {
                 guard case .exact(let limit) = JSONNumber.parseInteger(raw), limit >= 1,
                     limit <= Int64(SocketRequest.limitMax)
                 else { return "limit must be a number from 1 to 10000" }
                 request.limit = Int(limit)
             }
-            guard raw(.cursor) != nil else { return nil }
-            guard let cursor = text(.cursor, bytesMax: Cursor.bytesMax),
+            guard rawValue(of: .cursor) != nil else { return nil }
+            guard let cursor = decodedString(.cursor, bytesMax: Cursor.bytesMax),
                 let after = Cursor.parse(cursor, into: &writer)
             else { return "cursor is not valid: take it from the reply with the previous page" }
             request.after = after
@@ -409,28 +410,28 @@ extension SocketRequest {
 
         private mutating func readTopics() -> ErrorText? {
             var given = 0
-            if raw(.key) != nil { given += 1 }
-            if raw(.keys) != nil { given += 1 }
-            if raw(.prefix) != nil { given += 1 }
+            if rawValue(of: .key) != nil { given += 1 }
+            if rawValue(of: .keys) != nil { given += 1 }
+            if rawValue(of: .prefix) != nil { given += 1 }
             guard given <= 1 else { return "Only one of key, keys and prefix may be given" }
-            if let raw = raw(.keys) {
+            if let raw = rawValue(of: .keys) {
                 var names = KeyNames(raw)
-                guard names.check(scratch: writer) else {
+                guard names.validate(scratch: writer) else {
                     return "keys must be a list of strings of 1 to 1024 bytes"
                 }
                 request.topics = .keys(raw)
             } else {
-                let isKey = raw(.key) != nil
+                let isKey = rawValue(of: .key) != nil
                 request.topics = isKey ? .key(request.key) : .prefix(request.prefix)
             }
-            if let raw = raw(.initial) {
+            if let raw = rawValue(of: .initial) {
                 guard JSONKind(of: raw) == .boolean else {
                     return "initial must be true or false"
                 }
                 request.initial = raw.first == UInt8(ascii: "t")
             }
-            guard raw(.lastEventID) != nil else { return nil }
-            guard let id = text(.lastEventID, bytesMax: 4096) else {
+            guard rawValue(of: .lastEventID) != nil else { return nil }
+            guard let id = decodedString(.lastEventID, bytesMax: 4096) else {
                 return "lastEventId must be the id of an event, as a string"
             }
             request.lastEventID = id
@@ -441,20 +442,21 @@ extension SocketRequest {
 
         /// The member's string, decoded. Nil if it is no string or has more than `bytesMax` bytes.
         @_lifetime(copy self)
-        private mutating func text(_ member: Member, bytesMax: Int) -> RawSpan? {
-            guard let raw = raw(member) else { return nil }
-            return decode(raw, bytesMax: bytesMax, into: &writer)
+        private mutating func decodedString(_ field: Field, bytesMax: Int) -> RawSpan? {
+            guard let raw = rawValue(of: field) else { return nil }
+            return decodeString(raw, bytesMax: bytesMax, into: &writer)
         }
 
-        private func isString(_ raw: RawSpan, _ word: StaticString) -> Bool {
-            JSONString.decodes(raw, to: word.bytes)
+        private func isString(_ raw: RawSpan, equalTo token: StaticString) -> Bool {
+            JSONString.decodes(raw, to: token.bytes)
         }
     }
 }
 
 /// A string, decoded into `writer`; nil for any other value, and if the string is longer.
 @_lifetime(copy writer)
-private func decode(_ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter) -> RawSpan? {
+private func decodeString(_ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter) -> RawSpan?
+{
     guard raw.first == 0x22, writer.hasCapacity(bytesMax) else { return nil }
     let before = writer.count
     guard JSONString.writeDecoded(raw, bytesMax: bytesMax, into: &writer) else { return nil }
@@ -476,7 +478,7 @@ public struct KeyNames: ~Escapable {
     }
 
     /// Whether all elements are keys: at least one, and no more than `countMax`.
-    public mutating func check(scratch: ByteWriter) -> Bool {
+    public mutating func validate(scratch: ByteWriter) -> Bool {
         var count = 0
         while true {
             switch elements.next() {
@@ -485,24 +487,24 @@ public struct KeyNames: ~Escapable {
             case .element(let range):
                 var writer = scratch
                 count += 1
-                guard count <= Self.countMax, key(range, into: &writer) != nil else {
+                guard count <= Self.countMax, decodeKey(at: range, into: &writer) != nil else {
                     return false
                 }
             }
         }
     }
 
-    /// The next key, decoded into `writer`; nil at the end. `check` must have succeeded before.
+    /// The next key, decoded into `writer`; nil at the end. `validate` must have succeeded before.
     @_lifetime(copy writer)
     public mutating func next(into writer: inout ByteWriter) -> RawSpan? {
         guard case .element(let range) = elements.next() else { return nil }
-        return key(range, into: &writer)
+        return decodeKey(at: range, into: &writer)
     }
 
     @_lifetime(copy writer)
-    private func key(_ range: Range<Int>, into writer: inout ByteWriter) -> RawSpan? {
+    private func decodeKey(at range: Range<Int>, into writer: inout ByteWriter) -> RawSpan? {
         let element = raw.extracting(range)
-        guard let key = decode(element, bytesMax: Key.bytesMax, into: &writer),
+        guard let key = decodeString(element, bytesMax: Key.bytesMax, into: &writer),
             !key.isEmpty
         else { return nil }
         return key

@@ -11,13 +11,13 @@ public struct SubscribeQuery {
     public static let topicsMax = 256
 
     public var topics: [Topic] = []
-    public var form = StreamForm()
+    public var format = EventStreamFormat()
     public var presences = PresenceQuery()
     public var accessToken: [UInt8]? = nil
     public var lastID: [UInt8]? = nil
     public var skipsInitial = false
-    /// The values of `from`: for one log as `table/key`, and with an empty name for all others.
-    private var froms: [[UInt8]: LogFrom] = [:]
+    /// The values of `?from=`: for one log as `table/key`, and with an empty name for all others.
+    private var logStarts: [[UInt8]: LogStart] = [:]
 
     /// `path` is nil for `/subscribe`, whose topics name their tables.
     public init(_ request: borrowing Request, _ path: TablePath?) throws(RequestRefusal) {
@@ -32,27 +32,27 @@ public struct SubscribeQuery {
             let name = all.slice(item.name)
             if let table, QueryName.isNamed(name, "key") || QueryName.isNamed(name, "prefix") {
                 let isKey = QueryName.isNamed(name, "key")
-                let bytes = try Self.decoded(all.slice(item.value))
-                try Self.check(bytes, isKey: isKey)
+                let bytes = try Self.percentDecoded(all.slice(item.value))
+                try Self.validateKey(bytes, isKey: isKey)
                 topics.append((table, isKey, bytes))
             } else if QueryName.isNamed(name, "topic") {
-                try topics.append(Self.topic(Self.decoded(all.slice(item.value))))
+                try topics.append(Self.parseTopic(Self.percentDecoded(all.slice(item.value))))
             } else if QueryName.isNamed(name, "initial") {
                 skipsInitial = all.slice(item.value).equals("false")
                 guard skipsInitial || all.slice(item.value).equals("true") else {
-                    throw .bad("initial must be true or false")
+                    throw .badRequest("initial must be true or false")
                 }
             } else if QueryName.isNamed(name, "from") {
-                try readFrom(Self.decoded(all.slice(item.value)))
+                try parseLogStart(Self.percentDecoded(all.slice(item.value)))
             } else if QueryName.isNamed(name, "lastEventId") {
-                lastID = try Self.decoded(all.slice(item.value))
+                lastID = try Self.percentDecoded(all.slice(item.value))
             } else if QueryName.isNamed(name, "access_token") {
-                accessToken = try Self.decoded(all.slice(item.value))
+                accessToken = try Self.percentDecoded(all.slice(item.value))
             } else {
-                try readOutward(name, all.slice(item.value))
+                try parseFormatOrPresence(name: name, value: all.slice(item.value))
             }
             if topics.count > Self.topicsMax {
-                throw .bad(
+                throw .badRequest(
                     "A stream is limited to 256 topics: use a prefix, or open another stream")
             }
         }
@@ -60,98 +60,102 @@ public struct SubscribeQuery {
         if let field = request.value(of: .lastEventID), field.count > 0 {
             lastID = Array(field)
         }
-        guard form.isUsual || request.opening == .none else {
-            throw .bad("raw and event are for Server-Sent Events, not for a WebSocket")
+        guard format.isDefault || request.webSocketHandshake == .none else {
+            throw .badRequest("raw and event are for Server-Sent Events, not for a WebSocket")
         }
         if topics.isEmpty, table != nil || presences.keys.isEmpty {
-            guard let table else { throw .bad("Name what to listen to: ?topic=table/key") }
+            guard let table else { throw .badRequest("Name what to listen to: ?topic=table/key") }
             topics.append((table, false, []))
         }
-        leaveOutCovered()
-        if !froms.isEmpty { try checkFroms() }
+        removeCoveredTopics()
+        if !logStarts.isEmpty { try validateLogStarts() }
     }
 
     /// Where to begin if the topic is a log; nil if the request does not say.
-    public func from(of topic: Topic) -> LogFrom? {
-        guard topic.isKey, !froms.isEmpty else { return nil }
-        return froms[Self.name(of: topic)] ?? froms[[]]
+    public func logStart(of topic: Topic) -> LogStart? {
+        guard topic.isKey, !logStarts.isEmpty else { return nil }
+        return logStarts[Self.fullName(of: topic)] ?? logStarts[[]]
     }
 
-    private static func name(of topic: Topic) -> [UInt8] {
+    private static func fullName(of topic: Topic) -> [UInt8] {
         topic.table + [UInt8(ascii: "/")] + topic.bytes
     }
 
     /// `FROM` or `table/key:FROM`.
-    private mutating func readFrom(_ text: [UInt8]) throws(RequestRefusal) {
+    private mutating func parseLogStart(_ text: [UInt8]) throws(RequestRefusal) {
         let colon = text.lastIndex(of: UInt8(ascii: ":"))
-        let word = text.bytes.extracting(droppingFirst: colon.map { $0 + 1 } ?? 0)
-        guard let from = LogFrom(word) else {
-            throw .bad(.badFrom)
+        let value = text.bytes.extracting(droppingFirst: colon.map { $0 + 1 } ?? 0)
+        guard let from = LogStart(value) else {
+            throw .badRequest(.badFrom)
         }
-        guard froms.updateValue(from, forKey: Array(text[..<(colon ?? 0)])) == nil else {
-            throw .bad("from is given twice for the same log")
+        guard logStarts.updateValue(from, forKey: Array(text[..<(colon ?? 0)])) == nil else {
+            throw .badRequest("from is given twice for the same log")
         }
     }
 
-    private func checkFroms() throws(RequestRefusal) {
-        let names = Set(topics.filter(\.isKey).map(Self.name))
-        guard !names.isEmpty, froms.keys.allSatisfy({ $0.isEmpty || names.contains($0) }),
-            froms[[]]?.offset == nil || names.subtracting(froms.keys).count <= 1
-        else { throw .bad(.fromNeedsKey) }
+    private func validateLogStarts() throws(RequestRefusal) {
+        let names = Set(topics.filter(\.isKey).map(Self.fullName))
+        guard !names.isEmpty, logStarts.keys.allSatisfy({ $0.isEmpty || names.contains($0) }),
+            logStarts[[]]?.offset == nil || names.subtracting(logStarts.keys).count <= 1
+        else { throw .badRequest(.fromNeedsKey) }
     }
 
-    private mutating func readOutward(_ name: RawSpan, _ value: RawSpan) throws(RequestRefusal) {
+    private mutating func parseFormatOrPresence(name: RawSpan, value: RawSpan)
+        throws(RequestRefusal)
+    {
         if QueryName.isNamed(name, "raw") {
-            form.isRaw = value.equals("true")
-            guard form.isRaw || value.equals("false") else {
-                throw .bad("raw must be true or false")
+            format.isRaw = value.equals("true")
+            guard format.isRaw || value.equals("false") else {
+                throw .badRequest("raw must be true or false")
             }
         } else if QueryName.isNamed(name, "event") {
-            try form.setName(Self.decoded(value))
+            try format.setEventName(Self.percentDecoded(value))
         } else if QueryName.isNamed(name, "hold") {
-            try presences.add(Self.decoded(value))
+            try presences.addHold(Self.percentDecoded(value))
         } else if QueryName.isNamed(name, "linger") {
-            let text = try Self.decoded(value)
-            guard let lingerMs = PresenceQuery.linger(text.bytes) else {
-                throw .bad(PresenceQuery.badLinger)
+            let text = try Self.percentDecoded(value)
+            guard let lingerMs = PresenceQuery.parseLingerMs(text.bytes) else {
+                throw .badRequest(PresenceQuery.badLinger)
             }
             presences.lingerMs = lingerMs
         }
     }
 
-    private static func decoded(_ raw: RawSpan) throws(RequestRefusal) -> [UInt8] {
-        guard let bytes = PercentEncoding.decoded(raw, as: .query) else { throw .bad(.badEscape) }
+    private static func percentDecoded(_ raw: RawSpan) throws(RequestRefusal) -> [UInt8] {
+        guard let bytes = PercentEncoding.decoded(raw, as: .query) else {
+            throw .badRequest(.badEscape)
+        }
         return bytes
     }
 
-    private static func check(_ bytes: [UInt8], isKey: Bool) throws(RequestRefusal) {
+    private static func validateKey(_ bytes: [UInt8], isKey: Bool) throws(RequestRefusal) {
         let isText = UTF8Text.isValid(bytes.bytes)
         guard bytes.count <= Key.bytesMax, isText, !isKey || !bytes.isEmpty else {
-            throw .bad("A key must be 1 to 1024 bytes of UTF-8")
+            throw .badRequest("A key must be 1 to 1024 bytes of UTF-8")
         }
     }
 
     /// `t/k`, or `t/p*` for all keys that begin with `p`.
-    private static func topic(
+    private static func parseTopic(
         _ text: [UInt8]
     ) throws(RequestRefusal) -> Topic {
         guard let slash = text.firstIndex(of: UInt8(ascii: "/")) else {
-            throw .bad("A topic must be table/key, or table/prefix*")
+            throw .badRequest("A topic must be table/key, or table/prefix*")
         }
         let table = Array(text[..<slash])
-        guard TableName.judge(table.bytes) == .good else {
-            throw .bad(.badTable)
+        guard TableName.validate(table.bytes) == .valid else {
+            throw .badRequest(.badTable)
         }
         var bytes = Array(text[(slash + 1)...])
         let isKey = bytes.last != UInt8(ascii: "*")
         if !isKey { bytes.removeLast() }
-        try check(bytes, isKey: isKey)
+        try validateKey(bytes, isKey: isKey)
         return (table, isKey, bytes)
     }
 
     /// Removes topics that another topic of the same stream covers, so that each event is sent
-    /// once. A key with `from` stays. Keys come before prefixes.
-    private mutating func leaveOutCovered() {
+    /// once. A key with `?from=` stays. Keys come before prefixes.
+    private mutating func removeCoveredTopics() {
         var kept: [Topic] = []
         for topic in topics.sorted(by: {
             $0.isKey != $1.isKey ? $0.isKey : $0.bytes.count < $1.bytes.count
@@ -163,7 +167,7 @@ public struct SubscribeQuery {
             let isRepeated = kept.contains {
                 $0.isKey == topic.isKey && $0.table == topic.table && $0.bytes == topic.bytes
             }
-            if !isCovered || from(of: topic) != nil, !isRepeated { kept.append(topic) }
+            if !isCovered || logStart(of: topic) != nil, !isRepeated { kept.append(topic) }
         }
         topics = kept
     }
@@ -179,7 +183,7 @@ public struct RequestRefusal: Error {
         self.message = message
     }
 
-    public static func bad(_ message: ErrorText) -> RequestRefusal {
+    public static func badRequest(_ message: ErrorText) -> RequestRefusal {
         RequestRefusal(status: .badRequest, message: message)
     }
 }

@@ -28,7 +28,7 @@ public enum TTL {
             guard at > start else { return nil }
             var unit: Int64 = 1000
             if at < text.count {
-                guard let (found, count) = unitOf(text, at) else { return nil }
+                guard let (found, count) = parseUnit(in: text, at: at) else { return nil }
                 unit = found
                 at += count
             } else if start > 0 {
@@ -56,12 +56,14 @@ public enum TTL {
     }
 
     /// The unit's milliseconds and how many letters it has.
-    private static func unitOf(_ text: RawSpan, _ at: Int) -> (milliseconds: Int64, count: Int)? {
-        switch text[at] {
+    private static func parseUnit(in text: RawSpan, at offset: Int) -> (
+        milliseconds: Int64, count: Int
+    )? {
+        switch text[offset] {
         case UInt8(ascii: "d"): (86_400_000, 1)
         case UInt8(ascii: "h"): (3_600_000, 1)
         case UInt8(ascii: "m"):
-            at + 1 < text.count && text[at + 1] == UInt8(ascii: "s") ? (1, 2) : (60_000, 1)
+            offset + 1 < text.count && text[offset + 1] == UInt8(ascii: "s") ? (1, 2) : (60_000, 1)
         case UInt8(ascii: "s"): (1000, 1)
         default: nil
         }
@@ -72,7 +74,7 @@ extension TTL {
     public enum Found: Equatable, Sendable, BitwiseCopyable {
         case absent
         /// Milliseconds from now on.
-        case lasts(Int64)
+        case duration(Int64)
         /// Not a duration, or given twice (400).
         case malformed
     }
@@ -83,10 +85,10 @@ extension TTL {
         var found = Found.absent
         while let item = items.next(in: bytes) {
             guard QueryName.isNamed(bytes.slice(item.name), "ttl") else { continue }
-            guard found == .absent, let ms = decoded(bytes.slice(item.value)) else {
+            guard found == .absent, let ms = parsePercentEncoded(bytes.slice(item.value)) else {
                 return .malformed
             }
-            found = .lasts(ms)
+            found = .duration(ms)
         }
         return found
     }
@@ -94,7 +96,7 @@ extension TTL {
     /// No valid duration is longer, except by leading zeros.
     private static let textBytesMax = 32
 
-    private static func decoded(_ raw: RawSpan) -> Int64? {
+    private static func parsePercentEncoded(_ raw: RawSpan) -> Int64? {
         if PercentEncoding.isPlain(raw, as: .query) { return parse(raw) }
         guard raw.byteCount <= 3 * textBytesMax else { return nil }
         return ByteWriter.withScratch(capacity: 3 * textBytesMax) { writer in

@@ -13,29 +13,29 @@ public enum TableName {
     @inlinable public static var defaultName: StaticString { "default" }
 
     public enum Verdict: Equatable, Sendable, BitwiseCopyable {
-        case good, malformed, reserved
+        case valid, malformed, reserved
     }
 
-    public static func judge(_ name: RawSpan) -> Verdict {
-        guard name.count >= 1, name.count <= bytesMax, isFirst(name[0]) else {
+    public static func validate(_ name: RawSpan) -> Verdict {
+        guard name.count >= 1, name.count <= bytesMax, isValidFirstByte(name[0]) else {
             return .malformed
         }
         var tail: UInt64 = 0
         for index in 0..<name.count {
             let byte = name[index]
-            guard allows(byte) else { return .malformed }
+            guard isValidByte(byte) else { return .malformed }
             tail = tail &<< 8 | UInt64(byte)
         }
-        return isReserved(name, tail: tail) ? .reserved : .good
+        return isReserved(name, tail: tail) ? .reserved : .valid
     }
 
     @inlinable @inline(__always)
-    static func isFirst(_ byte: UInt8) -> Bool { byte != 0x2E && byte != 0x5F }
+    static func isValidFirstByte(_ byte: UInt8) -> Bool { byte != 0x2E && byte != 0x5F }
 
     /// The valid characters as 128 bits. A check costs a shift and touches no cache line of a
     /// table.
     @inlinable @inline(__always)
-    static func allows(_ byte: UInt8) -> Bool {
+    static func isValidByte(_ byte: UInt8) -> Bool {
         let bits: UInt64 = byte < 64 ? 0x03FF_6000_0000_0000 : 0x07FF_FFFE_87FF_FFFE
         return byte < 128 && bits &>> UInt64(byte & 63) & 1 != 0
     }
@@ -44,25 +44,25 @@ public enum TableName {
     /// byte anyway, so this check takes only a few comparisons of integers.
     @inlinable @inline(__always)
     static func isReserved(_ name: RawSpan, tail: UInt64) -> Bool {
-        if name.count <= 8 { return isReservedWord(tail) }
+        if name.count <= 8 { return isReservedShortName(tail) }
         if name.count > 13 { return false }
-        return isReservedAndLong(name)
+        return isReservedLongName(name)
     }
 
     @inlinable @inline(__always)
-    static func isReservedWord(_ word: UInt64) -> Bool {
-        word == packed("key") || word == packed("auth") || word == packed("signup")
-            || word == packed("login") || word == packed("logout") || word == packed("token")
-            || word == packed("apikeys") || word == packed("usage") || word == packed("v1")
-            || word == packed("ws") || word == packed("client") || word == packed("health")
-            || word == packed("ready") || word == packed("metrics") || word == packed("stats")
-            || word == packed("admin") || word == packed("cluster") || word == packed("store")
-            || word == packed("assets") || word == packed("docs") || word == packed("password")
-            || word == packed("file") || word == packed("hooks") || word == packed("push-key")
+    static func isReservedShortName(_ name: UInt64) -> Bool {
+        name == packed("key") || name == packed("auth") || name == packed("signup")
+            || name == packed("login") || name == packed("logout") || name == packed("token")
+            || name == packed("apikeys") || name == packed("usage") || name == packed("v1")
+            || name == packed("ws") || name == packed("client") || name == packed("health")
+            || name == packed("ready") || name == packed("metrics") || name == packed("stats")
+            || name == packed("admin") || name == packed("cluster") || name == packed("store")
+            || name == packed("assets") || name == packed("docs") || name == packed("password")
+            || name == packed("file") || name == packed("hooks") || name == packed("push-key")
     }
 
     @inline(never)
-    @usableFromInline static func isReservedAndLong(_ name: RawSpan) -> Bool {
+    @usableFromInline static func isReservedLongName(_ name: RawSpan) -> Bool {
         name.equals("subscribe") || name.equals("dashboard")
             || name.equals("membership") || name.equals("openapi.json")
             || name.equals("needletail.js") || name.equals("favicon.ico")
@@ -72,10 +72,10 @@ public enum TableName {
     /// Up to eight bytes as one integer, the last one lowest; a constant at -O.
     @inlinable @inline(__always)
     static func packed(_ text: StaticString) -> UInt64 {
-        var word: UInt64 = 0
+        var bits: UInt64 = 0
         for index in 0..<text.utf8CodeUnitCount {
-            word = unsafe word &<< 8 | UInt64(text.utf8Start[index])
+            bits = unsafe bits &<< 8 | UInt64(text.utf8Start[index])
         }
-        return word
+        return bits
     }
 }

@@ -35,7 +35,7 @@ public struct TablePath: ~Escapable {
         case log
         /// `/v1/kv/{k}`, `/v1/kv`, `/v1/subscribe/{k}` and `/v1/subscribe`: in the caller's own
         /// space.
-        case ownKey, ownKeys, ownStream
+        case privateRecord, privateKeys, privateStream
         /// None of these; see `isReserved`.
         case none
         /// The table's name is malformed (400).
@@ -63,8 +63,8 @@ public struct TablePath: ~Escapable {
     @inlinable @inline(__always)
     @_lifetime(copy path, copy scratch)
     public static func parse(_ path: RawSpan, scratch: ByteWriter) -> TablePath {
-        if let plain = plainKey(path) { return plain }
-        return decoded(path, scratch)
+        if let plain = parsePlainKeyPath(path) { return plain }
+        return parseWithDecoding(path, scratch: scratch)
     }
 
     // MARK: The plain case
@@ -73,53 +73,53 @@ public struct TablePath: ~Escapable {
     /// every request.
     @inlinable @inline(__always)
     @_lifetime(copy path)
-    static func plainKey(_ path: RawSpan) -> TablePath? {
+    static func parsePlainKeyPath(_ path: RawSpan) -> TablePath? {
         guard path.count > 5, path[0] == 0x2F else {
             return nil
         }
         let end = path.count
-        if path.integer(at: 1, as: UInt32.self) == keyWord {
+        if path.integer(at: 1, as: UInt32.self) == keySegmentBits {
             let key = path.extracting(droppingFirst: 5)
-            guard key.count <= Key.bytesMax, isPlain(key) else { return nil }
+            guard key.count <= Key.bytesMax, needsNoDecoding(key) else { return nil }
             return TablePath(kind: .key, table: TableName.defaultName.bytes, key: key)
         }
         var tail: UInt64 = 0
         var at = 1
         while at < end {
             let byte = path[at]
-            guard TableName.allows(byte) else { break }
+            guard TableName.isValidByte(byte) else { break }
             tail = tail &<< 8 | UInt64(byte)
             at &+= 1
         }
-        let keyAt = at &+ 5
-        guard at > 1, at &- 1 <= TableName.bytesMax, keyAt < end,
-            end &- keyAt <= Key.bytesMax, TableName.isFirst(path[1]),
+        let keyOffset = at &+ 5
+        guard at > 1, at &- 1 <= TableName.bytesMax, keyOffset < end,
+            end &- keyOffset <= Key.bytesMax, TableName.isValidFirstByte(path[1]),
             path[at] == 0x2F,
-            path.integer(at: at &+ 1, as: UInt32.self) == keyWord
+            path.integer(at: at &+ 1, as: UInt32.self) == keySegmentBits
         else { return nil }
         let table = path.extracting(1..<at)
-        let key = path.extracting(keyAt..<end)
-        guard isPlain(key), !TableName.isReserved(table, tail: tail) else { return nil }
+        let key = path.extracting(keyOffset..<end)
+        guard needsNoDecoding(key), !TableName.isReserved(table, tail: tail) else { return nil }
         return TablePath(kind: .key, table: table, key: key)
     }
 
     /// `key/` as a loaded integer.
     @inlinable @inline(__always)
-    static var keyWord: UInt32 { UInt32(littleEndian: 0x2F79_656B) }
+    static var keySegmentBits: UInt32 { UInt32(littleEndian: 0x2F79_656B) }
 
     /// Whether there is no `%` and nothing but ASCII.
     @inlinable @inline(__always)
-    static func isPlain(_ key: RawSpan) -> Bool {
+    static func needsNoDecoding(_ key: RawSpan) -> Bool {
         let count = key.count
         var marks: UInt64 = 0
         var at = 0
         if count >= 8 {
             while at &+ 8 <= count {
-                marks |= marked(key.integer(at: at, as: UInt64.self))
+                marks |= percentOrNonASCIIBits(key.integer(at: at, as: UInt64.self))
                 at &+= 8
             }
             // The last eight bytes, some of which were already checked.
-            marks |= marked(key.integer(at: count &- 8, as: UInt64.self))
+            marks |= percentOrNonASCIIBits(key.integer(at: count &- 8, as: UInt64.self))
             return marks == 0
         }
         while at < count {
@@ -132,10 +132,10 @@ public struct TablePath: ~Escapable {
 
     /// Not zero if one of the eight bytes is a `%` or not ASCII.
     @inlinable @inline(__always)
-    static func marked(_ word: UInt64) -> UInt64 {
+    static func percentOrNonASCIIBits(_ bits: UInt64) -> UInt64 {
         let ones: UInt64 = 0x0101_0101_0101_0101
-        let percent = (word ^ (0x25 &* ones)) &- ones
-        return (percent | word) & (0x80 &* ones)
+        let percent = (bits ^ (0x25 &* ones)) &- ones
+        return (percent | bits) & (0x80 &* ones)
     }
 
     // MARK: Every other case
@@ -158,48 +158,53 @@ public struct TablePath: ~Escapable {
 
     @inline(never)
     @_lifetime(copy path, copy scratch)
-    @usableFromInline static func decoded(_ path: RawSpan, _ scratch: ByteWriter) -> TablePath {
+    @usableFromInline static func parseWithDecoding(_ path: RawSpan, scratch: ByteWriter)
+        -> TablePath
+    {
         invariant(scratch.hasCapacity(scratchBytesMin), "no room to decode a path")
         guard path.first == 0x2F else { return TablePath(kind: .none) }
-        if path.begins(with: "/v1/") { return own(path, scratch) }
+        if path.begins(with: "/v1/") { return parsePrivateSpacePath(path, scratch: scratch) }
         var writer = scratch
         var rest = path
-        let first = Segment.next(in: &rest, bytesMax: TableName.bytesMax, &writer)
+        let first = Segment.next(in: &rest, bytesMax: TableName.bytesMax, into: &writer)
         let hasSecond = !rest.isEmpty
         let isDefault = first.equals("key")
-        let second = Segment.next(in: &rest, bytesMax: Key.bytesMax, isLast: isDefault, &writer)
+        let second = Segment.next(
+            in: &rest, bytesMax: Key.bytesMax, isLast: isDefault, into: &writer)
         let hasThird = !rest.isEmpty
-        let third = Segment.next(in: &rest, bytesMax: Key.bytesMax, isLast: true, &writer)
+        let third = Segment.next(in: &rest, bytesMax: Key.bytesMax, isLast: true, into: &writer)
         if first.fault == .encoding || second.fault == .encoding || third.fault == .encoding {
             return TablePath(kind: .badEncoding)
         }
         if !hasSecond {
-            return first.isEmpty ? TablePath(kind: .root) : TablePath(.table, first)
+            return first.isEmpty ? TablePath(kind: .root) : TablePath(.table, table: first)
         }
         if !hasThird {
-            if isDefault { return TablePath(.key, Segment(TableName.defaultName.bytes), second) }
-            if second.equals("keys") { return TablePath(.keys, first) }
-            if second.equals("store") { return TablePath(.store, first) }
-            if second.equals("count") { return TablePath(.count, first) }
-            if second.equals("subscribe") { return TablePath(.subscribe, first) }
-            if second.equals("append") { return TablePath(.append, first) }
+            if isDefault {
+                return TablePath(.key, table: Segment(TableName.defaultName.bytes), key: second)
+            }
+            if second.equals("keys") { return TablePath(.keys, table: first) }
+            if second.equals("store") { return TablePath(.store, table: first) }
+            if second.equals("count") { return TablePath(.count, table: first) }
+            if second.equals("subscribe") { return TablePath(.subscribe, table: first) }
+            if second.equals("append") { return TablePath(.append, table: first) }
             return TablePath(kind: .none)
         }
-        if second.equals("key") { return TablePath(.key, first, third) }
-        if second.equals("publish") { return TablePath(.publish, first, third) }
-        if second.equals("append") { return TablePath(.append, first, third) }
-        if second.equals("entries") { return TablePath(.entries, first, third) }
-        if second.equals("log") { return TablePath(.log, first, third) }
-        if second.equals("subscribe") { return TablePath(.subscribe, first, third) }
-        if second.equals("subscribers") { return TablePath(.subscribers, first, third) }
+        if second.equals("key") { return TablePath(.key, table: first, key: third) }
+        if second.equals("publish") { return TablePath(.publish, table: first, key: third) }
+        if second.equals("append") { return TablePath(.append, table: first, key: third) }
+        if second.equals("entries") { return TablePath(.entries, table: first, key: third) }
+        if second.equals("log") { return TablePath(.log, table: first, key: third) }
+        if second.equals("subscribe") { return TablePath(.subscribe, table: first, key: third) }
+        if second.equals("subscribers") { return TablePath(.subscribers, table: first, key: third) }
         return TablePath(kind: .none)
     }
 
     /// Parses a `/v1` path. Everything after `/v1/kv/` is the key, so its slashes need no escapes.
     @_lifetime(copy path, copy scratch)
-    private static func own(_ path: RawSpan, _ scratch: ByteWriter) -> TablePath {
-        if path.equals("/v1/kv") { return TablePath(kind: .ownKeys) }
-        if path.equals("/v1/subscribe") { return TablePath(kind: .ownStream) }
+    private static func parsePrivateSpacePath(_ path: RawSpan, scratch: ByteWriter) -> TablePath {
+        if path.equals("/v1/kv") { return TablePath(kind: .privateKeys) }
+        if path.equals("/v1/subscribe") { return TablePath(kind: .privateStream) }
         let isKey = path.begins(with: "/v1/kv/")
         guard isKey || path.begins(with: "/v1/subscribe/") else {
             return TablePath(kind: .none, table: path.extracting(1..<3), key: RawSpan())
@@ -216,21 +221,21 @@ public struct TablePath: ~Escapable {
             key = writer.bytes(from: scratch.count)
         }
         guard (1...Key.bytesMax).contains(key.count) else { return TablePath(kind: .badKey) }
-        return TablePath(kind: isKey ? .ownKey : .ownStream, table: RawSpan(), key: key)
+        return TablePath(kind: isKey ? .privateRecord : .privateStream, table: RawSpan(), key: key)
     }
 
     @_lifetime(copy table)
-    private init(_ kind: Kind, _ table: Segment) {
-        switch table.fault == .length ? .malformed : TableName.judge(table.bytes) {
-        case .good: self.init(kind: kind, table: table.bytes, key: RawSpan())
+    private init(_ kind: Kind, table: Segment) {
+        switch table.fault == .length ? .malformed : TableName.validate(table.bytes) {
+        case .valid: self.init(kind: kind, table: table.bytes, key: RawSpan())
         case .reserved: self.init(kind: .none, table: table.bytes, key: RawSpan())
         case .malformed: self.init(kind: .badTable)
         }
     }
 
     @_lifetime(copy table, copy key)
-    private init(_ kind: Kind, _ table: Segment, _ key: Segment) {
-        self.init(kind, table)
+    private init(_ kind: Kind, table: Segment, key: Segment) {
+        self.init(kind, table: table)
         guard self.kind == kind else { return }
         self.key = key.bytes
         if key.fault == .length || key.bytes.isEmpty || key.bytes.count > Key.bytesMax {
@@ -258,7 +263,7 @@ private struct Segment: ~Escapable {
     /// segment is all of `rest`, slashes included.
     @_lifetime(copy rest, copy writer)
     static func next(
-        in rest: inout RawSpan, bytesMax: Int, isLast: Bool = false, _ writer: inout ByteWriter
+        in rest: inout RawSpan, bytesMax: Int, isLast: Bool = false, into writer: inout ByteWriter
     ) -> Segment {
         let path = rest
         guard path.count > 0 else { return Segment(path) }

@@ -18,21 +18,21 @@ public enum TableSettingsBody {
     public enum Refusal: Equatable, Sendable {
         case invalid(offset: Int, JSONFault)
         /// The name, with its quotes.
-        case unknownMember(Range<Int>)
-        case repeatedMember, badRead, badWrite, badConsistency, badSpread, badLogs
+        case unknownField(Range<Int>)
+        case repeatedField, badRead, badWrite, badConsistency, badSpread, badLogs
         case badKeep, badKeepFor
 
         /// The error for the client.
-        public func message(in body: RawSpan) -> ErrorText {
+        public func errorText(in body: RawSpan) -> ErrorText {
             switch self {
             case .invalid(_, .notAnObject):
                 return "The body is not an object: it should look like {\"read\":\"owner\"}"
-            case .invalid(let offset, let reason): return .notJSON(at: offset, reason)
-            case .unknownMember(let place):
-                let name = SentText(member: place, in: body)
+            case .invalid(let offset, let reason): return .notJSON(at: offset, reason: reason)
+            case .unknownField(let range):
+                let name = ClientText(member: range, in: body)
                 return
                     "Unknown field \(name): a table has the settings read, write, consistency, spread, logs, keep and keep_for"
-            case .repeatedMember: return "A setting is given more than once"
+            case .repeatedField: return "A setting is given more than once"
             case .badRead: return "read must be public, authenticated, owner, granted or admin"
             case .badWrite: return "write must be owner, authenticated, granted or admin"
             case .badConsistency: return "consistency must be eventual or strong"
@@ -57,40 +57,40 @@ public enum TableSettingsBody {
             case .member(let member):
                 let value = body.extracting(member.value)
                 if member.isNamed("read", in: body) {
-                    if settings.read != nil { return .refused(.repeatedMember) }
-                    guard let rule = readRule(value) else { return .refused(.badRead) }
+                    if settings.read != nil { return .refused(.repeatedField) }
+                    guard let rule = parseReadRule(value) else { return .refused(.badRead) }
                     settings.read = rule
                 } else if member.isNamed("write", in: body) {
-                    if settings.write != nil { return .refused(.repeatedMember) }
-                    guard let rule = writeRule(value) else { return .refused(.badWrite) }
+                    if settings.write != nil { return .refused(.repeatedField) }
+                    guard let rule = parseWriteRule(value) else { return .refused(.badWrite) }
                     settings.write = rule
                 } else if member.isNamed("consistency", in: body) {
-                    if settings.consistency != nil { return .refused(.repeatedMember) }
-                    guard let consistency = consistency(value) else {
+                    if settings.consistency != nil { return .refused(.repeatedField) }
+                    guard let consistency = parseConsistency(value) else {
                         return .refused(.badConsistency)
                     }
                     settings.consistency = consistency
                 } else if member.isNamed("spread", in: body) {
-                    if settings.spread != nil { return .refused(.repeatedMember) }
+                    if settings.spread != nil { return .refused(.repeatedField) }
                     let isTrue = value.equals("true")
                     guard isTrue || value.equals("false") else {
                         return .refused(.badSpread)
                     }
                     settings.spread = isTrue
                 } else if member.isNamed("logs", in: body) {
-                    if settings.logs != nil { return .refused(.repeatedMember) }
-                    guard let logs = consistency(value) else { return .refused(.badLogs) }
+                    if settings.logs != nil { return .refused(.repeatedField) }
+                    guard let logs = parseConsistency(value) else { return .refused(.badLogs) }
                     settings.logs = logs
                 } else if member.isNamed("keep", in: body) {
-                    if settings.keepCount != nil { return .refused(.repeatedMember) }
+                    if settings.keepCount != nil { return .refused(.repeatedField) }
                     guard let count = WholeNumber.parse(value) else { return .refused(.badKeep) }
                     settings.keepCount = count
                 } else if member.isNamed("keep_for", in: body) {
-                    if settings.keepForMs != nil { return .refused(.repeatedMember) }
-                    guard let ageMs = age(value) else { return .refused(.badKeepFor) }
+                    if settings.keepForMs != nil { return .refused(.repeatedField) }
+                    guard let ageMs = parseAgeMs(value) else { return .refused(.badKeepFor) }
                     settings.keepForMs = ageMs
                 } else if !member.isNamed("table", in: body) {
-                    return .refused(.unknownMember(member.name))
+                    return .refused(.unknownField(member.name))
                 }
             }
         }
@@ -112,14 +112,14 @@ public enum TableSettingsBody {
         writer.write("{\"table\":")
         LossyJSONString.write(table, into: &writer)
         writer.write(",\"read\":\"")
-        writer.write(rules.shownRead.word)
+        writer.write(rules.shownRead.keyword)
         writer.write("\",\"write\":\"")
-        writer.write(rules.write.word)
+        writer.write(rules.write.keyword)
         writer.write("\",\"consistency\":\"")
-        writer.write(word(consistency))
+        writer.write(keyword(for: consistency))
         writer.write("\"")
         writeSpread(spread, into: &writer)
-        writeMember(",\"logs\":\"", word(logs), into: &writer)
+        writeField(",\"logs\":\"", value: keyword(for: logs), into: &writer)
         writeRetention(retention, into: &writer)
         writer.write("}")
     }
@@ -127,13 +127,19 @@ public enum TableSettingsBody {
     /// Writes a table's settings as they are stored. Inherited settings are left out.
     public static func writeStored(_ info: TableInfo, into writer: inout ByteWriter) {
         writer.write("{\"table\":0")
-        if let read = info.own.read { writeMember(",\"read\":\"", read.word, into: &writer) }
-        if let write = info.own.write { writeMember(",\"write\":\"", write.word, into: &writer) }
+        if let read = info.own.read {
+            writeField(",\"read\":\"", value: read.keyword, into: &writer)
+        }
+        if let write = info.own.write {
+            writeField(",\"write\":\"", value: write.keyword, into: &writer)
+        }
         if info.consistency != .inherited {
-            writeMember(",\"consistency\":\"", word(info.consistency), into: &writer)
+            writeField(",\"consistency\":\"", value: keyword(for: info.consistency), into: &writer)
         }
         if let spread = info.spread { writeSpread(spread, into: &writer) }
-        if info.logs != .inherited { writeMember(",\"logs\":\"", word(info.logs), into: &writer) }
+        if info.logs != .inherited {
+            writeField(",\"logs\":\"", value: keyword(for: info.logs), into: &writer)
+        }
         writeRetention(info.retention, into: &writer)
         writer.write("}")
     }
@@ -164,51 +170,51 @@ public enum TableSettingsBody {
         writer.write(member)
     }
 
-    private static func writeMember(
-        _ name: StaticString, _ word: StaticString, into writer: inout ByteWriter
+    private static func writeField(
+        _ name: StaticString, value keyword: StaticString, into writer: inout ByteWriter
     ) {
         writer.write(name)
-        writer.write(word)
+        writer.write(keyword)
         writer.write("\"")
     }
 
-    // MARK: Words
+    // MARK: Values
 
-    private static func readRule(_ value: RawSpan) -> ReadRule? {
-        ReadRule.allCases.first { isString(value, $0.word) }
+    private static func parseReadRule(_ value: RawSpan) -> ReadRule? {
+        ReadRule.allCases.first { isString(value, equalTo: $0.keyword) }
     }
 
-    private static func writeRule(_ value: RawSpan) -> WriteRule? {
-        WriteRule.allCases.first { isString(value, $0.word) }
+    private static func parseWriteRule(_ value: RawSpan) -> WriteRule? {
+        WriteRule.allCases.first { isString(value, equalTo: $0.keyword) }
     }
 
-    private static func consistency(_ value: RawSpan) -> TableConsistency? {
-        if isString(value, "eventual") { return .eventual }
-        if isString(value, "strong") { return .strong }
+    private static func parseConsistency(_ value: RawSpan) -> TableConsistency? {
+        if isString(value, equalTo: "eventual") { return .eventual }
+        if isString(value, equalTo: "strong") { return .strong }
         return nil
     }
 
     /// Parses 0, or a duration with a unit. An admin who writes 30 may mean days. Thirty seconds
     /// would empty the table.
-    private static func age(_ value: RawSpan) -> Int64? {
-        if value.equals("0") || isString(value, "0") { return 0 }
+    private static func parseAgeMs(_ value: RawSpan) -> Int64? {
+        if value.equals("0") || isString(value, equalTo: "0") { return 0 }
         guard JSONKind(of: value) == .string else { return nil }
         let text = value.extracting(1..<value.count - 1)
         let hasUnit = text.contains { $0 >= UInt8(ascii: "a") }
         return hasUnit ? TTL.parse(text) : nil
     }
 
-    public static func word(_ consistency: TableConsistency) -> StaticString {
+    public static func keyword(for consistency: TableConsistency) -> StaticString {
         consistency == .strong ? "strong" : "eventual"
     }
 
-    private static func isString(_ value: RawSpan, _ word: StaticString) -> Bool {
-        JSONString.decodes(value, to: word.bytes)
+    private static func isString(_ value: RawSpan, equalTo keyword: StaticString) -> Bool {
+        JSONString.decodes(value, to: keyword.bytes)
     }
 }
 
 extension ReadRule {
-    public var word: StaticString {
+    public var keyword: StaticString {
         switch self {
         case .open: "public"
         case .authenticated: "authenticated"
@@ -220,7 +226,7 @@ extension ReadRule {
 }
 
 extension WriteRule {
-    public var word: StaticString {
+    public var keyword: StaticString {
         switch self {
         case .owner, .folder: "owner"
         case .authenticated: "authenticated"

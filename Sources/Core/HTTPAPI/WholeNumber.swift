@@ -6,8 +6,8 @@ public enum WholeNumber {
     public static func parse(_ text: RawSpan) -> Int? {
         guard (1...15).contains(text.byteCount) else { return nil }
         var number = 0
-        for place in 0..<text.byteCount {
-            let digit = text[place] &- 0x30
+        for index in 0..<text.byteCount {
+            let digit = text[index] &- 0x30
             guard digit < 10 else { return nil }
             number = number * 10 + Int(digit)
         }

@@ -1,65 +1,65 @@
 import Pools
 
-/// Changes that wait to be dealt out to their hooks, each key once. The records' owners take turns,
-/// so that one user's writes do not delay those of another.
+/// Changes that wait to be dispatched to their hooks, each key once. The records' owners take
+/// turns, so that one user's writes do not delay those of another.
 public struct Backlog: Sendable {
     private struct Entry {
-        var note: HookNote
+        var trigger: HookTrigger
         let period: Int
-        let payer: Tenant
+        let tenant: Tenant
     }
 
-    /// The memory of a note, besides the bytes of its key.
-    private static let noteBytes = 320
+    /// The memory of a trigger, besides the bytes of its key.
+    private static let triggerBytes = 320
 
     /// The topics of the hooks that this backlog serves.
     public var topics: Set<UInt64> = []
     private var queue = FairQueue<Subject>(.hookQueue, capacity: 0)
-    private var notes: [Subject: Entry] = [:]
+    private var triggers: [Subject: Entry] = [:]
     public var missed = MissedChanges()
     /// What the present scan looks for; nil: all changes.
     public var sought: MissedChanges?
     private var period = 0
-    /// How many notes are from earlier periods, and whether the one that was taken last is.
+    /// How many triggers are from earlier periods, and whether the one that was taken last is.
     private var earlierCount = 0
     private var isTakenEarlier = false
 
     public init() {}
 
-    public var count: Int { notes.count }
+    public var count: Int { triggers.count }
     public var bytes: Int { queue.pool.count }
 
-    /// Whether all notes from before `beginPeriod` are dealt out.
-    /// A note counts as dealt out once `next` is called again.
-    public var hasDealtEarlier: Bool { earlierCount == 0 && !isTakenEarlier }
+    /// Whether all triggers from before `beginPeriod` are dispatched. A trigger counts as
+    /// dispatched once `takeNext` is called again.
+    public var hasDispatchedEarlier: Bool { earlierCount == 0 && !isTakenEarlier }
 
     public mutating func beginPeriod() {
         period = period + 1
-        earlierCount = notes.count
+        earlierCount = triggers.count
         isTakenEarlier = true
     }
 
-    public mutating func add(_ note: HookNote, bytesMax: Int = .max) {
-        if note.isFound, sought?.includes(note) == false { return }
-        if let earlier = notes[note.subject]?.note {
-            var merged = note
+    public mutating func add(_ trigger: HookTrigger, bytesMax: Int = .max) {
+        if trigger.isFromScan, sought?.includes(trigger) == false { return }
+        if let earlier = triggers[trigger.subject]?.trigger {
+            var merged = trigger
             merged.event = earlier.event
-            merged.event.merge(note.event)
-            merged.isFound = earlier.isFound && note.isFound
-            merged.sinceMs = min(earlier.sinceMs, note.sinceMs)
-            notes[note.subject]?.note = merged
+            merged.event.merge(trigger.event)
+            merged.isFromScan = earlier.isFromScan && trigger.isFromScan
+            merged.sinceMs = min(earlier.sinceMs, trigger.sinceMs)
+            triggers[trigger.subject]?.trigger = merged
             return
         }
-        let bytes = Self.noteBytes + note.subject.text.count
+        let bytes = Self.triggerBytes + trigger.subject.text.count
         queue.pool.capacity = bytesMax
-        if note.isFound {
+        if trigger.isFromScan {
             // A scan paces itself, and a refusal would only start it again.
-            queue.pool.forceAcquire(bytes, for: note.payer)
-            queue.enqueue(alreadyCounted: note.subject, for: note.payer)
-        } else if !queue.tryEnqueue(note.subject, amount: bytes, for: note.payer) {
-            return missed.add(MissedChanges(of: note.payer, sinceMs: note.sinceMs))
+            queue.pool.forceAcquire(bytes, for: trigger.tenant)
+            queue.enqueue(alreadyCounted: trigger.subject, for: trigger.tenant)
+        } else if !queue.tryEnqueue(trigger.subject, amount: bytes, for: trigger.tenant) {
+            return missed.add(MissedChanges(of: trigger.tenant, sinceMs: trigger.sinceMs))
         }
-        notes[note.subject] = Entry(note: note, period: period, payer: note.payer)
+        triggers[trigger.subject] = Entry(trigger: trigger, period: period, tenant: trigger.tenant)
     }
 
     public mutating func takeMissed() -> MissedChanges {
@@ -67,15 +67,16 @@ public struct Backlog: Sendable {
         return missed
     }
 
-    public mutating func next() -> HookNote? {
+    public mutating func takeNext() -> HookTrigger? {
         isTakenEarlier = false
-        guard let subject = queue.popNext(), let entry = notes.removeValue(forKey: subject) else {
+        guard let subject = queue.popNext(), let entry = triggers.removeValue(forKey: subject)
+        else {
             return nil
         }
-        queue.pool.release(Self.noteBytes + subject.text.count, from: entry.payer)
+        queue.pool.release(Self.triggerBytes + subject.text.count, from: entry.tenant)
         isTakenEarlier = entry.period != period
         if isTakenEarlier { earlierCount -= 1 }
-        if queue.isEmpty { notes = [:] }
-        return entry.note
+        if queue.isEmpty { triggers = [:] }
+        return entry.trigger
     }
 }

@@ -22,7 +22,7 @@ public struct Checkpoint: Equatable, Sendable {
             && expiry?.rawValue ?? 0 <= stamps[Self.expiries]
     }
 
-    public mutating func cover(_ stamp: Stamp, expiry: Stamp? = nil) {
+    public mutating func extend(toCover stamp: Stamp, expiry: Stamp? = nil) {
         stamps[Int(stamp.origin)] = max(stamps[Int(stamp.origin)], stamp.rawValue)
         stamps[Self.expiries] = max(stamps[Self.expiries], expiry?.rawValue ?? 0)
     }
@@ -32,13 +32,13 @@ public struct Checkpoint: Equatable, Sendable {
         stamps = zip(stamps, seen.stamps).map { max($0, min($1, floor.rawValue)) }
     }
 
-    public func joined(with other: Checkpoint) -> Checkpoint {
+    public func maximum(with other: Checkpoint) -> Checkpoint {
         var joined = self
         joined.stamps = zip(stamps, other.stamps).map(max)
         return joined
     }
 
-    public func limited(to other: Checkpoint) -> Checkpoint {
+    public func minimum(with other: Checkpoint) -> Checkpoint {
         var limited = self
         limited.stamps = zip(stamps, other.stamps).map(min)
         return limited
@@ -53,7 +53,7 @@ public struct Checkpoint: Equatable, Sendable {
     }
 
     public var encoded: [UInt8] {
-        var packer = Packer.hookRecord()
+        var packer = Packer.forHookRecord()
         packer.put(varint: stamps.count { $0 != 0 })
         for (origin, stamp) in stamps.enumerated() where stamp != 0 {
             packer.put(varint: origin)
@@ -64,9 +64,9 @@ public struct Checkpoint: Equatable, Sendable {
 
     /// What can't be read covers nothing.
     public init(encoded: [UInt8]) {
-        var read = Unpacker(hookRecord: encoded)
-        for _ in 0..<read.takeVarintCount() {
-            let (origin, stamp): (Int, UInt64) = (read.takeVarint(), read.takeVarint())
+        var reader = Unpacker(hookRecord: encoded)
+        for _ in 0..<reader.readVarintCount() {
+            let (origin, stamp): (Int, UInt64) = (reader.readVarint(), reader.readVarint())
             if stamps.indices.contains(origin) { stamps[origin] = stamp }
         }
     }

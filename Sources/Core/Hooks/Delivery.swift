@@ -30,14 +30,14 @@ public struct Delivery: Sendable {
     }
 
     /// A webhook's secret, as the libraries of Standard Webhooks take it.
-    public static func text(ofSecret secret: [UInt8]) -> String { "whsec_" + base64(secret) }
+    public static func formatSecret(_ secret: [UInt8]) -> String { "whsec_" + base64(secret) }
 
     /// The header fields of a webhook, whose body is `message` (Standard Webhooks 1.0).
-    public func signedFields(atS nowS: Int64) -> [String] {
+    public func signedHeaderFields(atS nowS: Int64) -> [String] {
         // The secret keeps the ids of two hooks apart, in case they share a receiver.
-        let name = code(of: Array("\(change) ".utf8) + subject.text, key: hook.secret)
+        let name = hmac(of: Array("\(change) ".utf8) + subject.text, key: hook.secret)
         let id = "msg_" + String(decoding: shortDigest(name), as: UTF8.self)
-        let signature = code(of: Array("\(id).\(nowS).".utf8) + message, key: hook.secret)
+        let signature = hmac(of: Array("\(id).\(nowS).".utf8) + message, key: hook.secret)
         return [
             "Content-Type: application/json", "webhook-id: \(id)", "webhook-timestamp: \(nowS)",
             "webhook-signature: v1,\(Self.base64(signature))",
@@ -46,10 +46,10 @@ public struct Delivery: Sendable {
 
     /// The header fields and the body of a push (RFC 8030 section 5). `sender` and `salt` must be new
     /// and random.
-    public func encrypted(
+    public func encryptedPush(
         sender: WebPush.Key, salt: [UInt8], authorization: [UInt8], atMs nowMs: Int64
     ) -> (fields: [String], body: [UInt8])? {
-        guard let receiver = WebPush.Receiver(point: hook.point, secret: hook.secret),
+        guard let receiver = WebPush.Receiver(point: hook.publicKey, secret: hook.secret),
             let body = WebPush.encrypt(message, for: receiver, sender: sender, salt: salt)
         else { return nil }
         // A push service replaces a waiting message by a later one of the same topic.
@@ -67,7 +67,7 @@ public struct Delivery: Sendable {
         return (fields, body)
     }
 
-    private func code(of message: [UInt8], key: [UInt8]) -> [UInt8] {
+    private func hmac(of message: [UInt8], key: [UInt8]) -> [UInt8] {
         WebPush.mac(of: message, key: key)
     }
 

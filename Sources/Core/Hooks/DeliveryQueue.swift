@@ -4,8 +4,8 @@ import Pools
 
 /// The pending deliveries of all hooks: what is sent next, and when it is tried again.
 ///
-/// The host notes changes, takes attempts, and reports how each has ended. Now and then it stores
-/// what `takeUnsaved` gives. A delivery that succeeds before that is never stored.
+/// The host records changes, takes attempts, and reports how each has ended. Now and then it stores
+/// what `takeUnsaved` returns. A delivery that succeeds before that is never stored.
 public struct DeliveryQueue {
     /// The limits of one webhook's pool: about 1,000 and 100,000 short keys of one owner. Each
     /// pending key is also a record of shard 0.
@@ -16,26 +16,27 @@ public struct DeliveryQueue {
     /// A hook stops when it has only failed for this long.
     static let failingMsMax: Int64 = 3 * 86_400_000
     static let retryMsMax: Int64 = 3_600_000
-    public static let pushOwedMax = 100
+    public static let pushPendingMax = 100
     static let pushEveryMs: Int64 = 1000
     static let pushBurst: Int64 = 10
-    /// Requests under way: of one hook by default, to one push service, and of all webhooks or all
+    /// Requests in flight: of one hook by default, to one push service, and of all webhooks or all
     /// pushes. Each may take a socket.
-    static let ofHookMax = 8
-    static let ofLaneMax = 128
-    static let ofKindMax = 1024
-    /// Pushes under way for one user. They outlive their hooks, so the limit on hooks does not bound them.
-    static let ofMakerMax = 256
+    static let inFlightPerHookMax = 8
+    static let inFlightPerLaneMax = 128
+    static let inFlightPerKindMax = 1024
+    /// Pushes in flight for one user. They outlive their hooks, so the limit on hooks does not
+    /// bound them.
+    static let inFlightPerCreatorMax = 256
 
     /// One request. The host reads the key, and sends its state or the next entry of its log.
     public struct Attempt {
         public let pending: PendingDelivery
         /// The delivery's event when the attempt began.
         public let event: HookEvent
-        fileprivate let account: HookAccount
+        fileprivate let state: HookState
         fileprivate let lane: Lane
 
-        public var hook: UInt64 { account.number }
+        public var hook: UInt64 { state.number }
     }
 
     /// How much of its delivery an attempt covers.
@@ -57,32 +58,32 @@ public struct DeliveryQueue {
 
     /// A record to store or delete: a delivery, or the status of a hook.
     public struct Unsaved {
-        fileprivate let account: HookAccount
+        fileprivate let state: HookState
         fileprivate let pending: PendingDelivery?
 
-        public var id: [UInt8] { account.id }
+        public var id: [UInt8] { state.id }
         public var subject: Subject? { pending?.subject }
         /// The user whose quota pays for the record; nil: it is the node's own.
-        public var payer: Identifier? { account.isPush && pending != nil ? account.maker : nil }
+        public var tenant: Identifier? { state.isPush && pending != nil ? state.creator : nil }
     }
 
-    private var accounts: [UInt64: HookAccount] = [:]
+    private var states: [UInt64: HookState] = [:]
     /// The webhooks among them.
-    private var webhooks: [UInt64: HookAccount] = [:]
+    private var webhooks: [UInt64: HookState] = [:]
     private var lanes: [[UInt8]: Lane] = [:]
     /// For webhooks, then for pushes: users cannot hold back the admin's hooks.
     private var schedules = [Schedule<Lane>(), Schedule<Lane>()]
     private var sendingCounts = [0, 0]
     private var pushCounts: [Identifier: Int] = [:]
-    /// The memory of the deliveries of all push hooks. Their makers pay.
+    /// The memory of the deliveries of all push hooks. Their creators are charged for it.
     private var pushPool = Pool(.hookQueue, capacity: 0)
     private var unsaved: [Unsaved] = []
-    /// How many deliveries were settled without being stored, since `unsaved` was last cleared of
+    /// How many deliveries were finished without being stored, since `unsaved` was last cleared of
     /// such.
     private var needlessCount = 0
     private var addedCount: UInt64 = 0
 
-    public private(set) var owed = 0
+    public private(set) var pendingCount = 0
     public private(set) var stoppedCount = 0
     /// The memory of the deliveries of push hooks, and of those of webhooks.
     public var pushBytes: Int { pushPool.count }
@@ -92,187 +93,200 @@ public struct DeliveryQueue {
 
     public init() {}
 
-    /// Accounts and lanes refer to each other, so a queue must be emptied before it is dropped.
+    /// Hook states and lanes refer to each other, so a queue must be emptied before it is dropped.
     public mutating func removeAll() {
-        for lane in lanes.values { lane.accounts = Schedule() }
+        for lane in lanes.values { lane.states = Schedule() }
         self = DeliveryQueue()
     }
 
-    public func status(of hook: UInt64) -> HookStatus { accounts[hook]?.status ?? HookStatus() }
+    public func status(ofHook hook: UInt64) -> HookStatus { states[hook]?.status ?? HookStatus() }
 
     /// Gives an error to each webhook with a change that has been due for `lateMs`. Returns whether
     /// any is late or has stopped, and when the next will be late.
-    public mutating func checkWebhooks(lateMs: Int64, atMs nowMs: Int64) -> (
+    public mutating func checkForLateWebhooks(lateMs: Int64, atMs nowMs: Int64) -> (
         isAnyLate: Bool, nextMs: Int64?
     ) {
         var isAnyLate = false
         var nextMs: Int64?
-        for account in webhooks.values {
-            let limitMs = account.dueSinceMs.map { $0 + lateMs }
-            if account.isStopped || limitMs ?? .max <= nowMs {
+        for state in webhooks.values {
+            let limitMs = state.dueSinceMs.map { $0 + lateMs }
+            if state.isStopped || limitMs ?? .max <= nowMs {
                 isAnyLate = true
-                if account.status.lastError == nil { report(Self.lateError, account, nowMs) }
+                if state.status.lastError == nil {
+                    recordError(Self.lateError, in: state, atMs: nowMs)
+                }
                 continue
             }
             if let limitMs { nextMs = min(limitMs, nextMs ?? .max) }
-            if account.status.lastError == Self.lateError {
-                clearError(of: account)
-                schedule(account, nowMs)
+            if state.status.lastError == Self.lateError {
+                clearError(of: state)
+                reschedule(state, atMs: nowMs)
             }
         }
         return (isAnyLate, nextMs)
     }
 
     public var nextDueMs: Int64? {
-        schedules.indices.filter { sendingCounts[$0] < Self.ofKindMax }
+        schedules.indices.filter { sendingCounts[$0] < Self.inFlightPerKindMax }
             .compactMap { schedules[$0].first?.dueMs }.min()
     }
 
     // MARK: Hooks
 
     /// A hook was put again, or deleted (nil).
-    public mutating func update(_ number: UInt64, to hook: Hook?, atMs nowMs: Int64) {
-        guard let account = accounts[number] else { return }
-        guard let hook, hook.createdMs == account.createdMs else {
+    public mutating func updateHook(_ number: UInt64, to hook: Hook?, atMs nowMs: Int64) {
+        guard let state = states[number] else { return }
+        guard let hook, hook.createdMs == state.createdMs else {
             // Otherwise each delivery would be searched for in the queue.
-            while account.takeDue() != nil {}
-            for pending in account.deliveries.values { settle(pending, of: account) }
-            if account.isStopped { stoppedCount -= 1 }
-            account.status = HookStatus()
-            touch(account)
-            return close(account)
+            while state.takeDue() != nil {}
+            for pending in state.deliveries.values { removeDelivery(pending, from: state) }
+            if state.isStopped { stoppedCount -= 1 }
+            state.status = HookStatus()
+            markUnsaved(state)
+            return closeState(state)
         }
-        guard hook.putMs != account.putMs else { return }
-        account.putMs = hook.putMs
-        account.waitMs = hook.waitMs
-        account.parallel = hook.parallel ?? Self.ofHookMax
-        leaveLane(account)
-        account.lane = enterLane(of: hook, id: account.id)
-        if account.isStopped {
+        guard hook.putMs != state.putMs else { return }
+        state.putMs = hook.putMs
+        state.waitMs = hook.waitMs
+        state.parallel = hook.parallel ?? Self.inFlightPerHookMax
+        leaveLane(state)
+        state.lane = enterLane(of: hook, id: state.id)
+        if state.isStopped {
             stoppedCount -= 1
-            account.status.stoppedPutMs = 0
-            account.status.failingSinceMs = 0
-            touch(account)
+            state.status.stoppedPutMs = 0
+            state.status.failingSinceMs = 0
+            markUnsaved(state)
         }
-        // The receiver may have been mended.
-        for pending in account.deliveries.values where pending.failures > 0 && !pending.isSending {
+        // The receiver may have been repaired.
+        for pending in state.deliveries.values where pending.failures > 0 && !pending.isSending {
             pending.failures = 0
-            if !pending.isDue { account.waiting.set(pending, dueMs: nowMs) }
+            if !pending.isDue { state.waiting.set(pending, dueMs: nowMs) }
         }
-        schedule(account, nowMs)
+        reschedule(state, atMs: nowMs)
     }
 
-    /// Takes a stored delivery, or the hook's status. False: the record is not of this hook.
-    public mutating func restore(
-        _ encoded: [UInt8], isStatus: Bool, of number: UInt64, id: [UInt8], _ hook: Hook,
+    /// Restores a stored delivery, or the hook's status. False: the record is not of this hook.
+    public mutating func restoreRecord(
+        _ encoded: [UInt8], isStatus: Bool, of number: UInt64, id: [UInt8], hook: Hook,
         atMs nowMs: Int64
     ) -> Bool {
-        let account = open(number, id: id, hook)
-        defer { schedule(account, nowMs) }
+        let state = findOrAddState(for: number, id: id, hook: hook)
+        defer { reschedule(state, atMs: nowMs) }
         if isStatus {
             guard var status = HookStatus(encoded: encoded, of: hook) else { return false }
             if status.stoppedPutMs != 0, !status.isStopped(hook) {
                 status.stoppedPutMs = 0
                 status.failingSinceMs = 0
             }
-            stoppedCount += (status.stoppedPutMs != 0 ? 1 : 0) - (account.isStopped ? 1 : 0)
-            status.owed = account.status.owed
+            stoppedCount += (status.stoppedPutMs != 0 ? 1 : 0) - (state.isStopped ? 1 : 0)
+            status.pendingCount = state.status.pendingCount
             var missed = status.missed
-            status.missed = account.status.missed
-            account.status = status
-            account.isStored = true
+            status.missed = state.status.missed
+            state.status = status
+            state.isStored = true
             if missed.sinceMs < status.missed.sinceMs {
                 // The tenants of Pusher's members differ from process to process.
                 if hook.isForPusher { missed = MissedChanges(of: nil, sinceMs: missed.sinceMs) }
-                let isFirst = account.recoveries.isEmpty
-                miss(missed, account, nowMs)
+                let isFirst = state.recoveries.isEmpty
+                recordMissed(missed, in: state, atMs: nowMs)
                 // Logs that were restored before the status must wait for the scan, too.
-                for pending in account.deliveries.values
+                for pending in state.deliveries.values
                 where isFirst && !pending.isDue && !pending.isSending && pending.failures == 0 {
-                    account.enqueue(pending)
+                    state.enqueue(pending)
                 }
             }
-            touch(account)
+            markUnsaved(state)
             return true
         }
         guard let pending = PendingDelivery(encoded: encoded, createdMs: hook.createdMs) else {
             return false
         }
-        if let known = account.deliveries[pending.subject] {
+        if let known = state.deliveries[pending.subject] {
             known.isStored = true
         } else {
-            add(pending, to: account, nowMs)
+            addDelivery(pending, to: state, atMs: nowMs)
         }
         return true
     }
 
     // MARK: Changes
 
-    /// A hook's key has changed. `hasRoom`: whether there is memory for another delivery of a push
-    /// hook. The deliveries of each kind have `bytesMax`. `isRecovered`: a `Recovery` has found it.
-    public mutating func note(
-        _ note: HookNote, for number: UInt64, id: [UInt8], _ hook: Hook, hasRoom: Bool = true,
+    /// A hook's key has changed. `hasCapacity`: whether there is memory for another delivery of a
+    /// push hook. The deliveries of each kind have `bytesMax`. `isRecovered`: a `Recovery` has
+    /// found it.
+    public mutating func enqueueChange(
+        _ trigger: HookTrigger, for number: UInt64, id: [UInt8], hook: Hook,
+        hasCapacity: Bool = true,
         bytesMax: Int = .max, isRecovered: Bool = false, atMs nowMs: Int64
     ) {
-        let account = open(number, id: id, hook)
-        defer { schedule(account, nowMs) }
-        if account.isStopped { return }
-        var event = note.event
+        let state = findOrAddState(for: number, id: id, hook: hook)
+        defer { reschedule(state, atMs: nowMs) }
+        if state.isStopped { return }
+        var event = trigger.event
         if hook.isPush { event.entries?.closes = false }
         let isNothing = hook.isPush && (event.kind != .updated || event.entries?.count == 0)
-        if let pending = account.deliveries[note.subject] {
+        if let pending = state.deliveries[trigger.subject] {
             if isRecovered {
                 pending.isRestored = true
                 // It has not come through the backlog, so a later change may have overtaken it.
                 if event.entries == nil, event.revision < pending.event.revision { return }
             }
-            // A scan may find a change that was also noted as it happened.
+            // A scan may find a change that was also recorded as it happened.
             if event == pending.event { return }
             if isNothing, event.kind != .updated, !pending.isSending {
-                return settle(pending, of: account)
+                return removeDelivery(pending, from: state)
             }
-            change(pending, of: account) { $0.merge(event) }
+            editEvent(of: pending, in: state) { $0.merge(event) }
             if pending.isSending { pending.changedMs = pending.changedMs ?? nowMs }
         } else if !isNothing {
-            let changedMs = isRecovered ? min(note.sinceMs, nowMs) : nowMs
-            let pending = PendingDelivery(note.subject, event, dueMs: changedMs + hook.waitMs)
-            pending.payer = note.payer
+            let changedMs = isRecovered ? min(trigger.sinceMs, nowMs) : nowMs
+            let pending = PendingDelivery(trigger.subject, event, dueMs: changedMs + hook.waitMs)
+            pending.tenant = trigger.tenant
             pending.isRecovered = isRecovered
             pending.isRestored = isRecovered
-            if note.isFound, !isRecovered { pending.sinceMs = hook.sinceMs }
-            if hook.isPush, !hasRoom || !admits(pending, to: account, bytesMax: bytesMax) {
-                report("A change was dropped, because --client-memory is full", account, nowMs)
-                guard let dropped = account.firstToDrop else { return }
-                settle(dropped, of: account)
-            } else if !hook.isPush, !isRecovered, !admits(pending, to: account, bytesMax: bytesMax)
+            if trigger.isFromScan, !isRecovered { pending.sinceMs = hook.sinceMs }
+            if hook.isPush, !hasCapacity || !hasMemory(for: pending, in: state, bytesMax: bytesMax)
             {
-                return miss(MissedChanges(of: note.payer, sinceMs: note.sinceMs), account, nowMs)
+                recordError(
+                    "A change was dropped, because --client-memory is full", in: state, atMs: nowMs)
+                guard let dropped = state.firstToDrop else { return }
+                removeDelivery(dropped, from: state)
+            } else if !hook.isPush, !isRecovered,
+                !hasMemory(for: pending, in: state, bytesMax: bytesMax)
+            {
+                return recordMissed(
+                    MissedChanges(of: trigger.tenant, sinceMs: trigger.sinceMs), in: state,
+                    atMs: nowMs)
             }
-            add(pending, to: account, nowMs)
-            touch(account, pending)
+            addDelivery(pending, to: state, atMs: nowMs)
+            markUnsaved(state, delivery: pending)
             // A burst must not pile up in `waiting`, where owners take no turns.
-            if !hook.isPush { account.collectDue(atMs: nowMs) }
+            if !hook.isPush { state.moveDueDeliveries(atMs: nowMs) }
         }
-        while hook.isPush, account.status.owed > Self.pushOwedMax, let pending = account.firstToDrop
+        while hook.isPush, state.status.pendingCount > Self.pushPendingMax,
+            let pending = state.firstToDrop
         {
-            let kept = pending.event.weight - (account.status.owed - Self.pushOwedMax)
+            let kept =
+                pending.event.requestCount - (state.status.pendingCount - Self.pushPendingMax)
             if kept > 0 {
-                change(pending, of: account) { $0.entries?.count = kept }
+                editEvent(of: pending, in: state) { $0.entries?.count = kept }
             } else {
-                settle(pending, of: account)
+                removeDelivery(pending, from: state)
             }
         }
     }
 
     /// The user has seen a log up to an offset.
-    public mutating func see(
+    public mutating func markLogSeen(
         _ subject: Subject, upTo offset: LogOffset, for number: UInt64, atMs nowMs: Int64
     ) {
-        guard let account = accounts[number], let pending = account.deliveries[subject],
+        guard let state = states[number], let pending = state.deliveries[subject],
             !pending.isSending
         else { return }
-        if !pass(offset, pending, of: account) { settle(pending, of: account) }
-        schedule(account, nowMs)
+        if !dropEntries(upTo: offset, from: pending, in: state) {
+            removeDelivery(pending, from: state)
+        }
+        reschedule(state, atMs: nowMs)
     }
 
     // MARK: Missed changes
@@ -287,150 +301,157 @@ public struct DeliveryQueue {
         webhooks.values.lazy.compactMap(\.readyRecovery?.dueMs).min()
     }
 
-    /// Changes that may be a webhook's had no room on their way here.
-    public mutating func miss(
-        _ missed: MissedChanges, for number: UInt64, id: [UInt8], _ hook: Hook, atMs nowMs: Int64
+    /// Changes that may be a webhook's were dropped on their way here, because a queue was full.
+    public mutating func recordMissed(
+        _ missed: MissedChanges, for number: UInt64, id: [UInt8], hook: Hook, atMs nowMs: Int64
     ) {
-        let account = open(number, id: id, hook)
-        if !account.isStopped { miss(missed, account, nowMs) }
+        let state = findOrAddState(for: number, id: id, hook: hook)
+        if !state.isStopped { recordMissed(missed, in: state, atMs: nowMs) }
     }
 
-    /// The recovery whose scan takes a step now. The host notes what that finds.
+    /// The recovery whose scan takes a step now. The host enqueues what that finds.
     public mutating func nextRecovery(atMs nowMs: Int64) -> Recovery? {
         let first = webhooks.values.lazy.compactMap(\.readyRecovery).min { $0.dueMs < $1.dueMs }
         guard let first, first.dueMs <= nowMs else { return nil }
         first.hasBegun = true
         first.dueMs = nowMs
-        webhooks[first.hook]?.scannedPayer = first.payer
+        webhooks[first.hook]?.scannedTenant = first.tenant
         return first
     }
 
     /// False: its hook has stopped or was deleted.
-    public func needs(_ recovery: Recovery) -> Bool {
-        guard let account = webhooks[recovery.hook], !account.isStopped else { return false }
-        return account.recoveries.contains { $0 === recovery }
+    public func isStillNeeded(_ recovery: Recovery) -> Bool {
+        guard let state = webhooks[recovery.hook], !state.isStopped else { return false }
+        return state.recoveries.contains { $0 === recovery }
     }
 
     /// The scan has seen all records.
-    public mutating func finish(_ recovery: Recovery, atMs nowMs: Int64) {
-        guard let account = webhooks[recovery.hook] else { return }
-        account.recoveries.removeAll { $0 === recovery }
-        account.hasUnsavedFinds = true
-        for pending in recovery.logs where !pending.isSettled {
-            account.waiting.set(pending, dueMs: pending.firstDueMs)
+    public mutating func finishRecovery(_ recovery: Recovery, atMs nowMs: Int64) {
+        guard let state = webhooks[recovery.hook] else { return }
+        state.recoveries.removeAll { $0 === recovery }
+        state.hasUnsavedFinds = true
+        for pending in recovery.logs where !pending.isFinished {
+            state.waiting.set(pending, dueMs: pending.firstDueMs)
         }
-        touch(account)
-        schedule(account, nowMs)
+        markUnsaved(state)
+        reschedule(state, atMs: nowMs)
     }
 
-    private mutating func miss(_ missed: MissedChanges, _ account: HookAccount, _ nowMs: Int64) {
-        account.recover(missed, atMs: nowMs)
-        account.status.missed.add(missed)
-        touch(account)
+    private mutating func recordMissed(
+        _ missed: MissedChanges, in state: HookState, atMs nowMs: Int64
+    ) {
+        state.planRecovery(of: missed, atMs: nowMs)
+        state.status.missed.add(missed)
+        markUnsaved(state)
     }
 
     // MARK: Attempts
 
-    public mutating func next(atMs nowMs: Int64) -> Attempt? {
+    public mutating func startNextAttempt(atMs nowMs: Int64) -> Attempt? {
         for kind in schedules.indices {
-            while sendingCounts[kind] < Self.ofKindMax, let lane = schedules[kind].first,
-                lane.dueMs <= nowMs, let account = lane.accounts.first
+            while sendingCounts[kind] < Self.inFlightPerKindMax, let lane = schedules[kind].first,
+                lane.dueMs <= nowMs, let state = lane.states.first
             {
                 // It goes behind the other hooks that are due.
-                lane.accounts.set(account, dueMs: nil)
-                account.dueMs = nowMs
-                defer { schedule(account, nowMs) }
-                account.collectDue(atMs: nowMs)
-                guard let pending = account.takeDue() else { continue }
-                if account.isPush, pushCounts[account.maker, default: 0] >= Self.ofMakerMax {
-                    account.waiting.set(pending, dueMs: nowMs + Self.pushEveryMs)
+                lane.states.set(state, dueMs: nil)
+                state.dueMs = nowMs
+                defer { reschedule(state, atMs: nowMs) }
+                state.moveDueDeliveries(atMs: nowMs)
+                guard let pending = state.takeDue() else { continue }
+                if state.isPush, pushCounts[state.creator, default: 0] >= Self.inFlightPerCreatorMax
+                {
+                    state.waiting.set(pending, dueMs: nowMs + Self.pushEveryMs)
                     continue
                 }
                 pending.isSending = true
-                account.sendingCount += 1
+                state.sendingCount += 1
                 lane.sendingCount += 1
                 sendingCounts[kind] += 1
-                if account.isPush {
-                    pushCounts[account.maker, default: 0] += 1
-                    account.restedMs = max(account.restedMs, nowMs) + Self.pushEveryMs
+                if state.isPush {
+                    pushCounts[state.creator, default: 0] += 1
+                    state.burstRefilledMs = max(state.burstRefilledMs, nowMs) + Self.pushEveryMs
                 }
-                return Attempt(pending: pending, event: pending.event, account: account, lane: lane)
+                return Attempt(pending: pending, event: pending.event, state: state, lane: lane)
             }
         }
         return nil
     }
 
     /// `random` spreads the retries.
-    public mutating func finish(
-        _ attempt: Attempt, _ outcome: Outcome, atMs nowMs: Int64, random: UInt64
+    public mutating func finishAttempt(
+        _ attempt: Attempt, outcome: Outcome, atMs nowMs: Int64, random: UInt64
     ) {
-        let account = attempt.account
+        let state = attempt.state
         let pending = attempt.pending
-        account.sendingCount -= 1
+        state.sendingCount -= 1
         attempt.lane.sendingCount -= 1
-        sendingCounts[account.isPush ? 1 : 0] -= 1
-        if account.isPush, let count = pushCounts[account.maker] {
-            pushCounts[account.maker] = count > 1 ? count - 1 : nil
+        sendingCounts[state.isPush ? 1 : 0] -= 1
+        if state.isPush, let count = pushCounts[state.creator] {
+            pushCounts[state.creator] = count > 1 ? count - 1 : nil
         }
-        schedule(attempt.lane)
-        guard !account.isClosed else { return }
+        reschedule(attempt.lane)
+        guard !state.isClosed else { return }
         var dueMs: Int64?
         switch outcome {
         case .delivered(let part):
-            dueMs = pay(part, attempt, nowMs)
-            guard !account.isStopped, let error = account.status.lastError else { break }
-            account.status.failingSinceMs = 0
-            if account.failing.isEmpty, error != Self.lateError { clearError(of: account) }
+            dueMs = markDelivered(part, of: attempt, atMs: nowMs)
+            guard !state.isStopped, let error = state.status.lastError else { break }
+            state.status.failingSinceMs = 0
+            if state.failing.isEmpty, error != Self.lateError { clearError(of: state) }
         case .dropped(let part):
-            account.restedMs -= Self.pushEveryMs
-            dueMs = pay(part, attempt, nowMs)
+            state.burstRefilledMs -= Self.pushEveryMs
+            dueMs = markDelivered(part, of: attempt, atMs: nowMs)
         case .postponed(let untilMs):
-            account.restedMs -= Self.pushEveryMs
+            state.burstRefilledMs -= Self.pushEveryMs
             dueMs = untilMs
             // Only the `wait` of a log's next entry is this long. A lock or a lack of memory is not.
-            if untilMs > nowMs + Checkpoint.periodMs { account.renew(pending, dueSinceMs: untilMs) }
+            if untilMs > nowMs + Checkpoint.periodMs {
+                state.resetAge(of: pending, dueSinceMs: untilMs)
+            }
         case .failed(let reason, let retryAfterMs):
             let backoffMs = min(1000 << Int64(pending.failures), Self.retryMsMax)
             pending.failures = min(pending.failures + 1, 12)
-            account.failing.insert(pending.number)
+            state.failing.insert(pending.number)
             let jitterMs = Int64(random % UInt64(backoffMs / 5))
             dueMs = nowMs + min(retryAfterMs ?? backoffMs - jitterMs, Self.retryMsMax)
-            if account.isStopped { break }
-            report(reason, account, nowMs)
-            if account.status.failingSinceMs == 0 { account.status.failingSinceMs = nowMs }
-            if nowMs - account.status.failingSinceMs >= Self.failingMsMax {
-                stop(account, "It has failed for three days (\(reason))", nowMs)
+            if state.isStopped { break }
+            recordError(reason, in: state, atMs: nowMs)
+            if state.status.failingSinceMs == 0 { state.status.failingSinceMs = nowMs }
+            if nowMs - state.status.failingSinceMs >= Self.failingMsMax {
+                stopHook(state, reason: "It has failed for three days (\(reason))", atMs: nowMs)
             }
         }
         pending.isSending = false
         pending.changedMs = nil
-        if dueMs == nil { settle(pending, of: account) }
-        if !pending.isSettled { account.waiting.set(pending, dueMs: dueMs) }
-        schedule(account, nowMs)
+        if dueMs == nil { removeDelivery(pending, from: state) }
+        if !pending.isFinished { state.waiting.set(pending, dueMs: dueMs) }
+        reschedule(state, atMs: nowMs)
     }
 
     /// When the rest of the delivery is due; nil: there is none.
-    private mutating func pay(_ part: Part, _ attempt: Attempt, _ nowMs: Int64) -> Int64? {
-        let account = attempt.account
+    private mutating func markDelivered(_ part: Part, of attempt: Attempt, atMs nowMs: Int64)
+        -> Int64?
+    {
+        let state = attempt.state
         let pending = attempt.pending
         pending.failures = 0
-        account.failing.remove(pending.number)
-        if pending.isSettled { return nil }
+        state.failing.remove(pending.number)
+        if pending.isFinished { return nil }
         if pending.event.entries != nil, let sent = attempt.event.entries {
             if case .entries(let offset) = part {
-                account.renew(pending, dueSinceMs: offset.stamp.milliseconds + account.waitMs)
-                return pass(offset, pending, of: account) ? nowMs : nil
+                state.resetAge(of: pending, dueSinceMs: offset.stamp.milliseconds + state.waitMs)
+                return dropEntries(upTo: offset, from: pending, in: state) ? nowMs : nil
             }
-            if sent.closes { change(pending, of: account) { $0.entries?.closes = false } }
-            return pass(sent.end, pending, of: account) ? nowMs : nil
+            if sent.closes { editEvent(of: pending, in: state) { $0.entries?.closes = false } }
+            return dropEntries(upTo: sent.end, from: pending, in: state) ? nowMs : nil
         }
         guard let changedMs = pending.changedMs else { return nil }
         if pending.event.kind == .updated, part == .value(revision: pending.event.revision) {
             return nil
         }
-        pending.firstDueMs = changedMs + account.waitMs
-        account.renew(pending, dueSinceMs: pending.firstDueMs)
-        touch(account, pending)
+        pending.firstDueMs = changedMs + state.waitMs
+        state.resetAge(of: pending, dueSinceMs: pending.firstDueMs)
+        markUnsaved(state, delivery: pending)
         return pending.firstDueMs
     }
 
@@ -441,13 +462,13 @@ public struct DeliveryQueue {
     /// The host passes each of these to `save`, in this order.
     public mutating func takeUnsaved() -> [Unsaved] {
         // The host has stored all that it took before, and so what finished scans had found by then.
-        for account in webhooks.values where !account.status.missed.isEmpty {
-            let missed = account.recoveries.reduce(into: MissedChanges()) { $0.add($1.missed) }
-            if !account.hasUnsavedFinds, missed != account.status.missed {
-                account.status.missed = missed
-                touch(account)
+        for state in webhooks.values where !state.status.missed.isEmpty {
+            let missed = state.recoveries.reduce(into: MissedChanges()) { $0.add($1.missed) }
+            if !state.hasUnsavedFinds, missed != state.status.missed {
+                state.status.missed = missed
+                markUnsaved(state)
             }
-            account.hasUnsavedFinds = false
+            state.hasUnsavedFinds = false
         }
         defer { unsaved = [] }
         return unsaved
@@ -455,44 +476,46 @@ public struct DeliveryQueue {
 
     /// Calls `write` with the record's present value, or with nil to delete it. False: `write` has
     /// failed, and the host tries again later.
-    public func save(_ record: Unsaved, _ write: ([UInt8]?) -> Bool) -> Bool {
-        let account = record.account
+    public func save(_ record: Unsaved, using write: ([UInt8]?) -> Bool) -> Bool {
+        let state = record.state
         let value: [UInt8]?
         if let pending = record.pending {
-            value = pending.isSettled ? nil : pending.encoded(createdMs: account.createdMs)
+            value = pending.isFinished ? nil : pending.encoded(createdMs: state.createdMs)
         } else {
-            let isPlain = account.status == HookStatus()
-            value = isPlain ? nil : account.status.encoded(createdMs: account.createdMs)
+            let isPlain = state.status == HookStatus()
+            value = isPlain ? nil : state.status.encoded(createdMs: state.createdMs)
         }
-        if value != nil || record.pending?.isStored ?? account.isStored, !write(value) {
+        if value != nil || record.pending?.isStored ?? state.isStored, !write(value) {
             return false
         }
         if let pending = record.pending {
             pending.isStored = value != nil
             pending.isUnsaved = false
         } else {
-            account.isStored = value != nil
-            account.isUnsaved = false
+            state.isStored = value != nil
+            state.isUnsaved = false
         }
         return true
     }
 
     /// The record can't be stored. Its delivery is still sent, unless the node stops first.
-    public mutating func skip(_ record: Unsaved, because reason: String, atMs nowMs: Int64) {
+    public mutating func skipSaving(_ record: Unsaved, because reason: String, atMs nowMs: Int64) {
         record.pending?.isUnsaved = false
-        report(
-            "A pending change would not survive a restart, because \(reason)", record.account, nowMs
+        recordError(
+            "A pending change would not survive a restart, because \(reason)", in: record.state,
+            atMs: nowMs
         )
     }
 
-    private mutating func touch(_ account: HookAccount, _ pending: PendingDelivery? = nil) {
+    private mutating func markUnsaved(_ state: HookState, delivery pending: PendingDelivery? = nil)
+    {
         if let pending, !pending.isUnsaved {
             pending.isUnsaved = true
-            unsaved.append(Unsaved(account: account, pending: pending))
+            unsaved.append(Unsaved(state: state, pending: pending))
         }
-        if !account.isUnsaved {
-            account.isUnsaved = true
-            unsaved.append(Unsaved(account: account, pending: nil))
+        if !state.isUnsaved {
+            state.isUnsaved = true
+            unsaved.append(Unsaved(state: state, pending: nil))
         }
     }
 
@@ -500,145 +523,149 @@ public struct DeliveryQueue {
 
     /// Calls `body` with the pool that has a delivery's memory, and with its tenant there.
     private mutating func withPool<Value>(
-        of pending: PendingDelivery, _ account: HookAccount, _ body: (inout Pool, Tenant) -> Value
+        of pending: PendingDelivery, in state: HookState, _ body: (inout Pool, Tenant) -> Value
     ) -> Value {
-        account.isPush
-            ? body(&pushPool, .user(named: account.maker)) : body(&account.due.pool, pending.payer)
+        state.isPush
+            ? body(&pushPool, .user(named: state.creator)) : body(&state.due.pool, pending.tenant)
     }
 
-    private mutating func admits(_ pending: PendingDelivery, to account: HookAccount, bytesMax: Int)
+    private mutating func hasMemory(
+        for pending: PendingDelivery, in state: HookState, bytesMax: Int
+    )
         -> Bool
     {
         var capacity = bytesMax
-        if !account.isPush {
-            let left = bytesMax - (webhookBytes - account.due.pool.count)
+        if !state.isPush {
+            let left = bytesMax - (webhookBytes - state.due.pool.count)
             capacity = min(max(left, Self.webhookBytesMin), Self.webhookBytesMax)
             // Anonymous clients can fill Pusher's hook.
-            if account.due.pool.name == .pusherWebhooks { capacity /= 2 }
+            if state.due.pool.name == .pusherWebhooks { capacity /= 2 }
         }
-        return withPool(of: pending, account) { pool, payer in
+        return withPool(of: pending, in: state) { pool, tenant in
             pool.capacity = capacity
-            if pool.hasCapacity(pending.bytes, for: payer) { return true }
-            pool.countRefusal(of: pending.bytes, for: payer)
+            if pool.hasCapacity(pending.bytes, for: tenant) { return true }
+            pool.countRefusal(of: pending.bytes, for: tenant)
             return false
         }
     }
 
-    private mutating func add(_ pending: PendingDelivery, to account: HookAccount, _ nowMs: Int64) {
+    private mutating func addDelivery(
+        _ pending: PendingDelivery, to state: HookState, atMs nowMs: Int64
+    ) {
         addedCount += 1
         pending.number = addedCount
-        account.deliveries[pending.subject] = pending
-        account.enqueue(pending)
-        count(pending.event.weight, account)
-        withPool(of: pending, account) { $0.forceAcquire(pending.bytes, for: $1) }
-        guard !account.isPush else { return }
+        state.deliveries[pending.subject] = pending
+        state.enqueue(pending)
+        adjustPendingCount(by: pending.event.requestCount, in: state)
+        withPool(of: pending, in: state) { $0.forceAcquire(pending.bytes, for: $1) }
+        guard !state.isPush else { return }
         webhookBytes += pending.bytes
         if pending.isRecovered {
-            pending.scannedPayer = account.scannedPayer
-            account.recoveredCounts[pending.scannedPayer, default: 0] += 1
+            pending.scannedTenant = state.scannedTenant
+            state.recoveredCounts[pending.scannedTenant, default: 0] += 1
         }
         let age = Scheduled()
         pending.age = age
-        account.ages.set(age, dueMs: max(pending.firstDueMs, nowMs))
+        state.ages.set(age, dueMs: max(pending.firstDueMs, nowMs))
     }
 
-    private mutating func change(
-        _ pending: PendingDelivery, of account: HookAccount, _ edit: (inout HookEvent) -> Void
+    private mutating func editEvent(
+        of pending: PendingDelivery, in state: HookState, _ edit: (inout HookEvent) -> Void
     ) {
-        let before = pending.event.weight
+        let before = pending.event.requestCount
         edit(&pending.event)
-        count(pending.event.weight - before, account)
-        touch(account, pending)
+        adjustPendingCount(by: pending.event.requestCount - before, in: state)
+        markUnsaved(state, delivery: pending)
     }
 
     /// False: nothing is left of the delivery.
-    private mutating func pass(
-        _ offset: LogOffset, _ pending: PendingDelivery, of account: HookAccount
+    private mutating func dropEntries(
+        upTo offset: LogOffset, from pending: PendingDelivery, in state: HookState
     ) -> Bool {
         var isLeft = true
-        change(pending, of: account) { isLeft = $0.entries?.pass(offset) ?? true }
+        editEvent(of: pending, in: state) { isLeft = $0.entries?.dropEntries(upTo: offset) ?? true }
         return isLeft
     }
 
-    private mutating func settle(_ pending: PendingDelivery, of account: HookAccount) {
-        guard !pending.isSettled else { return }
-        pending.isSettled = true
-        account.remove(pending)
-        count(-pending.event.weight, account)
-        withPool(of: pending, account) { $0.release(pending.bytes, from: $1) }
-        if !account.isPush { webhookBytes -= pending.bytes }
-        touch(account, pending)
-        // Nothing counts a settled delivery, so these must not pile up until the next save.
+    private mutating func removeDelivery(_ pending: PendingDelivery, from state: HookState) {
+        guard !pending.isFinished else { return }
+        pending.isFinished = true
+        state.remove(pending)
+        adjustPendingCount(by: -pending.event.requestCount, in: state)
+        withPool(of: pending, in: state) { $0.release(pending.bytes, from: $1) }
+        if !state.isPush { webhookBytes -= pending.bytes }
+        markUnsaved(state, delivery: pending)
+        // Nothing counts a finished delivery, so these must not pile up until the next save.
         if !pending.isStored { needlessCount += 1 }
         guard needlessCount > unsaved.count / 2 else { return }
-        unsaved.removeAll { $0.pending?.isSettled == true && $0.pending?.isStored == false }
+        unsaved.removeAll { $0.pending?.isFinished == true && $0.pending?.isStored == false }
         needlessCount = 0
     }
 
-    private mutating func count(_ weight: Int, _ account: HookAccount) {
-        account.status.owed += weight
-        owed += weight
+    private mutating func adjustPendingCount(by weight: Int, in state: HookState) {
+        state.status.pendingCount += weight
+        pendingCount += weight
     }
 
-    // MARK: Accounts
+    // MARK: Hook states
 
-    private mutating func open(_ number: UInt64, id: [UInt8], _ hook: Hook) -> HookAccount {
-        if let account = accounts[number] { return account }
-        let account = HookAccount(number, id: id, hook, lane: enterLane(of: hook, id: id))
-        account.putMs = hook.putMs
-        account.waitMs = hook.waitMs
-        account.parallel = hook.parallel ?? Self.ofHookMax
-        accounts[number] = account
-        if !account.isPush { webhooks[number] = account }
-        return account
+    private mutating func findOrAddState(for number: UInt64, id: [UInt8], hook: Hook) -> HookState {
+        if let state = states[number] { return state }
+        let state = HookState(number, id: id, hook, lane: enterLane(of: hook, id: id))
+        state.putMs = hook.putMs
+        state.waitMs = hook.waitMs
+        state.parallel = hook.parallel ?? Self.inFlightPerHookMax
+        states[number] = state
+        if !state.isPush { webhooks[number] = state }
+        return state
     }
 
-    private mutating func close(_ account: HookAccount) {
-        account.isClosed = true
-        accounts[account.number] = nil
-        webhooks[account.number] = nil
-        leaveLane(account)
+    private mutating func closeState(_ state: HookState) {
+        state.isClosed = true
+        states[state.number] = nil
+        webhooks[state.number] = nil
+        leaveLane(state)
     }
 
-    private mutating func report(_ error: String, _ account: HookAccount, _ nowMs: Int64) {
-        account.status.lastError = error
-        account.status.lastErrorMs = nowMs
-        touch(account)
+    private mutating func recordError(_ error: String, in state: HookState, atMs nowMs: Int64) {
+        state.status.lastError = error
+        state.status.lastErrorMs = nowMs
+        markUnsaved(state)
     }
 
-    private mutating func clearError(of account: HookAccount) {
-        account.status.lastError = nil
-        account.status.lastErrorMs = 0
-        touch(account)
+    private mutating func clearError(of state: HookState) {
+        state.status.lastError = nil
+        state.status.lastErrorMs = 0
+        markUnsaved(state)
     }
 
-    private mutating func stop(_ account: HookAccount, _ reason: String, _ nowMs: Int64) {
-        report("The hook is stopped until you PUT it again. \(reason)", account, nowMs)
-        account.status.stoppedPutMs = account.putMs
+    private mutating func stopHook(_ state: HookState, reason: String, atMs nowMs: Int64) {
+        recordError("The hook is stopped until you PUT it again. \(reason)", in: state, atMs: nowMs)
+        state.status.stoppedPutMs = state.putMs
         stoppedCount += 1
-        stops.append((account.id, reason))
+        stops.append((state.id, reason))
     }
 
-    /// Gives an account its place in time. One with nothing to remember is closed.
-    private mutating func schedule(_ account: HookAccount, _ nowMs: Int64) {
+    /// Schedules a hook's next attempt. A state with nothing to remember is closed.
+    private mutating func reschedule(_ state: HookState, atMs nowMs: Int64) {
         var dueMs: Int64?
-        if let firstMs = account.due.isEmpty ? account.waiting.first?.dueMs : account.collectedMs {
-            let allowedMs = account.restedMs - (Self.pushBurst - 1) * Self.pushEveryMs
-            if !account.isStopped, account.sendingCount < account.parallel {
-                dueMs = max(firstMs, allowedMs, min(nowMs, account.dueMs))
+        if let firstMs = state.due.isEmpty ? state.waiting.first?.dueMs : state.collectedMs {
+            let allowedMs = state.burstRefilledMs - (Self.pushBurst - 1) * Self.pushEveryMs
+            if !state.isStopped, state.sendingCount < state.parallel {
+                dueMs = max(firstMs, allowedMs, min(nowMs, state.dueMs))
             }
-        } else if account.sendingCount == 0, account.status.lastError == nil,
-            account.status.missed.isEmpty
+        } else if state.sendingCount == 0, state.status.lastError == nil,
+            state.status.missed.isEmpty
         {
-            guard account.restedMs > nowMs else { return close(account) }
-            dueMs = account.restedMs
+            guard state.burstRefilledMs > nowMs else { return closeState(state) }
+            dueMs = state.burstRefilledMs
         }
-        account.lane.accounts.set(account, dueMs: dueMs)
-        schedule(account.lane)
+        state.lane.states.set(state, dueMs: dueMs)
+        reschedule(state.lane)
     }
 
-    private mutating func schedule(_ lane: Lane) {
-        let dueMs = lane.sendingCount < Self.ofLaneMax ? lane.accounts.first?.dueMs : nil
+    private mutating func reschedule(_ lane: Lane) {
+        let dueMs = lane.sendingCount < Self.inFlightPerLaneMax ? lane.states.first?.dueMs : nil
         schedules[lane.isPush ? 1 : 0].set(lane, dueMs: dueMs)
     }
 
@@ -646,15 +673,15 @@ public struct DeliveryQueue {
         let name = hook.isPush ? Destination(hook.url)?.origin ?? [] : id
         let lane = lanes[name] ?? Lane(name, isPush: hook.isPush)
         lanes[name] = lane
-        lane.accountCount += 1
+        lane.stateCount += 1
         return lane
     }
 
-    private mutating func leaveLane(_ account: HookAccount) {
-        let lane = account.lane
-        lane.accounts.set(account, dueMs: nil)
-        schedule(lane)
-        lane.accountCount -= 1
-        if lane.accountCount == 0 { lanes[lane.name] = nil }
+    private mutating func leaveLane(_ state: HookState) {
+        let lane = state.lane
+        lane.states.set(state, dueMs: nil)
+        reschedule(lane)
+        lane.stateCount -= 1
+        if lane.stateCount == 0 { lanes[lane.name] = nil }
     }
 }

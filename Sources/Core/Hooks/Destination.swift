@@ -51,16 +51,16 @@ func isHostByte(_ byte: UInt8) -> Bool {
 /// reach what only the node can reach.
 public struct AddressRules: Sendable {
     /// Cloud machines get their credentials from such an address.
-    private static let linkLocal = blocks("169.254.0.0/16 fe80::/10")
+    private static let linkLocal = parseBlocks("169.254.0.0/16 fe80::/10")
     /// IANA's special-purpose addresses, multicast, and the IPv6 blocks that wrap an IPv4 address.
-    private static let special = blocks(
+    private static let special = parseBlocks(
         """
         0.0.0.0/8 10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 169.254.0.0/16 172.16.0.0/12 192.0.0.0/24 \
         192.0.2.0/24 192.88.99.0/24 192.168.0.0/16 198.18.0.0/15 198.51.100.0/24 203.0.113.0/24 \
         224.0.0.0/3 2001::/23 2001:db8::/32 2002::/16 3fff::/20
         """)
 
-    private static func blocks(_ list: String) -> [AddressBlock] {
+    private static func parseBlocks(_ list: String) -> [AddressBlock] {
         list.split(separator: " ").compactMap { AddressBlock(String($0)) }
     }
 
@@ -80,7 +80,7 @@ public struct AddressRules: Sendable {
     }
 
     /// Refuses a hook whose URL alone shows that it could never connect.
-    public func check(_ hook: Hook) throws(HookFault) {
+    public func validate(_ hook: Hook) throws(HookFault) {
         guard let url = Destination(hook.url) else {
             throw HookFault(
                 "The URL must look like https://host/path: ASCII, at most 2048 bytes, and no password"
@@ -90,10 +90,10 @@ public struct AddressRules: Sendable {
             url.address.map {
                 allows($0, isIPv6: url.isIPv6, isPush: hook.isPush, isSecure: url.isSecure)
             } ?? (!hook.isPush || url.isSecure || !allowed.isEmpty)
-        if !isAllowed { throw HookFault(Self.refusal(isPush: hook.isPush)) }
+        if !isAllowed { throw HookFault(Self.refusalMessage(isPush: hook.isPush)) }
     }
 
-    public static func refusal(isPush: Bool) -> StaticString {
+    public static func refusalMessage(isPush: Bool) -> StaticString {
         isPush
             ? "A push goes only to https at a public address, unless --push-allow opens its network"
             : "A webhook may not go to a link-local address"

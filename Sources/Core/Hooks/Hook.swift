@@ -5,15 +5,15 @@ import Safety
 /// A subscription that the node keeps for somebody who is not connected.
 public struct Hook: Equatable, Sendable {
     /// The most hooks of one principal, but for the admin and backends.
-    public static let ofPrincipalMax = 32
+    public static let perPrincipalMax = 32
     /// A push hook ends this long after its last PUT. Browsers leave without notice.
     public static let pushLifeMs: Int64 = 30 * 86_400_000
 
-    /// The most requests under way that the admin may give a webhook. Each may take a socket.
+    /// The most requests in flight that the admin may give a webhook. Each may take a socket.
     static let parallelMax = 64
 
     /// The credential of the last PUT, as far as it outlives its token.
-    public struct Maker: Equatable, Sendable {
+    public struct Creator: Equatable, Sendable {
         public var user: Identifier
         public var apiKey: Identifier?
         /// The bits of `Caller.Rights`.
@@ -41,19 +41,19 @@ public struct Hook: Equatable, Sendable {
     /// The key of a webhook's signatures, or a push subscription's `auth`.
     public var secret: [UInt8]
     /// A push subscription's `p256dh`. Empty for a webhook.
-    public var point: [UInt8]
+    public var publicKey: [UInt8]
     public var waitMs: Int64
     public var unless: Subject?
-    /// The most requests under way; nil is the default.
+    /// The most requests in flight; nil is the default.
     public var parallel: Int?
-    public var maker: Maker
+    public var creator: Creator
     /// Tells this hook from an earlier one of the same name.
     public var createdMs: Int64 = 0
     /// After a crash, changes before this time are not sent.
     public var sinceMs: Int64 = 0
     public var putMs: Int64 = 0
 
-    public var isPush: Bool { !point.isEmpty }
+    public var isPush: Bool { !publicKey.isEmpty }
 
     /// It sends Pusher's events, signed with the app's secret, which is not stored.
     public var isForPusher: Bool { !isPush && secret.isEmpty }
@@ -62,7 +62,7 @@ public struct Hook: Equatable, Sendable {
 
     /// Sets the times of a hook that is put. One that replaces `old` keeps its identity, and a
     /// webhook its secret.
-    public mutating func begin(atMs nowMs: Int64, replacing old: Hook?) {
+    public mutating func setTimestamps(atMs nowMs: Int64, replacing old: Hook?) {
         // Changes of this millisecond may have come before the hook.
         createdMs = nowMs
         sinceMs = nowMs + 1
@@ -76,25 +76,25 @@ public struct Hook: Equatable, Sendable {
     }
 
     public var encoded: [UInt8] {
-        var packer = Packer.hookRecord()
+        var packer = Packer.forHookRecord()
         packer.put(varint: topics.count)
         for topic in topics { packer.put(field: topic.text) }
-        for text in [url, secret, point, unless?.text ?? [], maker.grants ?? []] {
+        for text in [url, secret, publicKey, unless?.text ?? [], creator.grants ?? []] {
             packer.put(field: text)
         }
         for number in [waitMs, createdMs, sinceMs, putMs] { packer.put(varint: number) }
-        let key = maker.apiKey ?? Identifier(high: 0, low: 0)
-        for word in [maker.user.high, maker.user.low, key.high, key.low] {
-            packer.put(varint: word)
+        let key = creator.apiKey ?? Identifier(high: 0, low: 0)
+        for half in [creator.user.high, creator.user.low, key.high, key.low] {
+            packer.put(varint: half)
         }
-        packer.put(varint: maker.rights)
-        packer.put(maker.grants != nil)
-        packer.put(varint: maker.era.password)
-        packer.put(varint: maker.era.loggedOutS)
+        packer.put(varint: creator.rights)
+        packer.put(creator.grants != nil)
+        packer.put(varint: creator.era.password)
+        packer.put(varint: creator.era.loggedOutS)
         // Later versions added these, so a hook without them stays readable for earlier ones.
-        if maker.session != nil || parallel != nil {
-            packer.put(varint: maker.session?.high ?? 0)
-            packer.put(varint: maker.session?.low ?? 0)
+        if creator.session != nil || parallel != nil {
+            packer.put(varint: creator.session?.high ?? 0)
+            packer.put(varint: creator.session?.low ?? 0)
         }
         if let parallel { packer.put(varint: Int64(parallel)) }
         return packer.bytes
@@ -103,40 +103,40 @@ public struct Hook: Equatable, Sendable {
 
 extension Hook {
     /// A hook that `isForPusher`.
-    public init(topics: [Subject], url: [UInt8], maker: Maker) {
+    public init(topics: [Subject], url: [UInt8], creator: Creator) {
         self.topics = topics
         self.url = url
-        self.maker = maker
+        self.creator = creator
         secret = []
-        point = []
+        publicKey = []
         waitMs = 0
     }
 
     public init?(encoded: [UInt8]) {
-        var read = Unpacker(hookRecord: encoded)
-        topics = (0..<read.takeVarintCount()).map { _ in Subject(read.takeField()) }
-        url = read.takeField()
-        secret = read.takeField()
-        point = read.takeField()
-        let held = read.takeField()
-        let grants = read.takeField()
+        var reader = Unpacker(hookRecord: encoded)
+        topics = (0..<reader.readVarintCount()).map { _ in Subject(reader.readField()) }
+        url = reader.readField()
+        secret = reader.readField()
+        publicKey = reader.readField()
+        let held = reader.readField()
+        let grants = reader.readField()
         unless = held.isEmpty ? nil : Subject(held)
-        waitMs = read.takeVarint()
-        createdMs = read.takeVarint()
-        sinceMs = read.takeVarint()
-        putMs = read.takeVarint()
-        let user = Identifier(high: read.takeVarint(), low: read.takeVarint())
-        let key = Identifier(high: read.takeVarint(), low: read.takeVarint())
-        maker = Maker(
-            user: user, apiKey: key.high | key.low == 0 ? nil : key, rights: read.takeVarint(),
-            grants: read.readFlag() ? grants : nil,
-            era: EndedLogins.Era(password: read.takeVarint(), loggedOutS: read.takeVarint()))
-        if read.remainingBytes > 0 {
-            let session = Identifier(high: read.takeVarint(), low: read.takeVarint())
-            maker.session = session.high | session.low == 0 ? nil : session
+        waitMs = reader.readVarint()
+        createdMs = reader.readVarint()
+        sinceMs = reader.readVarint()
+        putMs = reader.readVarint()
+        let user = Identifier(high: reader.readVarint(), low: reader.readVarint())
+        let key = Identifier(high: reader.readVarint(), low: reader.readVarint())
+        creator = Creator(
+            user: user, apiKey: key.high | key.low == 0 ? nil : key, rights: reader.readVarint(),
+            grants: reader.readFlag() ? grants : nil,
+            era: EndedLogins.Era(password: reader.readVarint(), loggedOutS: reader.readVarint()))
+        if reader.remainingBytes > 0 {
+            let session = Identifier(high: reader.readVarint(), low: reader.readVarint())
+            creator.session = session.high | session.low == 0 ? nil : session
         }
-        if read.remainingBytes > 0 { parallel = Int(read.takeVarint() as Int64) }
-        guard read.isValid else { return nil }
+        if reader.remainingBytes > 0 { parallel = Int(reader.readVarint() as Int64) }
+        guard reader.isValid else { return nil }
     }
 }
 
@@ -192,10 +192,10 @@ public struct Subject: Hashable, Sendable {
 func shortDigest(_ message: [UInt8]) -> [UInt8] {
     var bytes: [UInt8] = []
     Digest.sha256(message.bytes).append(to: &bytes)
-    func word(_ start: Int) -> UInt64 {
+    func uint64(at start: Int) -> UInt64 {
         bytes[start..<start + 8].reduce(0) { $0 << 8 | UInt64($1) }
     }
     var text: [UInt8] = []
-    Identifier(high: word(0), low: word(8)).append(to: &text)
+    Identifier(high: uint64(at: 0), low: uint64(at: 8)).append(to: &text)
     return text
 }

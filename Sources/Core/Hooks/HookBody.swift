@@ -17,16 +17,16 @@ public enum HookBody {
     static let nameBytesMax = 64
     static let waitMsMax: Int64 = 86_400_000
 
-    public static func isName(_ name: some Collection<UInt8>) -> Bool {
+    public static func isValidName(_ name: some Collection<UInt8>) -> Bool {
         (1...nameBytesMax).contains(name.count) && name.allSatisfy(isHostByte)
     }
 
     /// `secret` is for a webhook. The hook's times are not set yet.
-    public static func hook(
-        _ body: [UInt8], by maker: Hook.Maker, secret: [UInt8]
+    public static func parseHook(
+        _ body: [UInt8], by creator: Hook.Creator, secret: [UInt8]
     ) throws(HookFault) -> Hook {
         let names = ["topics", "url", "push", "wait", "unless", "parallel"]
-        guard let object = object(body, of: names) else {
+        guard let object = parseObject(body, allowing: names) else {
             throw HookFault(
                 "The body needs topics, and url or push; wait, unless and parallel are optional")
         }
@@ -34,14 +34,14 @@ public enum HookBody {
             object[name].flatMap { $0 == .null ? nil : $0 }
         }
         let texts = given("topics")?.elements ?? []
-        let topics = texts.compactMap { subject($0.string) }
+        let topics = texts.compactMap { parseSubject($0.string) }
         guard (1...TopicList.topicsMax).contains(texts.count), topics.count == texts.count else {
             throw HookFault("topics must be a list of 1 to 64 strings: table/key, or table/prefix*")
         }
         var hook = Hook(
-            topics: topics, url: object.string(forField: "url") ?? [], secret: secret, point: [],
-            waitMs: 0,
-            maker: maker)
+            topics: topics, url: object.string(forField: "url") ?? [], secret: secret,
+            publicKey: [], waitMs: 0,
+            creator: creator)
         guard (given("url") == nil) != (given("push") == nil) else {
             throw HookFault("A hook needs either url or push")
         }
@@ -59,13 +59,13 @@ public enum HookBody {
             }
             hook.url = endpoint
             hook.secret = receiver.secret
-            hook.point = receiver.point
+            hook.publicKey = receiver.point
         }
         if let wait = given("wait") {
-            hook.waitMs = try milliseconds(wait.text)
+            hook.waitMs = try parseWaitMs(wait.text)
         }
         if let unless = given("unless") {
-            hook.unless = subject(unless.string)
+            hook.unless = parseSubject(unless.string)
             guard hook.unless?.isPrefix == false else {
                 throw HookFault("unless must be one table/key")
             }
@@ -81,9 +81,9 @@ public enum HookBody {
         return hook
     }
 
-    public static func seen(_ body: [UInt8]) throws(HookFault) -> (Subject, LogOffset) {
-        guard let object = object(body, of: ["seen", "offset"]),
-            let log = subject(object.string(forField: "seen")),
+    public static func parseSeenRequest(_ body: [UInt8]) throws(HookFault) -> (Subject, LogOffset) {
+        guard let object = parseObject(body, allowing: ["seen", "offset"]),
+            let log = parseSubject(object.string(forField: "seen")),
             let text = object.string(forField: "offset"),
             let offset = LogOffset(text.bytes)
         else {
@@ -93,22 +93,22 @@ public enum HookBody {
         return (log, offset)
     }
 
-    private static func object(_ body: [UInt8], of names: [String]) -> JSONText? {
+    private static func parseObject(_ body: [UInt8], allowing names: [String]) -> JSONText? {
         let object = JSONText(object: body, membersMax: names.count)
         return object?.names.allSatisfy(names.contains) == true ? object : nil
     }
 
-    private static func subject(_ text: [UInt8]?) -> Subject? {
+    private static func parseSubject(_ text: [UInt8]?) -> Subject? {
         guard let text, text.contains(UInt8(ascii: "/")) else { return nil }
         let subject = Subject(text)
         let isValid = subject.withParts(asTopic: true) { table, key in
-            TableName.judge(table) == .good && key.count <= Key.bytesMax
+            TableName.validate(table) == .valid && key.count <= Key.bytesMax
                 && (key.count > 0 || subject.isPrefix) && UTF8Text.isValid(key)
         }
         return isValid ? subject : nil
     }
 
-    private static func milliseconds(_ text: [UInt8]) throws(HookFault) -> Int64 {
+    private static func parseWaitMs(_ text: [UInt8]) throws(HookFault) -> Int64 {
         if ["0", "0s", "0ms"].contains(String(decoding: text, as: UTF8.self)) { return 0 }
         guard let waitMs = TTL.parse(text.bytes), waitMs <= waitMsMax else {
             throw HookFault("wait must be a duration such as 10s or 5m, at most 24h")

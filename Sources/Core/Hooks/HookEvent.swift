@@ -21,7 +21,7 @@ public struct HookEvent: Equatable, Sendable {
         }
 
         /// Drops the entries up to an offset. False: nothing is left.
-        mutating func pass(_ offset: LogOffset) -> Bool {
+        mutating func dropEntries(upTo offset: LogOffset) -> Bool {
             if offset > after { (after, count) = (offset, max(1, count - 1)) }
             if after >= end { count = 0 }
             return count > 0 || closes
@@ -42,7 +42,7 @@ public struct HookEvent: Equatable, Sendable {
     }
 
     /// How many requests it takes.
-    var weight: Int { entries.map { max(1, $0.count + ($0.closes ? 1 : 0)) } ?? 1 }
+    var requestCount: Int { entries.map { max(1, $0.count + ($0.closes ? 1 : 0)) } ?? 1 }
 
     /// A key's newest state replaces the one before. Entries of a log add up.
     mutating func merge(_ later: HookEvent) {
@@ -59,32 +59,32 @@ public struct HookEvent: Equatable, Sendable {
 }
 
 /// A committed change that may have hooks.
-public struct HookNote: Sendable {
+public struct HookTrigger: Sendable {
     public var subject: Subject
     public var event: HookEvent
     /// The number of the record's owner.
     public var owner: UInt32
     /// Whose turn it takes, and whose share it fills.
-    public var payer: Tenant
+    public var tenant: Tenant
     /// A scan for the changes since this time finds all of this one.
     public var sinceMs: Int64
     public var stamp: Stamp
     /// When the record expired, if it has.
     public var expiry: Stamp?
     /// A scan has found it, so it may be older than a hook.
-    public var isFound: Bool
+    public var isFromScan: Bool
 
     public init(
         _ subject: Subject, _ event: HookEvent, owner: UInt32, stamp: Stamp, expiry: Stamp?,
-        isFound: Bool
+        isFromScan: Bool
     ) {
         self.subject = subject
         self.event = event
         self.owner = owner
         self.stamp = stamp
         self.expiry = expiry
-        self.isFound = isFound
-        payer = .user(owner)
+        self.isFromScan = isFromScan
+        tenant = .user(owner)
         sinceMs = (expiry ?? stamp).milliseconds
     }
 }

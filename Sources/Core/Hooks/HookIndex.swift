@@ -2,7 +2,7 @@
 /// bytes beside its record.
 public struct HookIndex {
     /// A set that needs no memory of its own for one element.
-    private enum Few {
+    private enum SmallSet {
         case one(UInt64)
         case many(Set<UInt64>)
 
@@ -21,8 +21,8 @@ public struct HookIndex {
 
     private static let topicBytes = 128
 
-    private var topicsOfHook: [UInt64: Few] = [:]
-    private var hooksOfTopic: [UInt64: Few] = [:]
+    private var topicsOfHook: [UInt64: SmallSet] = [:]
+    private var hooksOfTopic: [UInt64: SmallSet] = [:]
 
     public init() {}
 
@@ -30,15 +30,15 @@ public struct HookIndex {
     /// Its memory, with that of the topics in the backlog.
     public private(set) var bytes = 0
 
-    public func hooks(of topic: UInt64) -> Set<UInt64> { hooksOfTopic[topic]?.all ?? [] }
+    public func hooks(withTopic topic: UInt64) -> Set<UInt64> { hooksOfTopic[topic]?.all ?? [] }
 
     /// Gives a hook these topics; none removes it. Returns the topics that have got their first
     /// hook, and those that have lost their last.
-    public mutating func set(_ topics: Set<UInt64>, of hook: UInt64)
+    public mutating func setTopics(_ topics: Set<UInt64>, ofHook hook: UInt64)
         -> (added: [UInt64], removed: [UInt64])
     {
         let before = topicsOfHook[hook]?.all ?? []
-        topicsOfHook[hook] = Few(topics)
+        topicsOfHook[hook] = SmallSet(topics)
         bytes += Self.topicBytes * (topics.count - before.count)
         var (added, removed): ([UInt64], [UInt64]) = ([], [])
         for topic in topics.symmetricDifference(before) {
@@ -47,7 +47,7 @@ public struct HookIndex {
             if hooks.isEmpty { added.append(topic) }
             if hooks.remove(hook) == nil { hooks.insert(hook) }
             if hooks.isEmpty { removed.append(topic) }
-            hooksOfTopic[topic] = Few(hooks)
+            hooksOfTopic[topic] = SmallSet(hooks)
         }
         return (added, removed)
     }

@@ -1,7 +1,7 @@
 /// What `/metrics` shows of the hooks that this node sends.
 public struct HookMetrics: Sendable {
     public var count = 0
-    public var owed = 0
+    public var pendingCount = 0
     public var stopped = 0
     public var deliveries: UInt64 = 0
     public var failures: UInt64 = 0
@@ -12,7 +12,7 @@ public struct HookMetrics: Sendable {
 
     /// Adds the metrics of a `NoticeQueue`.
     public mutating func add(_ notices: HookMetrics) {
-        owed += notices.owed
+        pendingCount += notices.pendingCount
         deliveries += notices.deliveries
         failures += notices.failures
         drops += notices.drops

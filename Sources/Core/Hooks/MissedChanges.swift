@@ -1,57 +1,58 @@
 import Keyspace
 public import Pools
 
-/// Changes for which a queue had no room. Their records still have them, so a scan can find them.
+/// Changes for which a queue had no capacity. Their records still have them, so a scan can find
+/// them.
 public struct MissedChanges: Equatable, Sendable {
     /// With more tenants than this, the scan looks for the changes of all.
-    private static let payersMax = 1024
+    private static let tenantsMax = 1024
 
     public private(set) var sinceMs = Int64.max
     /// nil: all.
-    private var payers: Set<Tenant>? = []
+    private var tenants: Set<Tenant>? = []
 
     public init() {}
 
     /// `tenant` is nil for the changes of all.
-    public init(of payer: Tenant?, sinceMs: Int64) {
-        payers = payer.map { [$0] }
+    public init(of tenant: Tenant?, sinceMs: Int64) {
+        tenants = tenant.map { [$0] }
         self.sinceMs = sinceMs
     }
 
-    init(from read: inout Unpacker) {
-        sinceMs = read.takeVarint()
-        let stored = (0..<read.takeVarintCount()).map { _ in Tenant(number: read.takeVarint()) }
-        payers = stored.isEmpty ? nil : Set(stored)
+    init(from reader: inout Unpacker) {
+        sinceMs = reader.readVarint()
+        let stored = (0..<reader.readVarintCount()).map { _ in Tenant(number: reader.readVarint()) }
+        tenants = stored.isEmpty ? nil : Set(stored)
     }
 
     func pack(into packer: inout Packer) {
         packer.put(varint: sinceMs)
-        packer.put(varint: payers?.count ?? 0)
-        for payer in payers ?? [] { packer.put(varint: payer.number) }
+        packer.put(varint: tenants?.count ?? 0)
+        for tenant in tenants ?? [] { packer.put(varint: tenant.number) }
     }
 
     public var isEmpty: Bool { sinceMs == .max }
 
-    /// Whether changes of the note's tenant are missing. A shard counts all of Pusher's records as
-    /// their one owner's.
-    public func includes(_ note: HookNote) -> Bool {
-        includes(note.payer) || includes(.user(note.owner))
+    /// Whether changes of the trigger's tenant are missing. A shard counts all of Pusher's records
+    /// as their one owner's.
+    public func includes(_ trigger: HookTrigger) -> Bool {
+        includes(trigger.tenant) || includes(.user(trigger.owner))
     }
 
-    func includes(_ payer: Tenant) -> Bool { payers?.contains(payer) ?? true }
+    func includes(_ tenant: Tenant) -> Bool { tenants?.contains(tenant) ?? true }
 
     func overlaps(_ other: MissedChanges) -> Bool {
-        guard let payers, let others = other.payers else { return true }
-        return !payers.isDisjoint(with: others)
+        guard let tenants, let others = other.tenants else { return true }
+        return !tenants.isDisjoint(with: others)
     }
 
     /// Each of its tenants; nil stands for all.
-    var eachPayer: [Tenant?] { payers?.map { $0 } ?? [nil] }
+    var eachTenant: [Tenant?] { tenants?.map { $0 } ?? [nil] }
 
     public mutating func add(_ other: MissedChanges) {
         sinceMs = min(sinceMs, other.sinceMs)
-        payers?.formUnion(other.payers ?? [])
-        if other.payers == nil || payers?.count ?? 0 > Self.payersMax { payers = nil }
+        tenants?.formUnion(other.tenants ?? [])
+        if other.tenants == nil || tenants?.count ?? 0 > Self.tenantsMax { tenants = nil }
     }
 }
 
@@ -64,7 +65,7 @@ public final class Recovery {
 
     public let hook: UInt64
     /// The one tenant that it is for; nil: it is for several.
-    let payer: Tenant?
+    let tenant: Tenant?
     public private(set) var missed = MissedChanges()
     public var shard = 0
     public var cursor: UInt64 = 0
@@ -75,9 +76,9 @@ public final class Recovery {
     /// Deliveries of logs that wait for the scan's end, because it may find earlier entries.
     var logs: [PendingDelivery] = []
 
-    init(of hook: UInt64, for payer: Tenant?, atMs nowMs: Int64) {
+    init(of hook: UInt64, for tenant: Tenant?, atMs nowMs: Int64) {
         self.hook = hook
-        self.payer = payer
+        self.tenant = tenant
         openedMs = nowMs
         dueMs = nowMs
     }

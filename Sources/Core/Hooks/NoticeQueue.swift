@@ -5,12 +5,12 @@ public import Pools
 public struct NoticeQueue {
     private final class Notice: Scheduled {
         let message: [UInt8]
-        let payer: Tenant
+        let tenant: Tenant
         var failures = 0
 
-        init(_ message: [UInt8], _ payer: Tenant) {
+        init(_ message: [UInt8], _ tenant: Tenant) {
             self.message = message
-            self.payer = payer
+            self.tenant = tenant
         }
 
         var bytes: Int { message.count + 128 }
@@ -36,29 +36,30 @@ public struct NoticeQueue {
     public static func isNotice(_ number: UInt64) -> Bool { number >= firstNumber }
 
     public var nextDueMs: Int64? {
-        guard sending.count < DeliveryQueue.ofHookMax else { return nil }
+        guard sending.count < DeliveryQueue.inFlightPerHookMax else { return nil }
         return due.isEmpty ? retries.first?.dueMs : 0
     }
 
     /// `merges`: an equal notice that is pending stands for this one. False: it adds nothing to send.
-    public mutating func add(_ message: [UInt8], for payer: Tenant, merges: Bool) -> Bool {
+    public mutating func add(_ message: [UInt8], for tenant: Tenant, merges: Bool) -> Bool {
         if merges, merged.contains(message) { return false }
-        let notice = Notice(message, payer)
-        guard due.tryEnqueue(notice, amount: notice.bytes, for: payer) else {
+        let notice = Notice(message, tenant)
+        guard due.tryEnqueue(notice, amount: notice.bytes, for: tenant) else {
             metrics.drops += 1
             return false
         }
         if merges { merged.insert(message) }
-        metrics.owed += 1
+        metrics.pendingCount += 1
         return true
     }
 
-    public mutating func next(atMs nowMs: Int64) -> (number: UInt64, message: [UInt8])? {
+    public mutating func startNextAttempt(atMs nowMs: Int64) -> (number: UInt64, message: [UInt8])?
+    {
         while let notice = retries.first, notice.dueMs <= nowMs {
             retries.set(notice, dueMs: nil)
-            due.enqueue(alreadyCounted: notice, for: notice.payer)
+            due.enqueue(alreadyCounted: notice, for: notice.tenant)
         }
-        guard sending.count < DeliveryQueue.ofHookMax, let notice = due.popNext() else {
+        guard sending.count < DeliveryQueue.inFlightPerHookMax, let notice = due.popNext() else {
             return nil
         }
         nextNumber += 1
@@ -66,7 +67,7 @@ public struct NoticeQueue {
         return (nextNumber, notice.message)
     }
 
-    public mutating func finish(_ number: UInt64, isDelivered: Bool, atMs nowMs: Int64) {
+    public mutating func finishAttempt(_ number: UInt64, isDelivered: Bool, atMs nowMs: Int64) {
         guard let notice = sending.removeValue(forKey: number) else { return }
         if isDelivered {
             metrics.deliveries += 1
@@ -79,7 +80,7 @@ public struct NoticeQueue {
             metrics.drops += 1
         }
         merged.remove(notice.message)
-        due.pool.release(notice.bytes, from: notice.payer)
-        metrics.owed -= 1
+        due.pool.release(notice.bytes, from: notice.tenant)
+        metrics.pendingCount -= 1
     }
 }

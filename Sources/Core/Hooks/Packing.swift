@@ -5,7 +5,7 @@ import Keyspace
 private let recordFormat: UInt8 = 1
 
 extension Packer {
-    static func hookRecord() -> Packer {
+    static func forHookRecord() -> Packer {
         var packer = Packer()
         packer.put(recordFormat)
         return packer
@@ -38,7 +38,7 @@ extension Unpacker {
         if read(UInt8.self) != recordFormat { fail() }
     }
 
-    mutating func takeVarint<Number: FixedWidthInteger>() -> Number {
+    mutating func readVarint<Number: FixedWidthInteger>() -> Number {
         var number: UInt64 = 0
         var shift = 0
         while true {
@@ -50,15 +50,15 @@ extension Unpacker {
     }
 
     /// The length of a list, each of whose elements has at least one byte.
-    mutating func takeVarintCount() -> Int {
-        let count: Int = takeVarint()
+    mutating func readVarintCount() -> Int {
+        let count: Int = readVarint()
         if !(0...remainingBytes).contains(count) { fail() }
         return isValid ? count : 0
     }
 
-    mutating func takeField() -> [UInt8] { readBytes(count: takeVarint()) }
+    mutating func readField() -> [UInt8] { readBytes(count: readVarint()) }
 
-    mutating func takeOffset() -> LogOffset {
-        LogOffset(stamp: Stamp(rawValue: takeVarint()), ordinal: takeVarint())
+    mutating func readOffset() -> LogOffset {
+        LogOffset(stamp: Stamp(rawValue: readVarint()), ordinal: readVarint())
     }
 }

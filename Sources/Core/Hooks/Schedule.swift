@@ -3,7 +3,7 @@ public class Scheduled {
     var dueMs: Int64 = 0
     /// Of two that are due at the same time, the lower one is first.
     fileprivate var turn: UInt64 = 0
-    fileprivate var place: Int32 = -1
+    fileprivate var heapIndex: Int32 = -1
 }
 
 /// A binary heap by due time, in which an element can be moved or removed.
@@ -15,40 +15,40 @@ struct Schedule<Element: Scheduled> {
 
     /// Adds or moves an element; nil removes it.
     mutating func set(_ element: Element, dueMs: Int64?) {
-        let place = Int(element.place)
+        let index = Int(element.heapIndex)
         guard let dueMs else {
-            guard place >= 0 else { return }
-            element.place = -1
+            guard index >= 0 else { return }
+            element.heapIndex = -1
             let last = elements.removeLast()
-            if last !== element { settle(last, from: place) }
+            if last !== element { siftIntoPosition(last, from: index) }
             return
         }
-        if place >= 0, dueMs == element.dueMs { return }
+        if index >= 0, dueMs == element.dueMs { return }
         turns += 1
         element.dueMs = dueMs
         element.turn = turns
-        if place < 0 { elements.append(element) }
-        settle(element, from: place < 0 ? elements.count - 1 : place)
+        if index < 0 { elements.append(element) }
+        siftIntoPosition(element, from: index < 0 ? elements.count - 1 : index)
     }
 
-    private mutating func settle(_ element: Element, from start: Int) {
+    private mutating func siftIntoPosition(_ element: Element, from start: Int) {
         func isBefore(_ one: Element, _ other: Element) -> Bool {
             (one.dueMs, one.turn) < (other.dueMs, other.turn)
         }
-        var place = start
+        var index = start
         while true {
-            var next = 2 * place + 1
+            var next = 2 * index + 1
             if next + 1 < elements.count, isBefore(elements[next + 1], elements[next]) { next += 1 }
-            if place > 0, isBefore(element, elements[(place - 1) / 2]) {
-                next = (place - 1) / 2
+            if index > 0, isBefore(element, elements[(index - 1) / 2]) {
+                next = (index - 1) / 2
             } else if next >= elements.count || !isBefore(elements[next], element) {
                 break
             }
-            elements[place] = elements[next]
-            elements[place].place = Int32(place)
-            place = next
+            elements[index] = elements[next]
+            elements[index].heapIndex = Int32(index)
+            index = next
         }
-        elements[place] = element
-        element.place = Int32(place)
+        elements[index] = element
+        element.heapIndex = Int32(index)
     }
 }

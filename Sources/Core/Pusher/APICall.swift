@@ -1,8 +1,8 @@
 import Identity
 import Wire
 
-/// What a request of the HTTP API asks for. The node takes the census, then carries out the writes,
-/// and then sends `reply`.
+/// What a request of the HTTP API asks for. The node takes the census, then executes the writes,
+/// and then sends `replyBody`.
 public struct APICall: Sendable {
     /// A message to the key, or for a cache a record.
     public struct Write: Sendable {
@@ -10,7 +10,7 @@ public struct APICall: Sendable {
         public let value: [UInt8]
     }
 
-    /// The attributes that `info` names.
+    /// The attributes that the parameter info names.
     private struct Info: Sendable {
         var users = false
         var subscriptions = false
@@ -44,15 +44,15 @@ public struct APICall: Sendable {
     }
 
     public init(_ request: APIRequest, body: [UInt8], for app: PusherApp) throws(APIRefusal) {
-        try request.check(body: body)
+        try request.checkDigest(ofBody: body)
         let segments = request.segments
         // The second segment is a name.
         let pattern = segments.enumerated().map {
             $0 == 1 ? "_" : String(decoding: $1, as: UTF8.self)
         }
         switch (request.isPost, pattern) {
-        case (true, ["events"]): try readTrigger(Self.object(body), app)
-        case (true, ["batch_events"]): try readBatch(Self.object(body), app)
+        case (true, ["events"]): try parseTrigger(Self.parseJSON(body), app: app)
+        case (true, ["batch_events"]): try parseBatch(Self.parseJSON(body), app: app)
         case (true, ["users", "_", "terminate_connections"]):
             guard (1...PusherLimits.userIDBytes).contains(segments[1].count) else {
                 throw APIRefusal("A user id must be 1 to \(PusherLimits.userIDBytes) bytes")
@@ -60,16 +60,16 @@ public struct APICall: Sendable {
             messages = [Write(key: .user(segments[1]), value: JSONText.emptyObject.bytes)]
         case (false, ["channels"]):
             let prefix = Array((request["filter_by_prefix"] ?? "").utf8)
-            let info = try Self.info(request["info"], about: prefix)
+            let info = try Self.parseInfo(request["info"], channelPrefix: prefix)
             query = Census.Query(prefix: prefix, users: info.users, subscriptions: true)
             form = .channels(info)
         case (false, ["channels", "_"]):
-            let channel = try Self.channel(segments[1])
-            let info = try Self.info(request["info"], about: channel.bytes)
+            let channel = try Self.parseChannelName(segments[1])
+            let info = try Self.parseInfo(request["info"], channelPrefix: channel.bytes)
             query = Census.Query(names: [channel], users: info.users, subscriptions: true)
             form = .channel(channel, info)
         case (false, ["channels", "_", "users"]):
-            let channel = try Self.channel(segments[1])
+            let channel = try Self.parseChannelName(segments[1])
             guard channel.kind == .presence else {
                 throw APIRefusal("Only presence channels have users")
             }
@@ -79,8 +79,8 @@ public struct APICall: Sendable {
         }
     }
 
-    public func reply(_ census: Census) throws(APIRefusal) -> [UInt8] {
-        guard !census.isCut else {
+    public func replyBody(with census: Census) throws(APIRefusal) -> [UInt8] {
+        guard !census.isTruncated else {
             throw APIRefusal(
                 "More than \(Census.entriesMax) channels and members match: ask for a longer prefix"
             )
@@ -122,7 +122,7 @@ public struct APICall: Sendable {
 
     // MARK: Events
 
-    private mutating func readTrigger(_ body: JSONText, _ app: PusherApp) throws(APIRefusal) {
+    private mutating func parseTrigger(_ body: JSONText, app: PusherApp) throws(APIRefusal) {
         let names = body["channels"]?.elements ?? body["channel"].map { [$0] } ?? []
         guard (1...Self.channelsMax).contains(names.count) else {
             throw APIRefusal(
@@ -130,20 +130,20 @@ public struct APICall: Sendable {
         }
         var channels: [ChannelName] = []
         for name in names {
-            let channel = try Self.channel(name.string)
+            let channel = try Self.parseChannelName(name.string)
             if !channels.contains(channel) { channels.append(channel) }
         }
         guard channels.count == 1 || !channels.contains(where: { $0.kind == .encrypted }) else {
             throw APIRefusal("An event on an encrypted channel cannot go to other channels too")
         }
-        try add(body, to: channels, app)
+        try addEvent(body, to: channels, app: app)
         guard let text = body["info"]?.string else { return }
-        let info = try Self.info(String(decoding: text, as: UTF8.self))
+        let info = try Self.parseInfo(String(decoding: text, as: UTF8.self))
         query = Census.Query(names: channels, users: info.users, subscriptions: info.subscriptions)
         form = .triggered(channels, info)
     }
 
-    private mutating func readBatch(_ body: JSONText, _ app: PusherApp) throws(APIRefusal) {
+    private mutating func parseBatch(_ body: JSONText, app: PusherApp) throws(APIRefusal) {
         guard let batch = body["batch"]?.elements else {
             throw APIRefusal("batch must be an array of events")
         }
@@ -153,17 +153,17 @@ public struct APICall: Sendable {
         }
         var events: [(channel: ChannelName, info: Info)] = []
         for event in batch {
-            let channel = try Self.channel(event["channel"]?.string)
-            try add(event, to: [channel], app)
+            let channel = try Self.parseChannelName(event["channel"]?.string)
+            try addEvent(event, to: [channel], app: app)
             let text = event["info"]?.string.map { String(decoding: $0, as: UTF8.self) }
-            events.append((channel, try Self.info(text)))
+            events.append((channel, try Self.parseInfo(text)))
         }
         guard events.contains(where: { $0.info.users || $0.info.subscriptions }) else { return }
         query = Census.Query(names: events.map(\.channel), users: true, subscriptions: true)
         form = .batch(events)
     }
 
-    private mutating func add(_ fields: JSONText, to channels: [ChannelName], _ app: PusherApp)
+    private mutating func addEvent(_ fields: JSONText, to channels: [ChannelName], app: PusherApp)
         throws(APIRefusal)
     {
         guard let name = fields["name"]?.string, !ChannelEvent.isReserved(name),
@@ -205,12 +205,12 @@ public struct APICall: Sendable {
 
     // MARK: Parts
 
-    private static func object(_ body: [UInt8]) throws(APIRefusal) -> JSONText {
+    private static func parseJSON(_ body: [UInt8]) throws(APIRefusal) -> JSONText {
         guard let text = JSONText(parsing: body) else { throw APIRefusal("The body is not JSON") }
         return text
     }
 
-    private static func channel(_ name: [UInt8]?) throws(APIRefusal) -> ChannelName {
+    private static func parseChannelName(_ name: [UInt8]?) throws(APIRefusal) -> ChannelName {
         guard let channel = name.flatMap({ ChannelName($0) }) else {
             throw APIRefusal(
                 "A channel name must be 1 to \(PusherLimits.channelNameBytes) of A-Z a-z 0-9 _ - = @ , . ;"
@@ -220,7 +220,8 @@ public struct APICall: Sendable {
     }
 
     /// `prefix` is what all channels of a GET begin with.
-    private static func info(_ list: String?, about prefix: [UInt8]? = nil) throws(APIRefusal)
+    private static func parseInfo(_ list: String?, channelPrefix prefix: [UInt8]? = nil)
+        throws(APIRefusal)
         -> Info
     {
         var info = Info()

@@ -17,7 +17,7 @@ public struct APIRefusal: Error, Equatable, Sendable {
 public struct APIRequest {
     /// A signed request can be replayed for this long.
     static let ageMaxS: Int64 = 600
-    /// A stranger's query is decoded and sorted before its signature is known.
+    /// An anonymous client's query is decoded and sorted before its signature is known.
     private static let parametersMax = 32
 
     let isPost: Bool
@@ -25,7 +25,7 @@ public struct APIRequest {
     let segments: [[UInt8]]
     private var parameters: [String: [UInt8]] = [:]
 
-    public static func isBelowApp(_ path: some Sequence<UInt8>, of app: PusherApp) -> Bool {
+    public static func isAppPath(_ path: some Sequence<UInt8>, of app: PusherApp) -> Bool {
         path.starts(with: Array("/apps/".utf8) + app.id + "/".utf8)
     }
 
@@ -39,18 +39,20 @@ public struct APIRequest {
         isPost = method == .post
         let path = target.prefix { $0 != UInt8(ascii: "?") }
         segments = try path.split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false)
-            .dropFirst(3).map { (segment) throws(APIRefusal) in try Self.decoded(segment, .path) }
+            .dropFirst(3).map { (segment) throws(APIRefusal) in
+                try Self.percentDecoded(segment, as: .path)
+            }
         let items = target.dropFirst(path.count + 1)
             .split(separator: UInt8(ascii: "&"), maxSplits: Self.parametersMax)
         for item in items {
             let name = item.prefix { $0 != UInt8(ascii: "=") }
-            let text = try String(decoding: Self.decoded(name, .query), as: UTF8.self)
-            let value = try Self.decoded(item.dropFirst(name.count + 1), .query)
+            let text = try String(decoding: Self.percentDecoded(name, as: .query), as: UTF8.self)
+            let value = try Self.percentDecoded(item.dropFirst(name.count + 1), as: .query)
             guard parameters.updateValue(value, forKey: text.lowercased()) == nil else {
                 throw APIRefusal("The query has a parameter twice")
             }
         }
-        try checkSignature(path: path, app)
+        try checkSignature(path: path, app: app)
         guard let sentS = self["auth_timestamp"].flatMap({ Int64($0) }),
             (nowMs / 1000 - Self.ageMaxS...nowMs / 1000 + Self.ageMaxS).contains(sentS)
         else {
@@ -65,7 +67,7 @@ public struct APIRequest {
     }
 
     /// The signature covers the body only through `body_md5`.
-    func check(body: [UInt8]) throws(APIRefusal) {
+    func checkDigest(ofBody body: [UInt8]) throws(APIRefusal) {
         if body.isEmpty, parameters["body_md5"] == nil { return }
         var digest = [UInt8](repeating: 0, count: Int(EVP_MAX_MD_SIZE))
         var count: UInt32 = 0
@@ -77,7 +79,7 @@ public struct APIRequest {
         }
     }
 
-    private func checkSignature(path: ArraySlice<UInt8>, _ app: PusherApp) throws(APIRefusal) {
+    private func checkSignature(path: ArraySlice<UInt8>, app: PusherApp) throws(APIRefusal) {
         guard parameters["auth_key"] == app.key else {
             throw APIRefusal("auth_key must be the node's PUSHER_APP_KEY", .unauthorized)
         }
@@ -90,17 +92,18 @@ public struct APIRequest {
             var text = Array((isPost ? "POST\n" : "GET\n").utf8) + path
             text += "\n".utf8
             text += query
-            return app.accepts(signature: parameters["auth_signature"] ?? [], of: text)
+            return app.verify(signature: parameters["auth_signature"] ?? [], of: text)
         }
         // Some SDKs sign the path before their HTTP client encodes it.
-        guard try [Array(path), Self.decoded(path, .path)].contains(where: isSigned) else {
+        guard try [Array(path), Self.percentDecoded(path, as: .path)].contains(where: isSigned)
+        else {
             throw APIRefusal(
                 "Invalid signature: sign the method, the path and the sorted query with PUSHER_APP_SECRET",
                 .unauthorized)
         }
     }
 
-    private static func decoded(_ text: ArraySlice<UInt8>, _ part: PercentEncoding.Part)
+    private static func percentDecoded(_ text: ArraySlice<UInt8>, as part: PercentEncoding.Part)
         throws(APIRefusal)
         -> [UInt8]
     {

@@ -25,11 +25,12 @@ public struct Census: Sendable {
         public var memberPrefixes: [[UInt8]] {
             guard users else { return [] }
             if names.isEmpty { return [ChannelKey.memberPrefix + "{".utf8 + prefix] }
-            return names.filter { $0.kind == .presence }.map(ChannelKey.members(of:))
+            return names.filter { $0.kind == .presence }.map(ChannelKey.memberKeyPrefix(of:))
         }
     }
 
-    /// Strangers can occupy any number of channels, and one turn of a shard writes the reply.
+    /// Anonymous clients can occupy any number of channels, and one turn of a shard writes the
+    /// reply.
     static let entriesMax = 50_000
 
     private(set) var subscriptions: [ChannelName: Int] = [:]
@@ -37,32 +38,32 @@ public struct Census: Sendable {
     private(set) var users: [ChannelName: Set<[UInt8]>] = [:]
     private var userCount = 0
     /// There are more than `entriesMax`, and some are missing.
-    public private(set) var isCut = false
+    public private(set) var isTruncated = false
 
     public init(joining parts: [Census] = []) {
         for part in parts {
-            isCut = isCut || part.isCut
-            if isCut { break }
-            for (channel, count) in part.subscriptions { add(count, to: channel) }
+            isTruncated = isTruncated || part.isTruncated
+            if isTruncated { break }
+            for (channel, count) in part.subscriptions { addSubscriptions(count, to: channel) }
             for (channel, ids) in part.users {
-                for id in ids { add(.member(channel, user: id)) }
+                for id in ids { addMember(.member(channel, user: id)) }
             }
         }
     }
 
-    public mutating func add(_ count: Int, to channel: ChannelName) {
-        guard hasRoom() else { return }
+    public mutating func addSubscriptions(_ count: Int, to channel: ChannelName) {
+        guard checkCapacity() else { return }
         subscriptions[channel, default: 0] += count
     }
 
-    public mutating func add(_ key: ChannelKey?) {
-        guard case .member(let channel, let id) = key, hasRoom() else { return }
+    public mutating func addMember(_ key: ChannelKey?) {
+        guard case .member(let channel, let id) = key, checkCapacity() else { return }
         if users[channel, default: []].insert(id).inserted { userCount += 1 }
     }
 
-    private mutating func hasRoom() -> Bool {
-        if subscriptions.count + userCount > Self.entriesMax { isCut = true }
-        return !isCut
+    private mutating func checkCapacity() -> Bool {
+        if subscriptions.count + userCount > Self.entriesMax { isTruncated = true }
+        return !isTruncated
     }
 }
 
@@ -79,20 +80,21 @@ extension Census.Query {
         return packer.bytes
     }
 
-    public init(from read: inout Unpacker) {
-        let prefix = read.readBytes()
-        let names = (0..<read.readCount(bytesMin: 4)).compactMap { _ in
-            ChannelName(read.readBytes())
+    public init(from unpacker: inout Unpacker) {
+        let prefix = unpacker.readBytes()
+        let names = (0..<unpacker.readCount(bytesMin: 4)).compactMap { _ in
+            ChannelName(unpacker.readBytes())
         }
         self.init(
-            prefix: prefix, names: names, users: read.readFlag(), subscriptions: read.readFlag())
+            prefix: prefix, names: names, users: unpacker.readFlag(),
+            subscriptions: unpacker.readFlag())
     }
 }
 
 extension Census {
     public var packed: [UInt8] {
         var packer = Packer()
-        packer.put(isCut)
+        packer.put(isTruncated)
         packer.put(UInt32(subscriptions.count))
         for (channel, count) in subscriptions {
             packer.put(channel.bytes)
@@ -106,13 +108,13 @@ extension Census {
     }
 
     public init?(packed: [UInt8]) {
-        var read = Unpacker(packed)
-        isCut = read.readFlag()
-        for _ in 0..<read.readCount(bytesMin: 8) {
-            guard let channel = ChannelName(read.readBytes()) else { return nil }
-            add(Int(read.read(UInt32.self)), to: channel)
+        var unpacker = Unpacker(packed)
+        isTruncated = unpacker.readFlag()
+        for _ in 0..<unpacker.readCount(bytesMin: 8) {
+            guard let channel = ChannelName(unpacker.readBytes()) else { return nil }
+            addSubscriptions(Int(unpacker.read(UInt32.self)), to: channel)
         }
-        for _ in 0..<read.readCount(bytesMin: 4) { add(ChannelKey(read.readBytes())) }
-        guard read.isValid else { return nil }
+        for _ in 0..<unpacker.readCount(bytesMin: 4) { addMember(ChannelKey(unpacker.readBytes())) }
+        guard unpacker.isValid else { return nil }
     }
 }

@@ -13,31 +13,31 @@ public struct ChannelName: Hashable, Sendable {
             guard (1...PusherLimits.userIDBytes).contains(user.count) else { return nil }
         } else {
             guard (1...PusherLimits.channelNameBytes).contains(bytes.count),
-                bytes.allSatisfy(Self.allows)
+                bytes.allSatisfy(Self.isValidByte)
             else { return nil }
         }
     }
 
     public var kind: Kind {
-        if begins("presence-") { return .presence }
-        if begins("private-") { return begins("private-encrypted-") ? .encrypted : .private }
-        return begins(Self.userPrefix) ? .user : .open
+        if hasPrefix("presence-") { return .presence }
+        if hasPrefix("private-") { return hasPrefix("private-encrypted-") ? .encrypted : .private }
+        return hasPrefix(Self.userPrefix) ? .user : .open
     }
 
     /// Whether the channel remembers its last event.
     public var isCache: Bool {
         ["cache-", "private-cache-", "private-encrypted-cache-", "presence-cache-"]
-            .contains(where: begins)
+            .contains(where: hasPrefix)
     }
 
     /// The id of the user whose channel this is.
     public var user: [UInt8]? {
-        begins(Self.userPrefix) ? Array(bytes.dropFirst(Self.userPrefix.utf8.count)) : nil
+        hasPrefix(Self.userPrefix) ? Array(bytes.dropFirst(Self.userPrefix.utf8.count)) : nil
     }
 
-    private func begins(_ prefix: String) -> Bool { bytes.starts(with: prefix.utf8) }
+    private func hasPrefix(_ prefix: String) -> Bool { bytes.starts(with: prefix.utf8) }
 
-    private static func allows(_ byte: UInt8) -> Bool {
+    private static func isValidByte(_ byte: UInt8) -> Bool {
         switch byte {
         case 0x30...0x39, 0x41...0x5A, 0x61...0x7A: true
         default: "_-=@,.;".utf8.contains(byte)
@@ -65,7 +65,7 @@ public enum ChannelKey: Equatable, Sendable {
     private static let userPrefix = Array("user/".utf8)
 
     /// The prefix of the keys of a channel's members.
-    public static func members(of channel: ChannelName) -> [UInt8] {
+    public static func memberKeyPrefix(of channel: ChannelName) -> [UInt8] {
         ChannelKey.member(channel, user: []).bytes
     }
 
@@ -90,14 +90,17 @@ public enum ChannelKey: Equatable, Sendable {
     public var bytes: [UInt8] {
         switch self {
         case .events(let channel): channel.bytes
-        case .cache(let channel): Self.cachePrefix + Self.tag(channel)
-        case .member(let channel, let user): Self.memberPrefix + Self.tag(channel) + [0x2F] + user
-        case .occupied(let channel): Self.occupiedPrefix + Self.tag(channel)
+        case .cache(let channel): Self.cachePrefix + Self.hashTag(of: channel)
+        case .member(let channel, let user):
+            Self.memberPrefix + Self.hashTag(of: channel) + [0x2F] + user
+        case .occupied(let channel): Self.occupiedPrefix + Self.hashTag(of: channel)
         case .user(let id): Self.userPrefix + id
         }
     }
 
-    private static func tag(_ channel: ChannelName) -> [UInt8] { [0x7B] + channel.bytes + [0x7D] }
+    private static func hashTag(of channel: ChannelName) -> [UInt8] {
+        [0x7B] + channel.bytes + [0x7D]
+    }
 }
 
 /// Names a connection: two numbers with a dot between them. A signature is valid for one id, so an

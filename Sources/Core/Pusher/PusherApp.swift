@@ -34,16 +34,16 @@ public final class PusherApp: Sendable {
     }
 
     /// Compares in constant time.
-    public func accepts(signature given: [UInt8], of text: [UInt8]) -> Bool {
+    public func verify(signature presented: [UInt8], of text: [UInt8]) -> Bool {
         let expected = signature(of: text)
-        return given.count == expected.count
-            && zip(given, expected).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
+        return presented.count == expected.count
+            && zip(presented, expected).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
     }
 
     /// Checks the `KEY:SIGNATURE` that a backend has given to a client.
-    func accepts(auth: [UInt8], of text: [UInt8]) -> Bool {
+    func verify(auth: [UInt8], of text: [UInt8]) -> Bool {
         auth.starts(with: key + ":".utf8)
-            && accepts(signature: Array(auth.dropFirst(key.count + 1)), of: text)
+            && verify(signature: Array(auth.dropFirst(key.count + 1)), of: text)
     }
 
     /// The same on all nodes that agree about the app. No client can have this text signed, because
@@ -73,7 +73,7 @@ public enum PusherLimits {
     /// A reload within this time causes no `channel_vacated`.
     public static let vacatedAfterMs: Int64 = 2000
 
-    /// These bound the memory, the writes and the webhooks that a stranger can cause.
+    /// These bound the memory, the writes and the webhooks that an anonymous client can cause.
     public static let channels = 100
     public static let subscriptionsPerSecond: UInt64 = 10
     public static let subscriptionsBurst: UInt64 = 200

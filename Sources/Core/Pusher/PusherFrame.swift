@@ -8,7 +8,7 @@ enum PusherFrame {
 
     static let pong = event("pusher:pong", data: .emptyObject)
 
-    static func established(_ socket: SocketID) -> [UInt8] {
+    static func connectionEstablished(_ socket: SocketID) -> [UInt8] {
         let data = JSONText([
             "socket_id": JSONText(string: socket.text),
             "activity_timeout": activityTimeoutS,
@@ -24,11 +24,11 @@ enum PusherFrame {
         event("pusher_internal:subscription_succeeded", on: channel, data: data)
     }
 
-    static func added(_ user: [UInt8], _ info: JSONText, to channel: ChannelName) -> [UInt8] {
-        event("pusher_internal:member_added", on: channel, data: Member(user, info).value)
+    static func memberAdded(_ user: [UInt8], info: JSONText, to channel: ChannelName) -> [UInt8] {
+        event("pusher_internal:member_added", on: channel, data: PresenceMember(user, info).value)
     }
 
-    static func removed(_ user: [UInt8], from channel: ChannelName) -> [UInt8] {
+    static func memberRemoved(_ user: [UInt8], from channel: ChannelName) -> [UInt8] {
         let data = JSONText(["user_id": JSONText(string: user)])
         return event("pusher_internal:member_removed", on: channel, data: data)
     }
@@ -46,7 +46,7 @@ enum PusherFrame {
     }
 
     /// SDKs hand this to the channel's own error callback, which `pusher:error` does not reach.
-    static func refused(_ name: [UInt8], _ message: String, status: Int) -> [UInt8] {
+    static func subscriptionError(channel name: [UInt8], message: String, status: Int) -> [UInt8] {
         let data = JSONText([
             "type": status == 401 ? "AuthError" : "SubscriptionError",
             "error": message, "status": status,

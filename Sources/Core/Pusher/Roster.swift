@@ -1,7 +1,7 @@
 import Wire
 
 /// A user on a presence channel.
-struct Member: Equatable {
+struct PresenceMember: Equatable {
     let id: [UInt8]
     let info: JSONText
 
@@ -30,23 +30,23 @@ public final class Rosters {
     public init() {}
 }
 
-/// The members of a presence channel, once for all of a shard's clients. Each member has a seat, a
+/// The members of a presence channel, once for all of a shard's clients. Each member has a slot, a
 /// small number, for as long as any `RosterView` has the member.
 final class Roster {
-    struct Seat {
+    struct Slot {
         var id: [UInt8] = []
         var viewCount = 0
     }
 
-    /// The memory of a roster, and of a seat or a `user_info` besides its bytes.
+    /// The memory of a roster, and of a slot or a `user_info` besides its bytes.
     private static let ownBytes = 256
     private static let entryBytes = 112
 
-    private(set) var seats: [Seat] = []
-    private(set) var seatOfID: [[UInt8]: Int] = [:]
-    private var freeSeats: [Int] = []
-    private(set) var seatBytes = ownBytes
-    /// The `user_info` of each seat. It is kept only while a client waits for its list.
+    private(set) var slots: [Slot] = []
+    private(set) var slotOfID: [[UInt8]: Int] = [:]
+    private var freeSlots: [Int] = []
+    private(set) var slotBytes = ownBytes
+    /// The `user_info` of each slot. It is kept only while a client waits for its list.
     private(set) var infos: [Int: JSONText] = [:]
     private(set) var infoBytes = 0
     var viewCount = 0
@@ -55,33 +55,33 @@ final class Roster {
         didSet { if joiningCount == 0 { (infos, infoBytes) = ([:], 0) } }
     }
 
-    /// One more view has the member. Returns the seat.
-    func retain(_ id: [UInt8]) -> Int {
-        if let seat = seatOfID[id] {
-            seats[seat].viewCount += 1
-            return seat
+    /// One more view has the member. Returns the slot.
+    func retainMember(_ id: [UInt8]) -> Int {
+        if let slot = slotOfID[id] {
+            slots[slot].viewCount += 1
+            return slot
         }
-        let seat = freeSeats.popLast() ?? seats.count
-        if seat == seats.count { seats.append(Seat()) }
-        seats[seat] = Seat(id: id, viewCount: 1)
-        seatOfID[id] = seat
-        seatBytes += Self.entryBytes + id.count
-        return seat
+        let slot = freeSlots.popLast() ?? slots.count
+        if slot == slots.count { slots.append(Slot()) }
+        slots[slot] = Slot(id: id, viewCount: 1)
+        slotOfID[id] = slot
+        slotBytes += Self.entryBytes + id.count
+        return slot
     }
 
-    func release(_ seat: Int) {
-        seats[seat].viewCount -= 1
-        guard seats[seat].viewCount == 0 else { return }
-        setInfo(nil, of: seat)
-        seatBytes -= Self.entryBytes + seats[seat].id.count
-        seatOfID[seats[seat].id] = nil
-        seats[seat] = Seat()
-        freeSeats.append(seat)
+    func releaseMember(inSlot slot: Int) {
+        slots[slot].viewCount -= 1
+        guard slots[slot].viewCount == 0 else { return }
+        setInfo(nil, of: slot)
+        slotBytes -= Self.entryBytes + slots[slot].id.count
+        slotOfID[slots[slot].id] = nil
+        slots[slot] = Slot()
+        freeSlots.append(slot)
     }
 
-    func setInfo(_ info: JSONText?, of seat: Int) {
-        if let old = infos[seat] { infoBytes -= Self.entryBytes + old.bytes.count }
+    func setInfo(_ info: JSONText?, of slot: Int) {
+        if let old = infos[slot] { infoBytes -= Self.entryBytes + old.bytes.count }
         if let info { infoBytes += Self.entryBytes + info.bytes.count }
-        infos[seat] = info
+        infos[slot] = info
     }
 }

@@ -1,6 +1,6 @@
 import Wire
 
-/// The events that the app's backend is told of, and their signed requests.
+/// The events that the app's backend is notified of, and their signed requests.
 public enum Webhook {
     /// The held records whose beginning and end are events.
     public static let topics = [ChannelKey.memberPrefix, ChannelKey.occupiedPrefix].map {
@@ -8,25 +8,27 @@ public enum Webhook {
     }
 
     /// Nil if the record stands for no event.
-    public static func text(ofKey key: [UInt8], isHeld: Bool) -> [UInt8]? {
+    public static func eventJSON(forKey key: [UInt8], isHeld: Bool) -> [UInt8]? {
         switch ChannelKey(key) {
         case .member(let channel, let user):
-            text(isHeld ? "member_added" : "member_removed", channel, user: user)
-        case .occupied(let channel): text(isHeld ? "channel_occupied" : "channel_vacated", channel)
+            eventJSON(
+                name: isHeld ? "member_added" : "member_removed", channel: channel, user: user)
+        case .occupied(let channel):
+            eventJSON(name: isHeld ? "channel_occupied" : "channel_vacated", channel: channel)
         default: nil
         }
     }
 
-    public static func text(of event: WebhookEvent) -> [UInt8] {
+    public static func eventJSON(for event: WebhookEvent) -> [UInt8] {
         switch event {
-        case .cacheMiss(let channel): text("cache_miss", channel)
+        case .cacheMiss(let channel): eventJSON(name: "cache_miss", channel: channel)
         case .clientEvent(let channel, let sent):
-            text("client_event", channel, user: sent.user, sent)
+            eventJSON(name: "client_event", channel: channel, user: sent.user, clientEvent: sent)
         }
     }
 
     /// The time is that of the attempt, because SDKs refuse a webhook that is five minutes old.
-    public static func request(about event: [UInt8], of app: PusherApp, atMs nowMs: Int64)
+    public static func signedRequest(about event: [UInt8], of app: PusherApp, atMs nowMs: Int64)
         -> (fields: [String], body: [UInt8])
     {
         let body = JSONText([
@@ -41,8 +43,9 @@ public enum Webhook {
         return (fields, body)
     }
 
-    private static func text(
-        _ name: String, _ channel: ChannelName, user: [UInt8]? = nil, _ sent: ChannelEvent? = nil
+    private static func eventJSON(
+        name: String, channel: ChannelName, user: [UInt8]? = nil,
+        clientEvent sent: ChannelEvent? = nil
     ) -> [UInt8] {
         JSONText([
             "name": name, "channel": JSONText(string: channel.bytes),

@@ -25,7 +25,7 @@ enum ConsoleFiles {
     }
 
     static func replyPage(
-        _ connection: Connection, _ path: RawSpan, _ shape: ReplyShape, on shard: inout Shard
+        _ connection: Connection, _ path: RawSpan, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         guard let file = unsafe page(at: path) else {
             return connection.replyError(shape, .notFound, "There is no such page", on: &shard)
@@ -33,12 +33,12 @@ enum ConsoleFiles {
         unsafe replyFile(connection, shape, file.pointee, on: &shard)
     }
 
-    static func replyHome(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
+    static func replyHome(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard) {
         unsafe replyFile(connection, shape, console_home().pointee, on: &shard)
     }
 
     private static func replyFile(
-        _ connection: Connection, _ shape: ReplyShape, _ file: ConsoleFile, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, _ file: ConsoleFile, on shard: inout Shard
     ) {
         let type = unsafe UnsafeRawBufferPointer(start: file.type, count: file.typeCount)
         let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)

@@ -143,7 +143,7 @@ extension DurableCall {
             $0.write(copy.slice.bytes)
         }
         guard let slice = held else {
-            return abandonFork(copy, .later(ErrorText(Outcome.tooMuchHeld)), on: &shard)
+            return abandonFork(copy, .retryLater(ErrorText(Outcome.tooMuchHeld)), on: &shard)
         }
         unsafe step(at: name, writes: true, bytes: slice.span, on: &shard) {
             (shard, work, key) throws(DurableReply) in
@@ -180,7 +180,7 @@ extension DurableCall {
         copy.slice = slice
         guard copy.reached == copy.through, copy.partCount > 0 else { return copy }
         guard let entry = unsafe shard.store.nextEntry(&cursor) else {
-            throw .later("The source has changed")
+            throw .retryLater("The source has changed")
         }
         copy.part = unsafe Array(entry.bytes.prefix(copy.partCount))
         return copy
@@ -190,10 +190,10 @@ extension DurableCall {
         throws(DurableReply) -> Copy
     {
         let log = unsafe Log(source)
-        guard unsafe request.contentType ?? log.type == log.type else { throw .otherType }
+        guard unsafe request.contentType ?? log.type == log.type else { throw .contentTypeMismatch }
         var cursor = unsafe shard.store.seek(log, to: .after(point.offset ?? log.end))
         guard cursor.state != .ahead else {
-            throw .bad("The source ends before Stream-Fork-Offset")
+            throw .badRequest("The source ends before Stream-Fork-Offset")
         }
         try LogAccess.check(cursor)
         var copy = unsafe Copy(
@@ -210,7 +210,7 @@ extension DurableCall {
                 append ?? entry.offset.stamp == entry.offset.stamp
             else {
                 try LogAccess.check(cursor)
-                throw .bad("Stream-Fork-Sub-Offset lies beyond the next append")
+                throw .badRequest("Stream-Fork-Sub-Offset lies beyond the next append")
             }
             append = entry.offset.stamp
             let size = copy.type.isJSON ? 1 : unsafe entry.bytes.count
@@ -238,7 +238,7 @@ extension DurableCall {
             let skipped = copy.part.count
             own += copy.part
             own.append(bytes: body.span)
-            places = try AppendRules.entries(in: body.span, copy.type)
+            places = try AppendRules.entryRanges(in: body.span, type: copy.type)
                 .map { $0.lowerBound + skipped..<$0.upperBound + skipped }
             if skipped > 0 { places.insert(0..<skipped, at: 0) }
         } else {
@@ -412,7 +412,7 @@ extension DurableCall {
         then: @escaping (inout Shard, Result<Kin?, DurableReply>) -> Void
     ) {
         guard stepCount < Self.releaseStepsMax else {
-            return then(&shard, .failure(.later(.tooBusy)))
+            return then(&shard, .failure(.retryLater(.tooBusy)))
         }
         run(.look, at: name, on: &shard) { shard, result in
             if case .failure(let reply) = result, reply.status == .notFound {

@@ -25,7 +25,7 @@ extension DurableCall {
     }
 
     func read(mayCatchUp: Bool = true, mayWait: Bool = true, on shard: inout Shard) {
-        let cursor = DurableBatch.cursor(
+        let cursor = DurableBatch.nextCursor(
             after: request.cursor, atMs: shard.turn.wallMs, random: shard.turn.startNs)
         unsafe step(at: name, writes: false, on: &shard) {
             (shard, work, key) throws(DurableReply) in
@@ -38,7 +38,7 @@ extension DurableCall {
             case .failure(let reply):
                 // The offset may come from a node that is ahead of this one.
                 guard reply.status == .notFound || reply.status == .gone, mayCatchUp,
-                    shard.store.isInCluster, case .after(let offset) = self.request.place,
+                    shard.store.isInCluster, case .after(let offset) = self.request.position,
                     offset != .zero, offset != .max
                 else { return self.finish(reply, on: &shard) }
                 self.wait(on: &shard)
@@ -67,11 +67,11 @@ extension DurableCall {
         let record = try unsafe LogAccess.livingLog(for: work, key, on: &shard)
         let log = unsafe Log(record)
         if shape.contains(.headOnly) {
-            let reply = unsafe DurableReply(.ok).with("Content-Type", log.type.text)
-                .with("Cache-Control", "no-store").with(LogAccess.lifetime(of: record))
-            return unsafe Found(reply: reply.at(log.end, isClosed: log.isClosed))
+            let reply = unsafe DurableReply(.ok).withField("Content-Type", log.type.text)
+                .withField("Cache-Control", "no-store").withLifetime(LogAccess.lifetime(of: record))
+            return unsafe Found(reply: reply.withNextOffset(log.end, isClosed: log.isClosed))
         }
-        var batch = try unsafe EntryReader.batch(of: log, from: request.place, on: &shard)
+        var batch = try unsafe EntryReader.batch(of: log, from: request.position, on: &shard)
         let isPublic = unsafe shard.store.isVisible(record, to: .nobody)
         let isEvents = request.live == .events
         let reply =
@@ -109,7 +109,7 @@ extension DurableCall {
             }
         }
         guard let body else {
-            var later = DurableReply.later(ErrorText(Outcome.tooMuchHeld))
+            var later = DurableReply.retryLater(ErrorText(Outcome.tooMuchHeld))
             later.mustWait = batch.isLong
             throw later
         }
@@ -163,11 +163,13 @@ extension DurableCall {
                 ) { shard, connection, credential in
                     self.connection = connection
                     self.credential = credential
-                    self.request.place = .after(found.end)
+                    self.request.position = .after(found.end)
                     self.stepCount = 0
                     self.read(mayCatchUp: false, mayWait: false, on: &shard)
                 }
-            if !isWaiting { LogRoute.send(.later(.tooBusy), to: connection, shape, on: &shard) }
+            if !isWaiting {
+                LogRoute.send(.retryLater(.tooBusy), to: connection, shape, on: &shard)
+            }
         }
     }
 
@@ -187,7 +189,7 @@ extension DurableCall {
             }
                 == true
         if found.follows, !isOpen {
-            return LogRoute.send(.later(.tooBusy), to: connection, self.shape, on: &shard)
+            return LogRoute.send(.retryLater(.tooBusy), to: connection, self.shape, on: &shard)
         }
         let shape = isChunked ? self.shape : self.shape.union(.closes)
         LogRoute.send(found.reply, found.body, to: connection, shape, isEndless: true, on: &shard)

@@ -22,9 +22,9 @@ extension DurableCall {
             let isWaiting = shard.afterAgreement { shard, isAgreed in
                 isAgreed
                     ? self.read(on: &shard)
-                    : self.finish(.later(ErrorText(Shard.noMajority)), on: &shard)
+                    : self.finish(.retryLater(ErrorText(Shard.noMajority)), on: &shard)
             }
-            if !isWaiting { finish(.later(.tooBusy), on: &shard) }
+            if !isWaiting { finish(.retryLater(.tooBusy), on: &shard) }
         }
     }
 
@@ -70,7 +70,8 @@ extension DurableCall {
                 text throws(DurableReply) in
                 unsafe write.contentType = text
                 return try unsafe shard.change(
-                    write, AppendRules.entries(in: work.value.bytes, type), of: work.value.bytes)
+                    write, AppendRules.entryRanges(in: work.value.bytes, type: type),
+                    of: work.value.bytes)
             }
             return .done(created(type, end: end))
         }
@@ -87,8 +88,8 @@ extension DurableCall {
             throw .error(
                 .conflict, "The log exists with another content type, lifetime, source or state")
         }
-        let reply = unsafe DurableReply(.ok).with("Content-Type", log.type.text)
-        return unsafe .done(reply.at(log.end, isClosed: log.isClosed))
+        let reply = unsafe DurableReply(.ok).withField("Content-Type", log.type.text)
+        return unsafe .done(reply.withNextOffset(log.end, isClosed: log.isClosed))
     }
 
     /// Sets what a PUT asks for in the write that completes its log.
@@ -105,9 +106,9 @@ extension DurableCall {
     }
 
     func created(_ type: MediaType, end: LogOffset) -> DurableReply {
-        let reply = DurableReply(.created).with("Content-Type", type.text)
-            .at(end, isClosed: request.closes)
-        return location.map { reply.with("Location", $0) } ?? reply
+        let reply = DurableReply(.created).withField("Content-Type", type.text)
+            .withNextOffset(end, isClosed: request.closes)
+        return location.map { reply.withField("Location", $0) } ?? reply
     }
 
     // MARK: POST
@@ -135,9 +136,9 @@ extension DurableCall {
         var rules = unsafe AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
         rules.ofProducer = producerSide.flatMap { unsafe shard.lastAppend($0, of: record) }
         rules.sequenced = sequenceSide.flatMap { unsafe shard.lastAppend($0, of: record) }
-        if let reply = rules.replyInstead(of: request, hasBody: hasBody) { return reply }
-        let places = try unsafe AppendRules.entries(in: work.value.bytes, log.type)
-        if hasBody, places.isEmpty { throw .bad("The array to append is empty") }
+        if let reply = rules.earlyReply(to: request, hasBody: hasBody) { return reply }
+        let places = try unsafe AppendRules.entryRanges(in: work.value.bytes, type: log.type)
+        if hasBody, places.isEmpty { throw .badRequest("The array to append is empty") }
         var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
         write.closes = request.closes
         write.retention = unsafe retention.retention(replacing: log.retention)
@@ -154,6 +155,6 @@ extension DurableCall {
             sides.append((sequenceSide, last, isCharged: false))
         }
         let end = try unsafe shard.change(write, places, of: work.value.bytes, noting: sides)
-        return AppendRules.reply(to: request, hasBody: hasBody, end: end)
+        return AppendRules.successReply(to: request, hasBody: hasBody, end: end)
     }
 }

@@ -15,7 +15,7 @@ final class DurableCall {
     var request: DurableRequest
     var credential: Credential
     let consistency: TableConsistency
-    var shape: ReplyShape
+    var shape: ReplyFormat
     var retention = AppendOptions()
     /// The connection, until the call has to wait. Then the ticket of its reply leads to it.
     var connection: Connection?
@@ -34,7 +34,7 @@ final class DurableCall {
 
     init(
         _ name: LogName, _ request: DurableRequest, _ credential: Credential,
-        _ consistency: TableConsistency, _ connection: Connection, _ shape: ReplyShape
+        _ consistency: TableConsistency, _ connection: Connection, _ shape: ReplyFormat
     ) {
         self.name = name
         self.request = request
@@ -57,10 +57,11 @@ final class DurableCall {
         then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
     ) {
         guard let connection = client(on: &shard) else {
-            return finish(.later(.tooBusy), on: &shard)
+            return finish(.retryLater(.tooBusy), on: &shard)
         }
         guard !shard.isForeign(KeyName(name)) else {
-            return then(&shard, .failure(.later("The log has moved to another node: try again")))
+            return then(
+                &shard, .failure(.retryLater("The log has moved to another node: try again")))
         }
         guard let table = LogAccess.table(named: name, on: &shard) else {
             return then(&shard, .failure(.noLog))
@@ -90,7 +91,9 @@ final class DurableCall {
         ) { shard, work in
             work.consistency = consistency
             work.needsSync = writes && consistency == .strong
-            if shard.store.isInCluster, unsafe shard.needsAgreement(work) { shape.insert(.agreed) }
+            if shard.store.isInCluster, unsafe shard.needsAgreement(work) {
+                shape.insert(.committed)
+            }
             return unsafe work.with(logStep) { work in
                 unsafe shard.submitOperation(work, from: connection) { shard, slot in
                     wait(on: &shard)
@@ -103,7 +106,7 @@ final class DurableCall {
         }
         switch submitted {
         case .pending: break
-        case .busy: then(&shard, .failure(.later(.tooBusy)))
+        case .busy: then(&shard, .failure(.retryLater(.tooBusy)))
         case .done(let outcome):
             shard.noteReply(revealing: outcome, to: connection)
             unsafe answered(&shard, outcome.status, outcome.error)
@@ -156,7 +159,7 @@ final class DurableCall {
         resume(on: &shard) { shard, connection in
             let caller = credential.caller(atMs: shard.turn.wallMs)
             if reply.status.isTrouble {
-                let topic = TopicText.of(table: name.table, key: name.key, isKey: true)
+                let topic = TopicText.make(table: name.table, key: name.key, isKey: true)
                 shard.expectRefusal(of: caller, topic: topic, on: connection)
             }
             LogRoute.send(reply, body, to: connection, shape, by: caller, on: &shard)

@@ -17,7 +17,7 @@ struct EntryReader: EntryRenderer {
 
     /// Finds the entries of a read, and copies none of them.
     static func batch(
-        of log: Log, from place: DurableRequest.Place, bytesMax: Int = readBytesMax,
+        of log: Log, from place: DurableRequest.Position, bytesMax: Int = readBytesMax,
         on shard: inout Shard
     ) throws(DurableReply) -> DurableBatch {
         var cursor =
@@ -70,11 +70,11 @@ struct EntryReader: EntryRenderer {
                 batch.add(writer.bytes())
             }
         }
-        if count <= most { count = cursor.map(batch.eventsCount) ?? batch.bytes.count }
+        if count <= most { count = cursor.map(batch.eventsByteCount) ?? batch.bytes.count }
         if batch.isLong { shard.replyMemory.texts.record(length: count, of: name) }
         if count <= most { return count }
         let why: ErrorText = "The next entry is too large for this format: skip it, or use XRANGE"
-        throw DurableReply.error(.contentTooLarge, why).at(batch.end, isClosed: false)
+        throw DurableReply.error(.contentTooLarge, why).withNextOffset(batch.end, isClosed: false)
     }
 
     /// Renders a reader's next events. An error ends the stream, and the next request gets it.
@@ -89,7 +89,7 @@ struct EntryReader: EntryRenderer {
         else { return .missing }
         var text: RenderedEntries.Text?
         if batch.end != offset || batch.isFinal {
-            let present = DurableBatch.cursor(after: 0, atMs: shard.turn.wallMs, random: 0)
+            let present = DurableBatch.nextCursor(after: 0, atMs: shard.turn.wallMs, random: 0)
             let cursor = max(cursor, present)
             let name = unsafe batch.textName(record, key, cursor: cursor, isChunked: false)
             let length: Int?

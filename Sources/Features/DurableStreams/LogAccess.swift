@@ -21,7 +21,8 @@ enum LogAccess {
             ? shard.readRefusal(work, record) : shard.accessRefusal(work, record)
         if let refusal { throw unsafe DurableReply(shard.namingKey(of: work, refusal)) }
         if work.grows, !work.isDraft, shard.store.isThrottled(work.caller) {
-            throw .later("Writes arrive faster than snapshots can compact the journal: try again")
+            throw .retryLater(
+                "Writes arrive faster than snapshots can compact the journal: try again")
         }
         return unsafe record
     }
@@ -35,7 +36,7 @@ enum LogAccess {
             throw .error(.conflict, "The key does not hold a log")
         }
         guard unsafe Log(record).durableStatus != .unfinished else {
-            throw .later("The fork is still being created")
+            throw .retryLater("The fork is still being created")
         }
         return unsafe record
     }

@@ -12,7 +12,7 @@ import Wire
 /// From a request to a `DurableCall`, and from its reply to bytes.
 enum LogRoute {
     static func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         let path = TablePath.parse(request.path, scratch: shard.requestScratch)
@@ -46,20 +46,20 @@ enum LogRoute {
     }
 
     static func admit(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ name: LogName, _ credential: Credential, makesTable: Bool = true, on shard: inout Shard
     ) throws(DurableReply) -> DurableCall {
         let writes = request.method != .get && request.method != .head
         if writes, !credential.hasSignedIn {
             throw .error(.unauthorized, Authorization.tokenRefusal(request, on: &shard))
         }
-        guard let consistency = request.consistency else { throw .bad(.badConsistency) }
+        guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
         let call = DurableCall(
             name, try DurableRequest(request, table: name.table), credential, consistency,
             connection, writes && shard.store.isInCluster ? shape.union(.withToken) : shape)
         if request.method == .put || request.method == .post {
             guard let options = AppendOptions(request.queryItems, request.span) else {
-                throw .bad(.badRetention)
+                throw .badRequest(.badRetention)
             }
             call.retention = options
         }
@@ -79,7 +79,7 @@ enum LogRoute {
             ) {
                 $0.write(request.bodySpan)
             }
-            guard call.body != nil else { throw .later(ErrorText(Outcome.tooMuchHeld)) }
+            guard call.body != nil else { throw .retryLater(ErrorText(Outcome.tooMuchHeld)) }
         }
         if call.request.live != .no {
             call.network = shard.client(of: request, on: connection).network
@@ -90,7 +90,7 @@ enum LogRoute {
     /// `isEndless`: events follow the body, which has its own framing.
     static func send(
         _ reply: DurableReply, _ body: SharedBytes? = nil, to connection: Connection,
-        _ shape: ReplyShape, by caller: Caller = .nobody, isEndless: Bool = false,
+        _ shape: ReplyFormat, by caller: Caller = .nobody, isEndless: Bool = false,
         on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(shape, reply.status, on: &shard)

@@ -55,7 +55,7 @@ final class PassedLogRequest: LiveResponse {
             let passed = passLog(
                 call, at: call.name, step: nil, Array(body),
                 token: shard.clientToken(of: connection), on: &shard)
-        else { return call.finish(.later(.tooBusy), on: &shard) }
+        else { return call.finish(.retryLater(.tooBusy), on: &shard) }
         passed.isLive = live != .no
         passed.take = { [unowned passed] shard, part in
             switch part {
@@ -86,7 +86,7 @@ final class PassedLogRequest: LiveResponse {
         call.wait(on: &shard)
         guard let passed = passLog(call, at: name, step: step, argument, token: nil, on: &shard)
         else {
-            return then(&shard, .failure(.later(.tooBusy)))
+            return then(&shard, .failure(.retryLater(.tooBusy)))
         }
         var result = Unpacker([])
         passed.take = { shard, part in
@@ -131,7 +131,9 @@ final class PassedLogRequest: LiveResponse {
     private func open(on shard: inout Shard) {
         let group = name.group
         guard let replica = shard.replica(of: name, group: group, attempts: retry.attempts)
-        else { return shard.after(ms: 0) { self.end(.later(ErrorText(Shard.noReplica)), on: &$0) } }
+        else {
+            return shard.after(ms: 0) { self.end(.retryLater(ErrorText(Shard.noReplica)), on: &$0) }
+        }
         var packer = Packer()
         packer.put(name)
         packer.put(stamps: shard.lastWrites(in: group))
@@ -157,7 +159,7 @@ final class PassedLogRequest: LiveResponse {
             isWrite: isWrite, mayHaveRun: !isRefused, at: shard.turn.nowMs)
         guard verdict == .again, !hasBytes else {
             let message = verdict == .unconfirmed ? Shard.replicaIsSilent : Shard.noReplica
-            return end(.later(ErrorText(message)), on: &shard)
+            return end(.retryLater(ErrorText(message)), on: &shard)
         }
         shard.after(ms: retry.pauseMs) { if self.take != nil { self.open(on: &$0) } }
     }
@@ -178,7 +180,7 @@ final class PassedLogRequest: LiveResponse {
     func interrupt(on shard: inout Shard) {
         guard isLive else { return }
         let why = shard.unfitness?.message ?? "The node is shutting down"
-        end(.later(ErrorText(why)), on: &shard)
+        end(.retryLater(ErrorText(why)), on: &shard)
     }
 
     func cancel(for connection: Connection, on shard: inout Shard) {

@@ -23,7 +23,7 @@ extension CallRun {
         // The clock is read after the turn's, which makes the stamps. So a process that freezes
         // below this line writes with old stamps, and they lose to those of the next reader.
         guard Clock.monotonicMs() < deadlineMs else {
-            return RunResult(delay: "The write did not begin in time")
+            return RunResult(delayReason: "The write did not begin in time")
         }
         shard.store.keyspace.sparesReserve = true
         defer { shard.store.keyspace.sparesReserve = false }
@@ -34,7 +34,7 @@ extension CallRun {
                     repeating: nil, count: try appendOnce(work, key, on: &shard))
             } catch {
                 let why = error.error?.string ?? ""
-                guard error.status.isFinal else { return RunResult(delay: why) }
+                guard error.status.isFinal else { return RunResult(delayReason: why) }
                 result.failures = Array(repeating: why, count: calls.count)
             }
             return result
@@ -43,7 +43,7 @@ extension CallRun {
             let outcome = unsafe Self.write(call, work, key, on: &shard)
             let isApplied = outcome.status.rawValue < 300 || outcome.status == .notFound
             guard isApplied || outcome.status.isFinal else {
-                result.delay = unsafe outcome.error?.string ?? ""
+                result.delayReason = unsafe outcome.error?.string ?? ""
                 break
             }
             unsafe result.failures.append(isApplied ? nil : outcome.error?.string ?? "Refused")
@@ -55,8 +55,8 @@ extension CallRun {
         _ call: CallRun.Call, _ work: TableWork, _ key: Key, on shard: inout Shard
     ) -> Outcome {
         var command = unsafe Command(
-            call.place.isEmpty ? .delete : .put, key, by: .postgres, writableOwners: .all,
-            value: Value(.json, UnsafeRawBufferPointer(rebasing: work.value[call.place])))
+            call.valueRange.isEmpty ? .delete : .put, key, by: .postgres, writableOwners: .all,
+            value: Value(.json, UnsafeRawBufferPointer(rebasing: work.value[call.valueRange])))
         if call.ttlMs > 0 { command.expiry = .at(shard.turn.wallMs + call.ttlMs) }
         return unsafe shard.outcome(of: command)
     }
@@ -95,7 +95,7 @@ extension CallRun {
         next.epoch = applied
         next.sequence = calls.last?.number ?? applied
         _ = try unsafe shard.change(
-            write, calls.map(\.place), of: work.value.bytes,
+            write, calls.map(\.valueRange), of: work.value.bytes,
             noting: [(Self.outboxSide, next, isCharged: false)])
         return calls.count
     }

@@ -68,7 +68,7 @@ final class Parcel {
 
     private func delayRest(_ why: String, on shard: inout Shard) {
         for place in runs.indices[startedCount...] {
-            answered(place, RunResult(delay: why), on: &shard)
+            answered(place, RunResult(delayReason: why), on: &shard)
         }
     }
 
@@ -77,14 +77,14 @@ final class Parcel {
         let deadlineMs = self.deadlineMs
         let output = StepOutput()
         guard let table = shard.table(run.table, in: .shared, adding: false) else {
-            return answered(place, RunResult(delay: "The table is not there yet"), on: &shard)
+            return answered(place, RunResult(delayReason: "The table is not there yet"), on: &shard)
         }
         guard route.isStored else { return publishNext(place, in: table, on: &shard) }
         if run.kind == .entries,
             shard.awaitsLogRules(in: table) || RunRouter.route(of: run, on: &shard) != route
         {
             return answered(
-                place, RunResult(delay: "The table's rule logs is changing"), on: &shard)
+                place, RunResult(delayReason: "The table's rule logs is changing"), on: &shard)
         }
         let step = unsafe LogStep { shard, work, key in
             output.result = unsafe run.carryOut(work, key, deadlineMs: deadlineMs, on: &shard)
@@ -95,10 +95,11 @@ final class Parcel {
             var result = output.result
             // Any other status is the node's: the step did not run, or its writes are not safe.
             if answer?.status != .ok {
-                result = unsafe RunResult(delay: answer?.error?.string ?? "The node is too busy")
+                result = unsafe RunResult(
+                    delayReason: answer?.error?.string ?? "The node is too busy")
                 if answer?.status == .contentTooLarge {
-                    result.failures = [result.delay]
-                    result.delay = ""
+                    result.failures = [result.delayReason]
+                    result.delayReason = ""
                 }
             }
             self.answered(place, result, on: &shard)
@@ -129,17 +130,17 @@ final class Parcel {
             shard.turn.nowMs < beganMs + Self.messagesMs
             && shard.turn.nowMs + Self.busyTopicMs < deadlineMs
         guard sentCount == 0 || isInTime else {
-            results[place].delay = "A topic has more messages than one round can send"
+            results[place].delayReason = "A topic has more messages than one round can send"
             return answered(place, results[place], on: &shard)
         }
-        let value = run.values.bytes.extracting(run.calls[sentCount].place)
+        let value = run.values.bytes.extracting(run.calls[sentCount].valueRange)
         unsafe shard.withWork(
             .publish, as: .nodeComponent(.postgres), in: table, key: run.key, value: value
         ) { shard, work in
             _ = unsafe shard.submit(work) { (shard: inout Shard, answer: WorkAnswer?) in
                 let why = unsafe answer?.error?.string ?? "The node is too busy"
                 guard let status = answer?.status, status == .accepted || status.isFinal else {
-                    self.results[place].delay = why
+                    self.results[place].delayReason = why
                     return self.answered(place, self.results[place], on: &shard)
                 }
                 self.results[place].failures.append(status == .accepted ? nil : why)
@@ -162,7 +163,7 @@ final class Parcel {
             timeoutMs: Self.confirmationMs
         ) { shard, receipts in
             let isSafe = receipts.isMajority && shard.overtakenCount == self.overtakenCount
-            let unsafeResult = RunResult(delay: "\(Shard.unconfirmed)")
+            let unsafeResult = RunResult(delayReason: "\(Shard.unconfirmed)")
             self.reply(&shard, self.results.map { isSafe ? $0 : unsafeResult })
         }
     }

@@ -21,9 +21,11 @@ enum RunRouter {
         }
         for (route, places) in routes {
             let runs = places.map { round.runs[$0] }
-            let reply: Parcel.Reply = { _, results in round.finish(places, results) }
+            let reply: Parcel.Reply = { _, results in round.finishRuns(at: places, with: results) }
             guard let route else {
-                reply(&shard, runs.map { _ in RunResult(delay: "The node has too many tables") })
+                reply(
+                    &shard, runs.map { _ in RunResult(delayReason: "The node has too many tables") }
+                )
                 continue
             }
             if let group = route.group, shard.store.mapView?.served.has(group) == false {
@@ -54,7 +56,9 @@ enum RunRouter {
         _ runs: [CallRun], toReplicaOf group: Int, deadlineMs: UInt64,
         _ reply: @escaping Parcel.Reply, on shard: inout Shard
     ) {
-        let silent = runs.map { _ in RunResult(delay: "No node that holds the key has answered") }
+        let silent = runs.map { _ in
+            RunResult(delayReason: "No node that holds the key has answered")
+        }
         guard let replica = shard.replica(of: group) else { return reply(&shard, silent) }
         let untilMs = shard.turn.wallMs + Int64(deadlineMs) - Int64(shard.turn.nowMs)
         shard.call(replica, shard: group, kind: .outbox, CallRun.pack(runs, untilMs: untilMs)) {

@@ -33,7 +33,7 @@ public struct SocketFeature: Feature {
 /// For tests only: a WebSocket that sends every message back.
 private struct EchoPath: PathHandler {
     func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         guard request.path.equals("/_test/ws") else { return false }

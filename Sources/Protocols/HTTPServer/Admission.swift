@@ -25,7 +25,7 @@ public enum Admission {
         _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
     ) -> Bool {
         let request = unsafe shard[.http].request(raw)
-        let place = request.tokenPlace ?? 0..<0
+        let place = request.tokenRange ?? 0..<0
         return shard.awaitsSignature(connection, ofToken: raw.extracting(place))
     }
 
@@ -62,7 +62,8 @@ public enum Admission {
     /// True: the request is answered. Operators, other nodes and logins are still served.
     @inline(never)
     static func refuseForMemory(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ route: Route, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         switch route {
@@ -163,7 +164,7 @@ public enum Admission {
             return false
         }
         let wanted = field.flatMap {
-            Request.consistency(raw.slice($0))
+            Request.parseConsistency(raw.slice($0))
         }
         let path = shard[.http].head.path
         let parts = Array(raw.slice(path)).split(separator: UInt8(ascii: "/"))

@@ -51,7 +51,7 @@ enum AskedReads {
                         connection, size, isFirst: served == 0, on: &shard)
                 else { break }
                 unsafe PlainReads.writePlainReply(record, size, to: place, on: &shard)
-                shard.metrics.counters.answers2xx &+= 1
+                shard.metrics.counters.replies2xx &+= 1
             } else {
                 guard let forwarded,
                     let ticket = shard.awaitAnswerIfRoom(connection, forwarded.shape)
@@ -112,19 +112,20 @@ enum AskedReads {
     @inline(always)
     private static func forwardedCaller(
         _ connection: Connection, _ section: HTTPHeadCache.Section, on shard: inout Shard
-    ) -> (caller: Caller, shape: ReplyShape)? {
+    ) -> (caller: Caller, shape: ReplyFormat)? {
         // Reading a record without an owner needs a permission, even in an open table.
         guard
             var caller = shard[.http].callers.caller(
-                section, nowMs: shard.turn.wallMs,
-                ends: shard.accounts.authenticator.revocationCount)
+                for: section, nowMs: shard.turn.wallMs,
+                revocationCount: shard.accounts.authenticator.revocationCount)
         else { return nil }
-        if shard[.http].callers.hasLocalHead(section), shard.isOwnUser(connection) {
+        if shard[.http].callers.hasLocalHeaders(section), shard.isOwnUser(connection) {
             caller = caller.adding(.ownerless)
         }
         // The record may turn out to be long enough for compression.
         let accepted = unsafe shard[.http].heads.value(of: .acceptEncoding, in: section)
-        let shape: ReplyShape = unsafe accepted.map { unsafe ReplyShape(accepting: $0.bytes) } ?? []
+        let shape: ReplyFormat =
+            unsafe accepted.map { unsafe ReplyFormat(accepting: $0.bytes) } ?? []
         return (caller, shape)
     }
 
@@ -195,7 +196,7 @@ enum AskedReads {
             count &+= 1
             shard.deliverInOrder(reply.ticket, whole: reply.bytes)
         }
-        shard.metrics.counters.answers2xx &+= count
+        shard.metrics.counters.replies2xx &+= count
         // Each reply counts as a message, and `readMailboxes` has counted one.
         shard.metrics.counters.messages &+= count &- 1
     }

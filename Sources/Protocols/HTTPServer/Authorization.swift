@@ -88,9 +88,10 @@ public enum Authorization {
     /// sent.
     static func takes(
         _ known: QueryParameters, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyShape, on shard: inout Shard
+        _ shape: ReplyFormat, on shard: inout Shard
     ) -> Bool {
-        guard let refusal = known.refusal(of: request.queryItems, in: request.span) else {
+        guard let refusal = known.unknownParameterError(of: request.queryItems, in: request.span)
+        else {
             return true
         }
         connection.replyError(shape, .badRequest, refusal, on: &shard)

@@ -16,7 +16,7 @@ extension Connection {
     }
 
     /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
-    public func replyFull(_ shape: ReplyShape, on shard: inout Shard) {
+    public func replyFull(_ shape: ReplyFormat, on shard: inout Shard) {
         flags.insert(.closeAfterReply)
         var reply = unsafe beginReply(shape.union(.closes), .serviceUnavailable, on: &shard)
         HTTPReplyHead.writeField("Retry-After", "1", into: &reply)
@@ -25,7 +25,7 @@ extension Connection {
 
     /// Answers with 503 if there is no memory for a copy of a body. Once the head of a reply is
     /// written, only closing the connection is left. True: the request is answered.
-    public func refuseBody(_ shape: ReplyShape, bytes: Int, on shard: inout Shard) -> Bool {
+    public func refuseBody(_ shape: ReplyFormat, bytes: Int, on shard: inout Shard) -> Bool {
         if shape.contains(.headOnly) || shard.hasRoom(forCopyOf: bytes) { return false }
         var reply = unsafe beginReply(shape, .serviceUnavailable, on: &shard)
         HTTPReplyHead.writeField("Retry-After", "1", into: &reply)
@@ -35,12 +35,12 @@ extension Connection {
     }
 
     /// Sends a complete JSON reply with status 200. Head and body must fit `replyRoomBytes`.
-    func replyJSON(_ shape: ReplyShape, _ body: RawSpan, on shard: inout Shard) {
+    func replyJSON(_ shape: ReplyFormat, _ body: RawSpan, on shard: inout Shard) {
         guard shape.isDisjoint(with: [.closes, .version10, .crossOrigin]) else {
             return reply(shape, .ok, contentType: "application/json", body, on: &shard)
         }
         var writer = unsafe shard.writer(self)
-        shard.metrics.counters.answers2xx &+= 1
+        shard.metrics.counters.replies2xx &+= 1
         shard[.http].okHead.write(contentLength: body.count, into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) { writer.write(body) }
@@ -49,7 +49,7 @@ extension Connection {
 
     /// Sends a complete reply. Head and body must fit `replyRoomBytes`.
     public func reply(
-        _ shape: ReplyShape, _ status: HTTPStatus, contentType: StaticString, _ body: RawSpan,
+        _ shape: ReplyFormat, _ status: HTTPStatus, contentType: StaticString, _ body: RawSpan,
         on shard: inout Shard
     ) {
         var writer = unsafe beginReply(shape, status, on: &shard)
@@ -62,7 +62,7 @@ extension Connection {
 
     /// Sends a complete reply with an error as JSON.
     public func replyError(
-        _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText, on shard: inout Shard
+        _ shape: ReplyFormat, _ status: HTTPStatus, _ message: ErrorText, on shard: inout Shard
     ) {
         let writer = unsafe beginReply(shape, status, on: &shard)
         finishError(shape, status, message, writer, on: &shard)
@@ -70,10 +70,10 @@ extension Connection {
 
     /// Writes the status line and the fields that every reply has. The caller adds its own.
     @unsafe @_lifetime(immortal)
-    public func beginReply(_ shape: ReplyShape, _ status: HTTPStatus, on shard: inout Shard)
+    public func beginReply(_ shape: ReplyFormat, _ status: HTTPStatus, on shard: inout Shard)
         -> ByteWriter
     {
-        shard.metrics.counters.countAnswer(status)
+        shard.metrics.counters.countReply(status)
         var writer = unsafe shard.writer(self)
         HTTPReplyHead.writeStatusAndCommonFields(
             status, keepAlive: !shape.contains(.closes),
@@ -87,13 +87,13 @@ extension Connection {
 
     /// Completes a reply that `beginReply` has begun, with an error as JSON.
     public func finishError(
-        _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText, _ begun: ByteWriter,
+        _ shape: ReplyFormat, _ status: HTTPStatus, _ message: ErrorText, _ begun: ByteWriter,
         on shard: inout Shard
     ) {
         if status.isRefusal { shard.reportRefusal(self, status, message) }
         var writer = begun
         HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
-        HTTPReplyHead.writeFramingField(.length(UInt64(message.bodyCount)), into: &writer)
+        HTTPReplyHead.writeFramingField(.length(UInt64(message.bodyByteCount)), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) { message.write(into: &writer) }
         shard.commit(self, writer)
@@ -116,14 +116,14 @@ extension Connection {
         let isNoted = Requests.beginNote(self, unserved: raw, on: &shard)
         defer { if isNoted { shard.endNote(self) } }
         let head = Requests.unserved(self, raw, on: shard)
-        var shape = ReplyShape(origin: shard.settings.origins.number(inHead: head.bytes))
+        var shape = ReplyFormat(origin: shard.settings.origins.originID(inHead: head.bytes))
         shape.insert(.closes)
         let method = arriving.map { shard[.http].arriving[$0].head.method }
         if toHead || method == .head {
             shape.insert(.headOnly)
         }
         var event = shard.describe(self)
-        let note = RequestNote(requestLine: head.bytes)
+        let note = LoggedRequest(requestLine: head.bytes)
         if note.path != "-" { event.request = "\(note.method) \(note.path)" }
         shard.expectRefusal(of: event, on: self)
         RequestBodies.dropArriving(self, on: &shard)
@@ -133,15 +133,16 @@ extension Connection {
 
     /// While the node loads, a record that is not there yet may still appear. So the reply is 503
     /// and not 404.
-    public func replyLoading(_ shape: ReplyShape, on shard: inout Shard) {
+    public func replyLoading(_ shape: ReplyFormat, on shard: inout Shard) {
         var writer = unsafe beginReply(shape, .serviceUnavailable, on: &shard)
         HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
         finishError(shape, .serviceUnavailable, "The node is still loading", writer, on: &shard)
     }
 
     /// Writes an outcome of this shard as a reply.
-    @unsafe public func replyOutcome(_ shape: ReplyShape, _ outcome: Outcome, on shard: inout Shard)
-    {
+    @unsafe public func replyOutcome(
+        _ shape: ReplyFormat, _ outcome: Outcome, on shard: inout Shard
+    ) {
         if outcome.position > 0 {
             revealedTurn = shard.turn.number
         }
@@ -169,7 +170,7 @@ extension Connection {
 
     /// Writes a reply from another shard's answer. A long body is sent without a copy.
     @unsafe func replyAnswer(
-        _ shape: ReplyShape, _ answer: WorkAnswer, _ long: SharedBytes?, on shard: inout Shard
+        _ shape: ReplyFormat, _ answer: WorkAnswer, _ long: SharedBytes?, on shard: inout Shard
     ) {
         if answer.status.isRefusal { unsafe shard.reportRefusal(self, answer.status, answer.error) }
         let writer = unsafe KeyRoute.beginAnswer(
@@ -188,7 +189,7 @@ extension Connection {
 
     /// Sends a complete reply of any length.
     public func replyBody(
-        _ shape: ReplyShape, _ status: HTTPStatus, _ extras: AnswerExtras, _ body: ReplyBody,
+        _ shape: ReplyFormat, _ status: HTTPStatus, _ extras: AnswerExtras, _ body: ReplyBody,
         on shard: inout Shard
     ) {
         if status.isRefusal { shard.reportRefusal(self, status, body.error) }
@@ -202,7 +203,7 @@ extension Connection {
 
     /// Writes a reply whose text was put together here.
     public func replyText(
-        _ shape: ReplyShape, _ status: HTTPStatus, _ text: LongText, on shard: inout Shard
+        _ shape: ReplyFormat, _ status: HTTPStatus, _ text: LongText, on shard: inout Shard
     ) {
         let writer = unsafe KeyRoute.beginAnswer(
             self, shape, status, tag: nil, .none, count: text.count, on: &shard)

@@ -116,7 +116,7 @@ enum HTTPConversation: RequestServer {
         guard !connection.sendsCommands, let input = unsafe bytes.unsafeBuffer.baseAddress else {
             return nil
         }
-        let start = unsafe shard[.http].plainTable.anyKeyPlace(
+        let start = unsafe shard[.http].plainTable.keyOffsetOfGetOrPut(
             in: input.assumingMemoryBound(to: UInt8.self), count: bytes.count)
         guard start > 0 else { return nil }
         let key = unsafe input + start
@@ -155,14 +155,14 @@ enum HTTPConversation: RequestServer {
     // MARK: Replies
 
     static func reply(
-        to connection: Connection, shape: ReplyShape, status: HTTPStatus, extras: AnswerExtras,
+        to connection: Connection, shape: ReplyFormat, status: HTTPStatus, extras: AnswerExtras,
         body: ReplyBody, on shard: inout Shard
     ) {
         connection.replyBody(shape, status, extras, body, on: &shard)
     }
 
     @unsafe static func reply(
-        to connection: Connection, shape: ReplyShape, with answer: WorkAnswer, long: SharedBytes?,
+        to connection: Connection, shape: ReplyFormat, with answer: WorkAnswer, long: SharedBytes?,
         on shard: inout Shard
     ) {
         unsafe connection.replyAnswer(shape, answer, long, on: &shard)
@@ -184,8 +184,9 @@ enum HTTPConversation: RequestServer {
         Requests.produce(connection, on: &shard)
     }
 
-    static func writeStreamHead(to connection: Connection, shape: ReplyShape, on shard: inout Shard)
-    {
+    static func writeStreamHead(
+        to connection: Connection, shape: ReplyFormat, on shard: inout Shard
+    ) {
         SubscribeRoutes.writeStreamHead(connection, shape, on: &shard)
     }
 

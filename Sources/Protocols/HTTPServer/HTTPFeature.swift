@@ -10,7 +10,7 @@ public struct HTTPFeature: Feature {
 
     /// Makes this the shard's `RequestServer`.
     public func attach(to shard: inout Shard) {
-        let health = shard.nodeState.facts.health(queueSize: 0)
+        let health = shard.nodeState.facts.healthJSON(queueSize: 0)
         shard.install(HTTPState(health: health, date: shard.turn.date), as: .http)
         shard.install(Routes(), as: .routes)
         shard.requestServer = HTTPConversation.self

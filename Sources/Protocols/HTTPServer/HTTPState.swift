@@ -12,8 +12,8 @@ import Wire
     /// Caches for the fast path of GET: parsed request heads, the users whose tokens they carry, and
     /// the table and the owner of the last record that was read.
     var heads = HTTPHeadCache()
-    var callers = SectionCallers()
-    var plainTable = PlainTable()
+    var callers = CallerCache()
+    var plainTable = TablePrefixCache()
     var plainOwner = PlainOwner()
     /// Reads whose records are prefetched into the processor's cache before they are answered.
     let aheadReads: ImmortalArray<PlainRead>

@@ -12,7 +12,7 @@ enum InsecureRequests {
     /// Redirects a plain read to `https://`, and refuses other requests. A read with a credential
     /// is refused too, so that its sender notices the leak.
     static func refuseInsecure(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         // Members speak plain HTTP to each other's ports, and seal the bodies themselves.

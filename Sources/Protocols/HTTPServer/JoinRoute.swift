@@ -9,7 +9,7 @@ import Wire
 enum JoinRoute {
     /// `POST /cluster/join`. The cluster's thread answers; a node that was alone starts it now.
     static func routeJoin(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         // Limit the size: anybody may send this request, and it is queued before it is

@@ -8,7 +8,7 @@ public import ShardRuntime
 public protocol PathHandler {
     /// Answers a request that no route and no table has taken. False: it is not this handler's.
     func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Bool
 

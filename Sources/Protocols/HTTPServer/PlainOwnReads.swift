@@ -39,8 +39,8 @@ enum PlainOwnReads {
         let asked = unsafe parseOwnReads(connection, bytes, count: count, on: &shard)
         guard asked > 0,
             let caller = shard[.http].callers.caller(
-                reads[0].section, nowMs: shard.turn.wallMs,
-                ends: shard.accounts.authenticator.revocationCount),
+                for: reads[0].section, nowMs: shard.turn.wallMs,
+                revocationCount: shard.accounts.authenticator.revocationCount),
             caller.isSignedIn
         else { return 0 }
         let user = shard.store.owners.identifier(of: caller.principal.rawValue)

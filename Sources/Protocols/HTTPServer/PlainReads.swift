@@ -44,7 +44,7 @@ enum PlainReads {
     static func answerPlainReads(
         _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, on shard: inout Shard
     ) -> Int {
-        var keyAt = unsafe shard[.http].plainTable.keyPlace(in: bytes, count: count)
+        var keyAt = unsafe shard[.http].plainTable.keyOffsetOfGet(in: bytes, count: count)
         let isAlone = shard.shardCount == 1
         guard keyAt > 0, !shard.acceptsNoMoreRequests, !shard.seemsUnfit,
             connection.flags.isDisjoint(
@@ -109,7 +109,7 @@ enum PlainReads {
         }
         guard served > 0 else { return 0 }
         noteServed(connection, served)
-        shard.metrics.counters.answers2xx &+= UInt64(served)
+        shard.metrics.counters.replies2xx &+= UInt64(served)
         shard.commit(connection, writer)
         return used
     }
@@ -180,7 +180,8 @@ enum PlainReads {
                 if asked > 1 { shard.store.keyspace.prefetchBucket(hash) }
             }
             at &+= headEnd
-            keyAt = unsafe shard[.http].plainTable.keyPlace(in: bytes + at, count: count &- at)
+            keyAt = unsafe shard[.http].plainTable.keyOffsetOfGet(
+                in: bytes + at, count: count &- at)
         }
         return asked
     }
@@ -196,8 +197,8 @@ enum PlainReads {
     ) -> Bool {
         guard
             let caller = shard[.http].callers.caller(
-                section, nowMs: shard.turn.wallMs,
-                ends: shard.accounts.authenticator.revocationCount)
+                for: section, nowMs: shard.turn.wallMs,
+                revocationCount: shard.accounts.authenticator.revocationCount)
         else { return false }
         let access = shard.store.readAccess(to: shard[.http].plainTable.number, for: caller)
         guard unsafe access.permits(key.bytes, ownedBy: owner) else { return false }
@@ -235,7 +236,7 @@ enum PlainReads {
             ),
             size <= BlockPool.blockBytes &- headBytesMax
         else { return nil }
-        let headCount = shard[.http].okHead.prepare(contentLength: size)
+        let headCount = shard[.http].okHead.prepareHead(contentLength: size)
         return PlainSize(
             body: size, digits: digits, total: size &+ headBytesMax,
             count: headCount &+ EntityTag.fieldBytes &+ digits &+ size)
@@ -248,7 +249,7 @@ enum PlainReads {
         _ record: Record, _ size: PlainSize, to answer: UnsafeMutableRawPointer,
         on shard: inout Shard
     ) {
-        unsafe shard[.http].okHead.copyPrepared(to: answer)
+        unsafe shard[.http].okHead.copyPreparedHead(to: answer)
         let headCount = size.count &- EntityTag.fieldBytes &- size.digits &- size.body
         let body = unsafe EntityTag.writeField(
             version: record.version, stamp: record.stamp, to: answer + headCount)
@@ -260,11 +261,12 @@ enum PlainReads {
         _ credential: Credential, of request: borrowing Request, on shard: inout Shard
     ) {
         guard let section = shard[.http].heads.section else { return }
-        shard[.http].callers.remember(
-            section, credential.caller(atMs: shard.turn.wallMs),
-            endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + SectionCallers.keptMs),
-            ends: shard.accounts.authenticator.revocationCount,
-            hasLocalHead: shard.shardCount > 1 && Authorization.hasLocalHead(request, on: &shard))
+        shard[.http].callers.store(
+            section, caller: credential.caller(atMs: shard.turn.wallMs),
+            endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + CallerCache.lifetimeMs),
+            revocationCount: shard.accounts.authenticator.revocationCount,
+            hasLocalHeaders: shard.shardCount > 1 && Authorization.hasLocalHead(request, on: &shard)
+        )
     }
 }
 

@@ -20,7 +20,7 @@ public enum RefusedRequests {
     private static func recordPendingRefusal(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
-        guard request.fitsHead else {
+        guard request.isHeadValid else {
             return shard.recordPendingRefusal(of: shard.describe(connection))
         }
         // A load balancer asks whether the node is ready, and the console whether it is in local mode.
@@ -35,9 +35,9 @@ public enum RefusedRequests {
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> ActivityEvent {
         var event = ActivityEvent(from: shard.client(of: request, on: connection))
-        event.request = "\(request.method.name) " + RequestNote.shown(Array(request.path))
+        event.request = "\(request.method.name) " + LoggedRequest.printable(Array(request.path))
         event.topics = topics(of: request, on: &shard)
-        guard !shard.isLoading, let place = request.tokenPlace else { return event }
+        guard !shard.isLoading, let place = request.tokenRange else { return event }
         shard.identify(Authorization.caller(of: request, on: &shard), in: &event)
         if event.user == nil {
             shard.identify(refusedToken: request.span.extracting(place), in: &event)
@@ -47,16 +47,16 @@ public enum RefusedRequests {
 
     private static func topics(of request: borrowing Request, on shard: inout Shard) -> [String] {
         if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
-        guard Route.frequent(request.path) == nil else { return [] }
+        guard Route.matchFrequentPath(request.path) == nil else { return [] }
         let path = TablePath.parse(request.path, scratch: shard.requestScratch)
         let table = Array(path.table)
         let key = Array(path.key)
         switch path.kind {
         case .subscribe: return subscribedTopics(of: request, path)
         case .key, .subscribers, .publish, .append, .entries, .log, .keys, .store, .count:
-            return [TopicText.of(table: table, key: key, isKey: !key.isEmpty)]
-        case .ownKey, .ownKeys, .ownStream:
-            return [TopicText.of(table: TopicText.privateSpace, key: key, isKey: !key.isEmpty)]
+            return [TopicText.make(table: table, key: key, isKey: !key.isEmpty)]
+        case .privateRecord, .privateKeys, .privateStream:
+            return [TopicText.make(table: TopicText.privateSpace, key: key, isKey: !key.isEmpty)]
         case .table, .root, .none, .badTable, .badKey, .badEncoding: return []
         }
     }
@@ -66,7 +66,7 @@ public enum RefusedRequests {
     {
         guard let query = try? SubscribeQuery(request, path) else { return [] }
         return query.topics.prefix(ActivityEvent.topicsMax).map {
-            TopicText.of(table: $0.table, key: $0.bytes, isKey: $0.isKey)
+            TopicText.make(table: $0.table, key: $0.bytes, isKey: $0.isKey)
         }
     }
 
@@ -78,7 +78,7 @@ public enum RefusedRequests {
         guard !shard.settings.origins.allowsAny, let origin = request.value(of: .origin) else {
             return false
         }
-        if shard.settings.origins.number(of: origin) > 0 { return false }
+        if shard.settings.origins.originID(of: origin) > 0 { return false }
         guard let host = request.value(of: .host) else { return true }
         let scheme = origin.begins(with: "https://") ? 8 : 7
         return !(origin.begins(with: "http://") || scheme == 8)
@@ -90,7 +90,8 @@ public enum RefusedRequests {
     static func recordForeignOrigin(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
-        guard request.opening == .none, hasForeignOrigin(request, on: &shard), !request.isSameOrigin
+        guard request.webSocketHandshake == .none, hasForeignOrigin(request, on: &shard),
+            !request.isSameOrigin
         else {
             return
         }
@@ -103,7 +104,7 @@ public enum RefusedRequests {
     public static func refuseOrigin(of request: borrowing Request, on shard: inout Shard) -> String
     {
         let field = request.copiedValue(of: .origin) ?? []
-        let origin = RequestNote.shown(Array(field.prefix { $0 != UInt8(ascii: " ") }))
+        let origin = LoggedRequest.printable(Array(field.prefix { $0 != UInt8(ascii: " ") }))
         let minute = shard.turn.nowMs / 60_000 + 1
         if shard.nodeState.originWarningMinute.max(minute, ordering: .relaxed).oldValue < minute {
             shard.log.warn(

@@ -115,7 +115,7 @@ public enum Requests {
         let range = shard[.http].head.path
         let raw = bytes.slice(range)
         let path = TablePath.parse(raw, scratch: shard.requestScratch)
-        if path.kind == .subscribe || path.kind == .ownStream || raw.equals("/subscribe") {
+        if path.kind == .subscribe || path.kind == .privateStream || raw.equals("/subscribe") {
             // While the node loads, other requests are refused. Browsers would not reconnect after
             // a refusal, so a request for a stream waits.
             if shard.isLoading, !defersReplies, !shard.acceptsNoMoreRequests {
@@ -124,7 +124,7 @@ public enum Requests {
             return true
         }
         return defersReplies
-            && (path.kind == .keys || path.kind == .store || path.kind == .ownKeys
+            && (path.kind == .keys || path.kind == .store || path.kind == .privateKeys
                 || path.kind == .log)
     }
 
@@ -155,7 +155,7 @@ public enum Requests {
 
     @inline(never)
     private static func answerUnusual(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         beginNote(connection, request, on: &shard)
@@ -183,8 +183,8 @@ public enum Requests {
     @inline(__always)
     public static func shape(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
-    ) -> ReplyShape {
-        var shape = request.shape { pageShape(connection, request, on: &shard) }
+    ) -> ReplyFormat {
+        var shape = request.replyFormat { pageShape(connection, request, on: &shard) }
         if !request.keepAlive || shard.acceptsNoMoreRequests || connection.flags.contains(.refused)
         {
             connection.flags.insert(.closeAfterReply)
@@ -196,19 +196,19 @@ public enum Requests {
     @inline(never)
     private static func pageShape(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
-    ) -> ReplyShape {
-        let origin = shard.settings.origins.number(of: request.value(of: .origin))
+    ) -> ReplyFormat {
+        let origin = shard.settings.origins.originID(of: request.value(of: .origin))
         if origin == 0, !shard.settings.origins.allowsAny {
             RefusedRequests.recordForeignOrigin(connection, request, on: &shard)
         }
-        return ReplyShape(origin: origin)
+        return ReplyFormat(origin: origin)
     }
 
     static func asksForStream(_ request: borrowing Request, on shard: inout Shard) -> Bool {
-        guard request.method == .get, request.opening == .none else { return false }
+        guard request.method == .get, request.webSocketHandshake == .none else { return false }
         if request.path.equals("/subscribe") { return true }
         let kind = TablePath.parse(request.path, scratch: shard.requestScratch).kind
-        return kind == .subscribe || kind == .ownStream
+        return kind == .subscribe || kind == .privateStream
     }
 
     /// The bytes that begin with a request which is refused before it is routed.
@@ -226,15 +226,15 @@ public enum Requests {
     {
         guard shard.logsRefusals, !shard.metrics.notes.isOpen else { return false }
         let head = unserved(connection, raw, on: shard)
-        shard.beginNote(RequestNote(requestLine: head.bytes), connection)
+        shard.beginNote(LoggedRequest(requestLine: head.bytes), connection)
         return true
     }
 
     /// Allows pages of other origins to read the reply, as far as `--cors-origin` permits.
     static func allowOrigin(
-        _ shape: ReplyShape, into writer: inout ByteWriter, on shard: inout Shard
+        _ shape: ReplyFormat, into writer: inout ByteWriter, on shard: inout Shard
     ) {
-        shard.settings.origins.allow(shape.origin, into: &writer)
+        shard.settings.origins.writeAllowOrigin(shape.origin, into: &writer)
         HTTPReplyHead.writeField(
             "Access-Control-Expose-Headers",
             "ETag, Idempotent-Replayed, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
@@ -259,9 +259,9 @@ public enum Requests {
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
         guard shard.logsRefusals else { return }
-        var note = RequestNote()
+        var note = LoggedRequest()
         note.method = "\(request.method.name)"
-        note.path = unsafe RequestNote.shown(Array(request.rawPath))
+        note.path = unsafe LoggedRequest.printable(Array(request.rawPath))
         note.principal = shard.principalName(Authorization.caller(of: request, on: &shard))
         shard.beginNote(note, connection)
     }

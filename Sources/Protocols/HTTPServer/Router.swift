@@ -11,7 +11,7 @@ import Wire
 /// Sends each request to its handler, after checking it against the `Route` table.
 enum Router {
     static func route(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         // Load balancers poll `/health` constantly, and it accepts any query.
@@ -38,7 +38,7 @@ enum Router {
 
     @inline(__always)
     private static func replyHealth(
-        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         if shard.store.isInCluster { return replyHealthInCluster(connection, shape, on: &shard) }
         unsafe connection.replyJSON(shape, shard[.http].healthBody.bytes, on: &shard)
@@ -46,19 +46,19 @@ enum Router {
 
     @inline(never)
     private static func replyHealthInCluster(
-        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         let queueSize = shard.peers.exchange.view.withLock { $0?.unstored ?? 0 }
-        let body = Array(shard.nodeState.facts.health(queueSize: queueSize).utf8)
+        let body = Array(shard.nodeState.facts.healthJSON(queueSize: queueSize).utf8)
         connection.replyJSON(shape, body.bytes, on: &shard)
     }
 
     @inline(__always)
     private static func routeByPath(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
-        if let route = Route.frequent(request.path) {
+        if let route = Route.matchFrequentPath(request.path) {
             return serveFixed(route, connection, request, shape, on: &shard)
         }
         if shard.settings.testRoutes, request.path.begins(with: "/_test/") {
@@ -85,11 +85,11 @@ enum Router {
                 on: &shard)
         case .entries: serve(.entries, connection, request, shape, path, on: &shard)
         case .log: serve(.log, connection, request, shape, path, on: &shard)
-        case .ownKey: serve(.ownRecord, connection, request, shape, path, on: &shard)
+        case .privateRecord: serve(.privateRecord, connection, request, shape, path, on: &shard)
         case .publish: serve(.publish, connection, request, shape, path, on: &shard)
-        case .ownKeys: serve(.ownKeys, connection, request, shape, path, on: &shard)
-        case .ownStream:
-            let route: Route = path.key.count > 0 ? .ownStream : .ownStreams
+        case .privateKeys: serve(.privateKeys, connection, request, shape, path, on: &shard)
+        case .privateStream:
+            let route: Route = path.key.count > 0 ? .privateStream : .privateStreams
             serve(route, connection, request, shape, path, on: &shard)
         case .badTable: connection.replyError(shape, .badRequest, .badTable, on: &shard)
         case .badKey:
@@ -104,7 +104,8 @@ enum Router {
 
     /// Serves a path without a table, unless it belongs to the listener of `--operations`.
     private static func serveFixed(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ route: Route, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.settings.hasOperationsListener, !connection.flags.contains(.operations),
@@ -120,7 +121,8 @@ enum Router {
     /// Calls the route's handler, if the route takes the method and the query.
     @inline(__always)
     private static func serve(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ route: Route, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyFormat,
         _ path: TablePath = .none, on shard: inout Shard
     ) {
         guard let operation = route.row.operation(request.method) else {
@@ -128,7 +130,8 @@ enum Router {
                 ? replyOptions(connection, request, shape, route, on: &shard)
                 : replyNotAllowed(connection, shape, route, on: &shard)
         }
-        guard Authorization.takes(operation.takes, connection, request, shape, on: &shard) else {
+        guard Authorization.takes(operation.parameters, connection, request, shape, on: &shard)
+        else {
             return
         }
         if shard.turn.isRestricted {
@@ -160,10 +163,11 @@ enum Router {
                     connection, request, shape, path, withRecords: route == .records, on: &shard)
             }
         case .table: TableRoutes.routeSettings(connection, request, shape, path, on: &shard)
-        case .subscribeKey, .subscribeTable, .ownStream, .ownStreams:
+        case .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
             SubscribeRoutes.routeSubscribe(connection, request, shape, path, on: &shard)
-        case .ownRecord: OwnRecordRoutes.routeOwnKey(connection, request, shape, path, on: &shard)
-        case .ownKeys: OwnRecordRoutes.routeOwnKeys(connection, request, shape, on: &shard)
+        case .privateRecord:
+            OwnRecordRoutes.routeOwnKey(connection, request, shape, path, on: &shard)
+        case .privateKeys: OwnRecordRoutes.routeOwnKeys(connection, request, shape, on: &shard)
         case .subscribe: SubscribeRoutes.routeSubscribe(connection, request, shape, nil, on: &shard)
         case .subscribers:
             SubscribeRoutes.routeSubscribers(connection, request, shape, path, on: &shard)
@@ -181,7 +185,8 @@ enum Router {
 
     @inline(never)
     static func serveByFeature(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ route: Route, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         guard let handler = shard[.routes].handlers[route] else {
@@ -191,7 +196,7 @@ enum Router {
     }
 
     private static func replyReady(
-        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         if let reason = shard.nodeState.problemCheck.whyNotReady {
             return connection.replyError(shape, .serviceUnavailable, reason, on: &shard)
@@ -224,10 +229,10 @@ enum Router {
 
     /// Handles a path that leads to no table. It may contain percent-encoding that it does not need.
     private static func routeNowhere(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
-        if let route = Route.fixed(request.path) {
+        if let route = Route.matchFixedPath(request.path) {
             return serveFixed(route, connection, request, shape, on: &shard)
         }
         if serveByPathHandler(connection, request, shape, on: &shard) { return }
@@ -242,12 +247,12 @@ enum Router {
                     on: &shard)
             }
             let decoded = writer.bytes()
-            if let route = Route.fixed(decoded) {
+            if let route = Route.matchFixedPath(decoded) {
                 return serveFixed(route, connection, request, shape, on: &shard)
             }
         }
         if path.isReserved, request.method == .put {
-            let name = SentText(path.table)
+            let name = ClientText(path.table)
             return connection.replyError(
                 shape, .badRequest, "No table can be called \(name): the name is reserved",
                 on: &shard)
@@ -267,15 +272,15 @@ enum Router {
         let parts = Array(path).dropFirst()
             .split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { Array($0) }
         let name = parts.first.map {
-            TableName.judge($0.bytes)
+            TableName.validate($0.bytes)
         }
         if parsed.isReserved || name == .reserved {
             return notInThisVersion
         }
-        guard parts.count == 2, name == .good, !parts[1].isEmpty else {
+        guard parts.count == 2, name == .valid, !parts[1].isEmpty else {
             return "There is nothing at this path: a record is at /TABLE/key/KEY"
         }
-        let texts = parts.map { SentText($0.bytes) }
+        let texts = parts.map { ClientText($0.bytes) }
         return
             "There is nothing at this path: the record is at /\(part: texts[0])/key/\(part: texts[1])"
     }
@@ -305,9 +310,10 @@ enum Router {
             case .publish: .publish
             case .table: .table
             case .root: .home
-            case .ownKey: .ownRecord
-            case .none: Route.fixed(raw)
-            case .count, .entries, .subscribe, .subscribers, .ownKeys, .ownStream, .badTable,
+            case .privateRecord: .privateRecord
+            case .none: Route.matchFixedPath(raw)
+            case .count, .entries, .subscribe, .subscribers, .privateKeys, .privateStream,
+                .badTable,
                 .badKey, .badEncoding:
                 nil
             }
@@ -321,7 +327,7 @@ enum Router {
     /// Also answers a CORS preflight, which a browser sends before the real request. A path that is
     /// no route allows every method.
     private static func replyOptions(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ route: Route?, on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
@@ -343,7 +349,7 @@ enum Router {
     }
 
     private static func replyNotAllowed(
-        _ connection: Connection, _ shape: ReplyShape, _ route: Route, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, _ route: Route, on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(shape, .methodNotAllowed, on: &shard)
         writeAllow(route, into: &writer)
@@ -374,17 +380,18 @@ enum Router {
         on shard: inout Shard
     ) {
         guard Clock.monotonicNs() &- shard.turn.startNs > shard.turnNsMax / 100 else { return }
-        guard request.fitsHead else { return }
+        guard request.isHeadValid else { return }
         let sender = Authorization.caller(of: request, on: &shard)
         let client = shard.client(of: request, on: connection)
-        let name = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
+        let name =
+            unsafe "\(request.method.name) " + LoggedRequest.printable(Array(request.rawPath))
         shard.charge(sender, since: start, for: name, at: client)
         shard.watchShare(connection)
     }
 
     /// False: no feature has taken the request.
     static func serveByPathHandler(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         for handler in shard[.routes].pathHandlers

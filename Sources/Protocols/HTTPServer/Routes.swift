@@ -6,11 +6,11 @@ public import ShardRuntime
 /// The handlers of requests that features have registered with one shard.
 public struct Routes {
     /// Serves a request that has passed the checks of its row in the route table.
-    public typealias Handler = (Connection, borrowing Request, ReplyShape, inout Shard) -> Void
+    public typealias Handler = (Connection, borrowing Request, ReplyFormat, inout Shard) -> Void
     /// Answers the handshake of a subscribe URL that asks for a WebSocket, even a malformed one. The topics
     /// have been admitted; nil: the node has too many tables.
     public typealias UpgradeHandler = (
-        Connection, borrowing Request, ReplyShape, _ topics: [Streams.Wanted]?, Streams.Listener,
+        Connection, borrowing Request, ReplyFormat, _ topics: [Streams.Wanted]?, Streams.Listener,
         inout Shard
     ) -> Void
 

@@ -17,7 +17,7 @@ enum SubscribeRoutes {
 
     /// `path` is nil for `/subscribe`, whose topics name their tables.
     static func routeSubscribe(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath?, on shard: inout Shard
     ) {
         var listener = Streams.Listener()
@@ -25,15 +25,15 @@ enum SubscribeRoutes {
         do throws(RequestRefusal) {
             let query = try SubscribeQuery(request, path)
             let network = shard.client(of: request, on: connection).network
-            let isOwn = path?.kind == .ownStream
+            let isOwn = path?.kind == .privateStream
             (wanted, listener) = try admit(
                 connection, request, query, from: network, isOwn: isOwn, on: &shard)
-            listener.form = query.form
+            listener.form = query.format
             try admitPresences(request, query, &listener, on: &shard)
         } catch {
             return connection.replyError(shape, error.status, error.message, on: &shard)
         }
-        if request.opening != .none, let upgrade = shard[.routes].upgrade {
+        if request.webSocketHandshake != .none, let upgrade = shard[.routes].upgrade {
             return upgrade(connection, request, shape, wanted, listener, &shard)
         }
         guard !Shedding.takesNoStreams(on: &shard) else {
@@ -134,7 +134,7 @@ enum SubscribeRoutes {
             wanted.append(
                 Streams.Wanted(
                     table: table, isKey: topic.isKey, key: topic.bytes,
-                    from: query.from(of: topic)))
+                    from: query.logStart(of: topic)))
         }
         if let id = query.lastID { LogFollowing.resume(&wanted, &listener, from: id, on: &shard) }
         if isOwn {
@@ -167,7 +167,7 @@ enum SubscribeRoutes {
 
     /// Writes the head of a stream's reply, and how long to wait before reconnecting if it breaks.
     static func writeStreamHead(
-        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         let isFramed = !shape.contains(.version10)
         var writer = unsafe connection.beginReply(
@@ -176,7 +176,7 @@ enum SubscribeRoutes {
         HTTPReplyHead.writeField("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.writeField("X-Accel-Buffering", "no", into: &writer)
         if shape.contains(.crossOrigin) {
-            shard.settings.origins.allowTiming(shape.origin, into: &writer)
+            shard.settings.origins.writeTimingAllowOrigin(shape.origin, into: &writer)
         }
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
@@ -190,7 +190,7 @@ enum SubscribeRoutes {
 
     /// Refuses a stream for now. Only the operator learns the status and the reason.
     static func postponeStream(
-        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ reason: ErrorText,
+        _ connection: Connection, _ shape: ReplyFormat, _ status: HTTPStatus, _ reason: ErrorText,
         on shard: inout Shard
     ) {
         shard.reportRefusal(connection, status, reason)
@@ -200,7 +200,7 @@ enum SubscribeRoutes {
     /// Replies to a request for a stream that can't be opened now. The status is 200, so that
     /// browsers reconnect, and the reply says when.
     private static func replyFarewell(
-        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         let isFramed = !shape.contains(.version10)
         connection.flags.insert(.closeAfterReply)
@@ -209,7 +209,7 @@ enum SubscribeRoutes {
         HTTPReplyHead.writeField("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.writeField("X-Accel-Buffering", "no", into: &writer)
         if shape.contains(.crossOrigin) {
-            shard.settings.origins.allowTiming(shape.origin, into: &writer)
+            shard.settings.origins.writeTimingAllowOrigin(shape.origin, into: &writer)
         }
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
@@ -257,7 +257,7 @@ enum SubscribeRoutes {
 
     /// `GET /{t}/subscribers/{k}`: answered by the key's shard, which knows all subscribers.
     static func routeSubscribers(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
         var work = unsafe TableWork(kind: .listeners, key: path.key.unsafeBuffer)
@@ -283,7 +283,7 @@ enum SubscribeRoutes {
 
     /// Asks the other nodes first. The key's shard then checks the client's rights and adds its own count.
     private static func countInCluster(
-        _ connection: Connection, _ shape: ReplyShape, _ path: TablePath, _ caller: Caller,
+        _ connection: Connection, _ shape: ReplyFormat, _ path: TablePath, _ caller: Caller,
         on shard: inout Shard
     ) {
         let name = Array(path.table)

@@ -17,7 +17,7 @@ enum TestRoutes {
     private static let leaked = Guarded([[UInt8]]())
 
     static func routeTest(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if request.path.equals("/_test/bytes") {
@@ -67,7 +67,7 @@ enum TestRoutes {
     }
 
     private static func advanceClock(
-        _ connection: Connection, _ shape: ReplyShape, ms: UInt64, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, ms: UInt64, on shard: inout Shard
     ) {
         guard !shard.store.isInCluster else {
             return connection.replyError(
@@ -79,7 +79,7 @@ enum TestRoutes {
         }
         Clock.advanceForTest(ms: ms)
         shard.nodeState.wakeAll()
-        shard.nodeState.hooks.interruptSender()
+        shard.nodeState.hooks.wakeSenderIfStarted()
         Signals.wakeMainThread()
         replyNumbers(
             connection, shape,
@@ -88,7 +88,7 @@ enum TestRoutes {
     }
 
     private static func replyCounts(
-        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         let neverMs = UInt64(Int32.max)
         let shardSleepMs = min(shard.takeLongestSleepMs(), neverMs)
@@ -103,7 +103,7 @@ enum TestRoutes {
     }
 
     private static func replyNumbers(
-        _ connection: Connection, _ shape: ReplyShape, _ numbers: KeyValuePairs<String, UInt64>,
+        _ connection: Connection, _ shape: ReplyFormat, _ numbers: KeyValuePairs<String, UInt64>,
         on shard: inout Shard
     ) {
         let body = JSONText(fields: numbers.map { (Array($0.utf8), JSONText(value: $1)) }).bytes
@@ -112,7 +112,7 @@ enum TestRoutes {
 
     /// Damages the key `n` of the table `audited` on this node alone.
     private static func damage(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         let key = Array("\(number(request, "n"))".utf8)
@@ -127,7 +127,7 @@ enum TestRoutes {
     }
 
     private static func replyFiller(
-        _ connection: Connection, _ shape: ReplyShape, count asked: UInt64, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, count asked: UInt64, on shard: inout Shard
     ) {
         let count = min(asked, 8 << 20)
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
@@ -149,7 +149,7 @@ enum TestRoutes {
     }
 
     private static func replyStream(
-        _ connection: Connection, _ shape: ReplyShape, count: UInt64, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, count: UInt64, on shard: inout Shard
     ) {
         let isFramed = !shape.contains(.version10)
         if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
@@ -166,7 +166,7 @@ enum TestRoutes {
     }
 
     private static func replyEcho(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)

@@ -9,7 +9,8 @@ public enum UnfitNode {
     /// True: the request is answered.
     @inline(never)
     static func refuseAsUnfit(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ route: Route, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         guard let why = shard.unfitness else { return false }
@@ -18,8 +19,8 @@ public enum UnfitNode {
         // A WebSocket is opened and then closed, as in a drain.
         case .health, .page, .join, .socket: return false
         case .home where request.method != .post: return false
-        case .subscribe, .subscribeKey, .subscribeTable, .ownStream, .ownStreams:
-            guard request.opening == .none else { return false }
+        case .subscribe, .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
+            guard request.webSocketHandshake == .none else { return false }
             Interruptions.dismissCarrier(of: connection, on: &shard)
             SubscribeRoutes.postponeStream(
                 connection, shape, .serviceUnavailable, ErrorText(why.message), on: &shard)
@@ -32,7 +33,7 @@ public enum UnfitNode {
 
     /// Ends the connection, so that a load balancer gives the client's next attempt to another node.
     public static func replyUnfit(
-        _ why: NotReadyReason, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ why: NotReadyReason, _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         Interruptions.dismissCarrier(of: connection, on: &shard)
         connection.flags.insert(.closeAfterReply)

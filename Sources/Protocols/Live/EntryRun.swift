@@ -10,7 +10,7 @@ final class EntryRun {
     /// What a stream puts around each entry.
     struct Framing: Equatable, BitwiseCopyable {
         /// Enough for an id, and the head and tail of a chunk or message.
-        static let bytesMax = LogPlaces.bytesPerLog + 32
+        static let bytesMax = LogPositions.bytesPerLog + 32
 
         let format: Subscriber.Format
         /// The log's name in the ids. nil: the entries have no ids.
@@ -47,7 +47,7 @@ final class EntryRun {
         private func writeID(_ offset: LogOffset, into writer: inout ByteWriter) {
             guard let logName else { return }
             if format == .webSocket { writer.write("{\"id\":\"") } else { writer.write("id: ") }
-            LogPlaces.write(logName, offset, into: &writer)
+            LogPositions.write(logName, offset, into: &writer)
             if format == .webSocket { writer.write("\"") } else { writer.write("\n") }
         }
     }

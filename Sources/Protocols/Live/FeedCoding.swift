@@ -57,7 +57,7 @@ extension Unpacker {
         let kind = read(UInt8.self)
         let count = read(UInt16.self)
         let offset = takeOffset()
-        let from: LogFrom =
+        let from: LogStart =
             switch kind {
             case 0: .start
             case 1: .end

@@ -22,7 +22,7 @@ final class FollowedLogs {
         let table: TableNumber
         let hash: UInt64
         let key: [UInt8]
-        var from: LogFrom
+        var from: LogStart
         /// The log's name in event ids; nil under a prefix. Only `setName` changes it.
         var name: UInt32? = nil
         /// The client has got `following`.
@@ -81,10 +81,10 @@ final class FollowedLogs {
     }
 
     func writeID(into writer: inout ByteWriter) {
-        var left = LogPlaces.countMax
+        var left = LogPositions.countMax
         for place in places where left > 0 {
             guard let name = place.name else { continue }
-            LogPlaces.write(name, place.from.offset, into: &writer)
+            LogPositions.write(name, place.from.offset, into: &writer)
             left -= 1
         }
     }
@@ -95,7 +95,7 @@ extension Subscriber {
     /// How many logs the stream's event ids name.
     var logsInID: Int {
         guard flags.contains(.followsLogs), !mayGrow, let logs else { return 0 }
-        return min(logs.namedCount, LogPlaces.countMax)
+        return min(logs.namedCount, LogPositions.countMax)
     }
 
     /// Logs need no position in the feed, and other topics have none while they catch up.
@@ -107,7 +107,7 @@ extension Subscriber {
 extension Message.Ask {
     /// How to answer if the key holds a log.
     struct OfLog: BitwiseCopyable {
-        var from: LogFrom
+        var from: LogStart
         var dialect = LogDialect.events
         /// The stream has a place in this log, so it hears of it even if the log is absent.
         var isExpected = false

@@ -22,7 +22,7 @@ public enum LogFollowing {
         _ wanted: inout [Streams.Wanted], _ listener: inout Streams.Listener, from id: [UInt8],
         on shard: inout Shard
     ) {
-        let (rest, places) = LogPlaces.split(id) ?? (id, LogPlaces())
+        let (rest, places) = LogPositions.split(id) ?? (id, LogPositions())
         var hasKeys = false
         var hasUnknownLog = false
         for place in wanted.indices {
@@ -45,7 +45,7 @@ public enum LogFollowing {
     /// the search for it.
     @discardableResult
     static func follow(
-        _ topic: Topic, from: LogFrom, _ stream: SubscriberID, at known: Int? = nil,
+        _ topic: Topic, from: LogStart, _ stream: SubscriberID, at known: Int? = nil,
         on shard: inout Shard
     ) -> Int {
         let logs = StreamMemory.logs(of: stream, on: &shard)
@@ -59,7 +59,7 @@ public enum LogFollowing {
 
     @discardableResult
     private static func place(
-        in topic: Topic, from: LogFrom, _ stream: SubscriberID, on shard: inout Shard
+        in topic: Topic, from: LogStart, _ stream: SubscriberID, on shard: inout Shard
     ) -> Int {
         let logs = StreamMemory.logs(of: stream, on: &shard)
         if let index = logs.index(of: topic) { return index }
@@ -71,7 +71,7 @@ public enum LogFollowing {
     private static func logName(_ table: TableNumber, _ key: [UInt8], on shard: inout Shard)
         -> UInt32
     {
-        unsafe LogPlaces.name(table: shard.store.tableName(table).bytes, key: key.bytes)
+        unsafe LogPositions.nameHash(table: shard.store.tableName(table).bytes, key: key.bytes)
     }
 
     /// Takes over the connection until the log has entries after `offset`, is closed or is gone,

@@ -8,7 +8,7 @@ import Wire
 
 /// The streams that asked for raw or named events.
 struct StreamForms {
-    var forms = SplitMap<StreamForm>()
+    var forms = SplitMap<EventStreamFormat>()
     /// The data of the last event, as JSON and raw. All of its subscribers share it.
     var last: [(shard: Int, seq: UInt64, data: SharedBytes)?] = [nil, nil]
     /// The raw data of long events that streams still read, by the event that it keeps alive.
@@ -18,7 +18,8 @@ struct StreamForms {
 }
 
 extension StreamForms {
-    static func setForm(_ form: StreamForm?, of stream: SubscriberID, on shard: inout Shard) {
+    static func setForm(_ form: EventStreamFormat?, of stream: SubscriberID, on shard: inout Shard)
+    {
         shard[.live].forms.forms[stream] = form
         shard[.live].forms.last = [nil, nil]
         if form != nil {
@@ -100,7 +101,7 @@ extension StreamForms {
         guard
             event.count <= ReplyMemory.copiedBytesMax
                 || shard.clientMemory.hasCapacity(for: event.count),
-            let lines = StreamForm.rawData(of: event)
+            let lines = EventStreamFormat.rawData(of: event)
         else { return nil }
         return SharedBytes(lines.count + 2, countedIn: shard.clientMemory) { writer in
             writer.write(lines.bytes)

@@ -355,7 +355,7 @@ public enum StreamOutput {
 
     static func idRoom(_ stream: SubscriberID, on shard: inout Shard) -> Int {
         EventStream.idOverhead + EventID.bytesMax(positions: shard.shardCount)
-            + shard[.subscribers][stream].logsInID * LogPlaces.bytesPerLog
+            + shard[.subscribers][stream].logsInID * LogPositions.bytesPerLog
     }
 
     static func writeIDLine(

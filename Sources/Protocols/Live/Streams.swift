@@ -28,10 +28,10 @@ public enum Streams {
         /// The key, or the prefix.
         public let key: [UInt8]
         /// Where to begin if the key holds a log; nil if the client does not say.
-        var from: LogFrom?
+        var from: LogStart?
 
         /// A key, or else a prefix.
-        public init(table: TableNumber, isKey: Bool, key: [UInt8], from: LogFrom? = nil) {
+        public init(table: TableNumber, isKey: Bool, key: [UInt8], from: LogStart? = nil) {
             self.table = table
             self.isKey = isKey
             self.key = key
@@ -45,7 +45,7 @@ public enum Streams {
         public package(set) var credential = Credential()
         /// The stream ends when its token does.
         public var needsToken = false
-        package var form = StreamForm()
+        package var form = EventStreamFormat()
         package var presences: [StreamPresence] = []
         /// The reply's head waits for the keys' shards, which know the owners of the records.
         public var mustAsk = false
@@ -106,7 +106,7 @@ public enum Streams {
             StreamMemory.logs(of: stream, on: &shard).dialect = listener.dialect
             shard[.subscribers][stream].logs?.cursor = listener.cursor
         }
-        if !listener.form.isUsual { StreamForms.setForm(listener.form, of: stream, on: &shard) }
+        if !listener.form.isDefault { StreamForms.setForm(listener.form, of: stream, on: &shard) }
 
         let resume = resumption(stream, listener, on: &shard)
         // If missed changes can't be replayed, the client gets the present state, even if it asked

@@ -66,7 +66,7 @@ public struct Subscriber {
     package let connection: UInt32
     let serial: UInt32
     var format: Format
-    /// With `crossOrigin`: see `ReplyShape.origin`.
+    /// With `crossOrigin`: see `ReplyFormat.origin`.
     package var origin: UInt8 = 0
     package var flags: Flags
     /// The one shard that all of its topics are on, or `spansShards`.
@@ -153,8 +153,8 @@ public struct Subscriber {
 
 extension Subscriber {
     /// The shape of a reply whose head has waited.
-    package var shape: ReplyShape {
-        var shape: ReplyShape = flags.contains(.crossOrigin) ? ReplyShape(origin: origin) : []
+    package var shape: ReplyFormat {
+        var shape: ReplyFormat = flags.contains(.crossOrigin) ? ReplyFormat(origin: origin) : []
         if format == .bare { shape.insert(.version10) }
         return shape
     }

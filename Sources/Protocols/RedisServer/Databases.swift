@@ -27,7 +27,7 @@ enum Databases {
             return shard.store.databaseTable(number, beside: context.table).map { .table($0) }
                 ?? .refused("ERR DB index is out of range")
         }
-        guard TableName.judge(word) == .good else {
+        guard TableName.validate(word) == .valid else {
             return .refused(
                 "ERR a table name must be 1 to 128 of A-Za-z0-9._-, not begin with . or _, and not be reserved"
             )

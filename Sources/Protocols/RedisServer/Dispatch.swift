@@ -528,7 +528,7 @@ enum Dispatch {
             let target = FunctionCommand.librariesShard(on: &shard)
             return target == shard.number ? .here : .shard(target)
         case .client: return ClientList.asksForClients(words) ? .many : .here
-        case .info: return RedisInfo.asksForDatabases(words) ? .many : .here
+        case .info: return RedisInfo.needsDatabaseMetrics(for: words) ? .many : .here
         case .scan:
             guard words.count > 1 else { return .here }
             let cursor = ScanCursor(words[1])

@@ -15,14 +15,14 @@ enum RefusedCommands {
     ) -> Bool {
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return true }
-        var note = RequestNote(
+        var note = LoggedRequest(
             principal: shard.principalName(shard[.sessions][session].context.caller))
         if let facts = shard[.redis].lookup.find(words[0]), facts.acceptsArgumentCount(words.count)
         {
-            note.method = RequestNote.shown(Array(words[0])).uppercased()
+            note.method = LoggedRequest.printable(Array(words[0])).uppercased()
             let key = Int(facts.firstKey)
             if key > 0, key < words.count {
-                note.path = RequestNote.shown(Array(words[key]))
+                note.path = LoggedRequest.printable(Array(words[key]))
             }
         }
         shard.beginNote(note, connection)
@@ -48,18 +48,18 @@ enum RefusedCommands {
         _ connection: Connection, _ session: RESPSessionID, ofUnparsed error: StaticString,
         on shard: inout Shard
     ) {
-        let note = RequestNote(
+        let note = LoggedRequest(
             principal: shard.principalName(shard[.sessions][session].context.caller))
         "-\(error)".withBytes { write(note, connection, reply: $0, on: &shard) }
     }
 
     private static func write(
-        _ note: RequestNote, _ connection: Connection, reply: RawSpan, on shard: inout Shard
+        _ note: LoggedRequest, _ connection: Connection, reply: RawSpan, on shard: inout Shard
     ) {
         guard reply.first == UInt8(ascii: "-"),
             let (code, reason) = RESPText.parseError(Array(reply.extracting(first: 1024))),
             ["NOPERM", "DENIED", "OOM"].contains(code)
         else { return }
-        shard.logRefusal(note, connection, status: code, reason: RequestNote.shown(reason))
+        shard.logRefusal(note, connection, status: code, reason: LoggedRequest.printable(reason))
     }
 }

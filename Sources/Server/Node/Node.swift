@@ -112,7 +112,8 @@ public struct Node {
         let durability = try Durability.make(
             setup.disk, in: setup.path, configuration: configuration, wakers: wakers)
         let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
-        unsafe state.unsafeValue.hooks = HookExchange(configuration, accounts.shared, exchange, log)
+        unsafe state.unsafeValue.hooks = HookExchange(
+            configuration, credentials: accounts.shared, cluster: exchange, log: log)
         unsafe state.unsafeValue.problemCheck = ProblemCheck(state, durability, exchange)
         unsafe state.unsafeValue.features = features
         durability.lastBackup.loadLastBackupTime()
@@ -259,7 +260,7 @@ public struct Node {
         for feature in state.value.features { feature.stop() }
         drain(signals, timeoutMs: drainMs)
         exchange.stopThread(withinMs: ClusterBootstrap.stopMs)
-        state.value.hooks.stop()
+        state.value.hooks.stopSender()
         database?.stop()
         parts.durability.snapshotter?.closeJournals()
         state.value.backendAddresses.saveIfChanged(log)

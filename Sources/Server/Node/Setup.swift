@@ -32,7 +32,7 @@ struct Setup {
     let keyspace: Keyspace.Settings
     let choice: IOProbe.Choice
     let certificates: Certificates?
-    let facts: NodeFacts
+    let facts: NodeInfo
 
     init(
         _ given: Configuration, _ directory: borrowing DataDirectory, shardCount: Int,
@@ -84,7 +84,7 @@ struct Setup {
         let defaultBytes = min(affordableBytes, capacities.clientBytes)
         clientBytes = configuration.clientBytesMax ?? defaultBytes
         let bound = listeners.main.address.text
-        facts = NodeFacts(
+        facts = NodeInfo(
             version: OptionsText.versionNumber, nodeID: directory.nodeID, driver: choice.name,
             address: configuration.advertise.map { "\($0)" } ?? bound,
             startedMs: Int64(Clock.wallMs()), directory: directory.fullPath)

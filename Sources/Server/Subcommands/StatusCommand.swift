@@ -22,7 +22,7 @@ public enum StatusCommand {
                 ready: replies[0].body, metrics: replies[1].body, membership: replies[2].body)
             {
                 print(status.lines.joined(separator: "\n"))
-                return status.isWell ? 0 : 1
+                return status.isHealthy ? 0 : 1
             }
             let code = replies.first { $0.code != 200 }?.code ?? 200
             let advice =

@@ -19,7 +19,7 @@ enum Command {
             if case .backup(let request) = invocation, case .node(let url) = request.source,
                 url.isFromSettings
             {
-                try service.checkListener(host: url.address.host, port: url.address.port)
+                try service.verifyPortOwner(host: url.address.host, port: url.address.port)
             }
             return try run(invocation)
         } catch let error as OptionsError {

@@ -21,10 +21,10 @@ struct FileDirectory: Sendable {
     let syncs: Bool
     let log: Logger
 
-    static func name(_ id: VersionID) -> String { "\(versions)/\(id)" }
-    static func name(arriving id: VersionID) -> String { "\(uploads)/\(id)" }
+    static func fileName(of id: VersionID) -> String { "\(versions)/\(id)" }
+    static func fileName(arriving id: VersionID) -> String { "\(uploads)/\(id)" }
 
-    static func name(_ partial: VersionIndex.Partial) -> String {
+    static func fileName(of partial: VersionIndex.Partial) -> String {
         "\(uploads)/\(partial.folder)-\(partial.target)-\(partial.id)"
     }
 
@@ -32,7 +32,7 @@ struct FileDirectory: Sendable {
     func list(_ folder: String) throws(FileFailure) -> [String] {
         if unsafe mkdir("\(path)/\(folder)", 0o700) == 0 { try sync("") }
         guard let stream = unsafe opendir("\(path)/\(folder)") else {
-            throw failure("open", folder)
+            throw logFailure(of: "open", on: folder)
         }
         defer { unsafe closedir(stream) }
         var names: [String] = []
@@ -43,7 +43,7 @@ struct FileDirectory: Sendable {
         return names
     }
 
-    func status(_ name: String) -> (size: Int, changedMs: UInt64)? {
+    func sizeAndChangeTime(of name: String) -> (size: Int, changedMs: UInt64)? {
         var status = stat()
         guard unsafe stat("\(path)/\(name)", &status) == 0 else { return nil }
         return (status.st_size, UInt64(clamping: status.st_mtim.tv_sec) * 1000)
@@ -51,18 +51,18 @@ struct FileDirectory: Sendable {
 
     /// Throws unless that many bytes leave the reserve for journals and snapshots: a tenth of the disk,
     /// from 32 MiB to 4 GiB, and a tenth of its inodes, up to 10,000.
-    func requireRoom(_ bytes: Int) throws(FileFailure) {
-        if roomBytes < bytes { throw reported(.diskFull) }
+    func requireFreeSpace(_ bytes: Int) throws(FileFailure) {
+        if bytesAboveReserve < bytes { throw reportDiskProblem(.diskFull) }
     }
 
     /// How many more bytes files may take. Throws if the reserve is in use.
     func freeBytes() throws(FileFailure) -> Int {
-        let bytes = roomBytes
-        guard bytes >= 0 else { throw reported(.diskFull) }
+        let bytes = bytesAboveReserve
+        guard bytes >= 0 else { throw reportDiskProblem(.diskFull) }
         return bytes
     }
 
-    private func reported(_ failure: FileFailure) -> FileFailure {
+    private func reportDiskProblem(_ failure: FileFailure) -> FileFailure {
         problems.raise(
             .diskRefusesWrites, "A file operation failed on the disk in the last minute.",
             source: -1,
@@ -70,7 +70,7 @@ struct FileDirectory: Sendable {
         return failure
     }
 
-    private var roomBytes: Int {
+    private var bytesAboveReserve: Int {
         var disk = statvfs()
         guard unsafe statvfs(path, &disk) == 0, disk.f_blocks > 0 else { return 1 << 60 }
         guard disk.f_favail >= min(disk.f_files / 10, 10_000) else { return -1 }
@@ -79,13 +79,13 @@ struct FileDirectory: Sendable {
     }
 
     func write(_ bytes: RawSpan, to name: String, at offset: Int) throws(FileFailure) {
-        try requireRoom(bytes.count)
+        try requireFreeSpace(bytes.count)
         let fd = try open(name, O_WRONLY)
         defer { close(fd) }
         var done = 0
         while let start = unsafe bytes.unsafeBuffer.baseAddress, done < bytes.count {
             let count = unsafe pwrite(fd, start + done, bytes.count - done, offset + done)
-            guard count > 0 else { throw failure("write", name) }
+            guard count > 0 else { throw logFailure(of: "write", on: name) }
             done += count
         }
         let part = offset / Self.flushBytes
@@ -94,58 +94,61 @@ struct FileDirectory: Sendable {
         }
     }
 
-    /// Fills `room`, or throws.
-    func read(_ name: String, at offset: Int, into room: UnsafeMutableRawBufferPointer)
+    /// Fills `buffer`, or throws.
+    func read(_ name: String, at offset: Int, into buffer: UnsafeMutableRawBufferPointer)
         throws(FileFailure)
     {
         let fd = try open(name, O_RDONLY)
         defer { close(fd) }
         var done = 0
-        while let start = room.baseAddress, done < room.count {
-            let count = unsafe pread(fd, start + done, room.count - done, offset + done)
+        while let start = buffer.baseAddress, done < buffer.count {
+            let count = unsafe pread(fd, start + done, buffer.count - done, offset + done)
             if count == 0 { errno = ENODATA }
-            guard count > 0 else { throw failure("read", name) }
+            guard count > 0 else { throw logFailure(of: "read", on: name) }
             done += count
         }
     }
 
     /// Creates an upload's file if it is missing, and its folder if somebody has tidied that away.
     func resize(_ name: String, to size: Int) throws(FileFailure) {
-        if status(Self.uploads) == nil { _ = try list(Self.uploads) }
+        if sizeAndChangeTime(of: Self.uploads) == nil { _ = try list(Self.uploads) }
         let fd = try open(name, O_WRONLY | O_CREAT)
         defer { close(fd) }
-        guard ftruncate(fd, size) == 0 else { throw failure("truncate", name) }
+        guard ftruncate(fd, size) == 0 else { throw logFailure(of: "truncate", on: name) }
     }
 
     /// Makes a version of a complete file. It is on the disk before any record names it.
-    func publish(_ name: String, as id: VersionID) throws(FileFailure) {
+    func commitFile(_ name: String, as id: VersionID) throws(FileFailure) {
         if syncs { try sync(name) }
-        guard unsafe rename("\(path)/\(name)", "\(path)/\(Self.name(id))") == 0 else {
-            throw failure("rename", name)
+        guard unsafe rename("\(path)/\(name)", "\(path)/\(Self.fileName(of: id))") == 0 else {
+            throw logFailure(of: "rename", on: name)
         }
         if syncs { try sync(Self.versions) }
     }
 
     func remove(_ name: String) {
-        if unsafe unlink("\(path)/\(name)") != 0, errno != ENOENT { _ = failure("remove", name) }
+        if unsafe unlink("\(path)/\(name)") != 0, errno != ENOENT {
+            _ = logFailure(of: "remove", on: name)
+        }
     }
 
     private func sync(_ name: String) throws(FileFailure) {
         let fd = try open(name, O_RDONLY)
         defer { close(fd) }
-        guard fsync(fd) == 0 else { throw failure("sync", name) }
+        guard fsync(fd) == 0 else { throw logFailure(of: "sync", on: name) }
     }
 
     private func open(_ name: String, _ flags: Int32) throws(FileFailure) -> Int32 {
         let fd = unsafe Glibc.open("\(path)/\(name)", flags | O_CLOEXEC, 0o600)
-        guard fd >= 0 else { throw failure("open", name) }
+        guard fd >= 0 else { throw logFailure(of: "open", on: name) }
         return fd
     }
 
-    private func failure(_ call: String, _ name: String) -> FileFailure {
+    private func logFailure(of call: String, on name: String) -> FileFailure {
         let code = errno
         log.error("file failed", ("error", "\(SystemError("\(call) \(path)/\(name)", code))"))
         return code == ENOSPC || code == EDQUOT
-            ? reported(.diskFull) : .unavailable("The node's disk has failed: its log says why")
+            ? reportDiskProblem(.diskFull)
+            : .unavailable("The node's disk has failed: its log says why")
     }
 }

@@ -28,13 +28,13 @@ public struct FileEntry: Sendable, Equatable {
     /// nil: the value is neither a file nor a folder.
     public init?(json: RawSpan) {
         name = []
-        var members = JSONMembers(json)
-        while case .member(let member) = members.next() {
-            let raw = json.extracting(member.value)
+        var fields = JSONMembers(json)
+        while case .member(let field) = fields.next() {
+            let raw = json.extracting(field.value)
             let isString = raw.first == UInt8(ascii: "\"")
             let value = isString ? JSONString.decoded(raw) ?? [] : Array(raw)
             let text = String(decoding: value, as: UTF8.self)
-            switch String(decoding: json.extracting(member.name)) {
+            switch String(decoding: json.extracting(field.name)) {
             case "\"name\"": name = value
             case "\"folder\"": isFolder = text == "true"
             case "\"size\"": size = Int(text) ?? -1
@@ -63,7 +63,9 @@ public struct FileEntry: Sendable, Equatable {
     /// and rename it.
     public func renamed(_ newName: [UInt8]) -> FileEntry {
         var entry = self
-        if type == MediaType.of(name) { entry.type = MediaType.of(newName) }
+        if type == MediaType.detect(forName: name) {
+            entry.type = MediaType.detect(forName: newName)
+        }
         entry.name = newName
         return entry
     }
@@ -80,7 +82,7 @@ public struct FolderPage: Sendable {
 
 public enum MediaType {
     private static let unknown = "application/octet-stream"
-    private static let byEnding = [
+    private static let byExtension = [
         "avif": "image/avif", "css": "text/css", "csv": "text/csv", "gif": "image/gif",
         "gz": "application/gzip", "htm": "text/html", "html": "text/html", "jpeg": "image/jpeg",
         "jpg": "image/jpeg", "json": "application/json", "log": "text/plain",
@@ -92,12 +94,13 @@ public enum MediaType {
 
     /// The type that the client has given, or else the one that the name suggests. curl sends the
     /// type of a form with any body.
-    public static func of(_ name: [UInt8], given: String? = nil) -> String {
+    public static func detect(forName name: [UInt8], given: String? = nil) -> String {
         if let given, given != unknown, given != "application/x-www-form-urlencoded" {
             return given
         }
         guard let dot = name.lastIndex(of: UInt8(ascii: ".")) else { return unknown }
-        return byEnding[String(decoding: name[(dot + 1)...], as: UTF8.self).lowercased()] ?? unknown
+        return byExtension[String(decoding: name[(dot + 1)...], as: UTF8.self).lowercased()]
+            ?? unknown
     }
 
     public static func isValid(_ type: String) -> Bool {

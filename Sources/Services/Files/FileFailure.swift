@@ -2,7 +2,7 @@
 public enum FileFailure: Error, Sendable, Equatable {
     case notFound, isFolder, notFolder, exists, notEmpty, changed, badOffset, badPath
     case signedOut, forbidden(String)
-    case tooLarge, overQuota, diskFull, noRoom(String)
+    case tooLarge, overQuota, diskFull, noCapacity(String)
     /// It may work later.
     case unavailable(String)
 
@@ -21,7 +21,7 @@ public enum FileFailure: Error, Sendable, Equatable {
         case .tooLarge: "The file is larger than --max-file allows"
         case .overQuota: "The folder would exceed --file-quota: delete files"
         case .diskFull: "The node's disk has no space for files"
-        case .forbidden(let message), .noRoom(let message), .unavailable(let message): message
+        case .forbidden(let message), .noCapacity(let message), .unavailable(let message): message
         }
     }
 }

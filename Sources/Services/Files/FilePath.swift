@@ -1,7 +1,8 @@
 import Safety
 import Wire
 
-/// The place of a file or a folder, such as `alice/pics/cat.jpg`. The first name is a user's folder.
+/// The location of a file or a folder, such as `alice/pics/cat.jpg`. The first name is a user's
+/// folder.
 ///
 /// A path is only ever the key of a record. It never reaches the file system.
 public struct FilePath: Hashable, Sendable {
@@ -19,7 +20,7 @@ public struct FilePath: Hashable, Sendable {
     /// backslash. Such names could lead a client that mirrors a folder out of it.
     public init?(_ bytes: [UInt8]) {
         let names = bytes.split(separator: Self.slash, omittingEmptySubsequences: false)
-        guard bytes.count <= Self.bytesMax, bytes.isEmpty || names.allSatisfy(Self.isName),
+        guard bytes.count <= Self.bytesMax, bytes.isEmpty || names.allSatisfy(Self.isValidName),
             UTF8Text.isValid(bytes.bytes)
         else { return nil }
         self.bytes = bytes
@@ -27,7 +28,7 @@ public struct FilePath: Hashable, Sendable {
 
     private init(checked bytes: [UInt8]) { self.bytes = bytes }
 
-    private static func isName(_ name: ArraySlice<UInt8>) -> Bool {
+    private static func isValidName(_ name: ArraySlice<UInt8>) -> Bool {
         (1...nameBytesMax).contains(name.count) && !name.elementsEqual(".".utf8)
             && !name.elementsEqual("..".utf8)
             && !name.contains { $0 < 0x20 || $0 == 0x7F || $0 == UInt8(ascii: "\\") }

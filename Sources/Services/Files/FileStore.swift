@@ -7,7 +7,7 @@ import Synchronization
 /// a closure, on one of the store's own threads.
 ///
 /// The *indexer* is one thread. It takes the changes of records and the beginnings of transfers in
-/// their order, so an upload sees the room that a deletion before it has freed. *Workers* wait for
+/// their order, so an upload sees the space that a deletion before it has freed. *Workers* wait for
 /// the disk, and *fetchers* and *readers* for other nodes. None of them exists before `start`.
 public final class FileStore: Sendable {
     public typealias Reply<Value> = @Sendable (Result<Value, FileFailure>) -> Void
@@ -52,7 +52,7 @@ public final class FileStore: Sendable {
 
     static let partialMs: UInt64 = 3_600_000
     /// How long bytes are kept for a record that a cluster may still bring.
-    static let patienceMs: UInt64 = 600_000
+    static let orphanGraceMs: UInt64 = 600_000
 
     let directory: FileDirectory
     let fileBytesMax: Int
@@ -63,37 +63,38 @@ public final class FileStore: Sendable {
     let readers = TaskQueue()
     private let state = Guarded(State())
     /// A copy, so that a shard never waits for the index's lock.
-    private let shown = Guarded(Metrics())
+    private let publishedMetrics = Guarded(Metrics())
     private let isStarted = Atomic(false)
-    private let lacksThreads = Atomic(false)
+    private let didFailToStart = Atomic(false)
 
     public init(directory: String, fileBytesMax: Int, quotaBytes: Int, syncs: Bool, log: Logger) {
         self.directory = FileDirectory(path: directory, syncs: syncs, log: log)
         self.fileBytesMax = fileBytesMax
         self.quotaBytes = quotaBytes
-        hasDirectory = self.directory.status(FileDirectory.versions) != nil
+        hasDirectory = self.directory.sizeAndChangeTime(of: FileDirectory.versions) != nil
     }
 
     /// An earlier run has stored files.
     public let hasDirectory: Bool
     public var hasStarted: Bool { isStarted.load(ordering: .relaxed) }
     /// `start` has failed, so no call will be answered.
-    public var hasFailed: Bool { lacksThreads.load(ordering: .relaxed) }
-    public var metrics: Metrics { shown.withLock { $0 } }
+    public var hasFailed: Bool { didFailToStart.load(ordering: .relaxed) }
+    public var metrics: Metrics { publishedMetrics.withLock { $0 } }
 
-    /// False: it had started already, or has failed. Else the caller notes every record, and then calls `open`.
+    /// False: it had started already, or has failed. Else the caller applies every record, and then
+    /// calls `markRecordsLoaded`.
     public func start(source: any FileSource, isInCluster: Bool, sync: @escaping JournalSync)
         -> Bool
     {
         guard !isStarted.exchange(true, ordering: .relaxed) else { return false }
-        source.report(Shortfall())
-        indexer.run(isUrgent: true) { [self] in
-            locked {
+        source.report(MissingFiles())
+        indexer.enqueue(isUrgent: true) { [self] in
+            withState {
                 $0.source = source
                 $0.index.outdatedBytesMax = quotaBytes
                 if isInCluster { $0.index.graceMs = VersionIndex.graceInClusterMs }
             }
-            readDirectory(keepingMs: isInCluster ? Self.patienceMs : 0)
+            indexFilesOnDisk(keepingMs: isInCluster ? Self.orphanGraceMs : 0)
         }
         do throws(SystemError) {
             try indexer.start("file keeper", threads: 1)
@@ -103,55 +104,59 @@ public final class FileStore: Sendable {
             _ = try Thread.start(name: "file timer") { [self] in
                 while true {
                     sleep(1)
-                    indexer.run { [self] in runUpkeep(sync) }
+                    indexer.enqueue { [self] in runUpkeep(sync) }
                 }
             }
         } catch {
             directory.log.error("files cannot be served", ("error", "\(error)"))
-            lacksThreads.store(true, ordering: .relaxed)
+            didFailToStart.store(true, ordering: .relaxed)
             return false
         }
         return true
     }
 
     /// A record of the table has changed. `value` is nil if it is gone.
-    public func note(key: [UInt8], value: [UInt8]?, origin: UInt8) {
-        indexer.run { [self] in
+    public func applyRecordChange(key: [UInt8], value: [UInt8]?, origin: UInt8) {
+        indexer.enqueue { [self] in
             let entry = value.flatMap { FileEntry(json: $0.bytes) }
             let folder = Tag(hashing: Array(key.prefix { $0 != FilePath.slash }))
             let tag = Tag(hashing: key)
             let nowMs = Clock.monotonicMs()
-            locked {
-                $0.index.note(tag, in: folder, entry, origin: origin, nowMs: nowMs)
-                if let id = entry?.id { fetchIfMissing(id, &$0) }
+            withState {
+                $0.index.applyRecordChange(
+                    tag, in: folder, entry: entry, origin: origin, nowMs: nowMs)
+                if let id = entry?.id { fetchIfMissing(id, in: &$0) }
             }
         }
     }
 
-    public func open() {
-        indexer.run { [self] in
-            for task in locked({ $0.waiting.take() }) ?? [] { task() }
-            countMissing(isDue: true)
+    public func markRecordsLoaded() {
+        indexer.enqueue { [self] in
+            for task in withState({ $0.waiting.take() }) ?? [] { task() }
+            countMissingFiles(isDue: true)
         }
     }
 
     /// Runs work that waits for the disk, or takes long.
-    public func onWorker(_ task: @escaping @Sendable () -> Void) { workers.run(task) }
+    public func runOnWorker(_ task: @escaping @Sendable () -> Void) { workers.enqueue(task) }
 
     // MARK: Reading
 
     /// Holds a file's bytes, once they are on this disk, or finds them on another node if this one
     /// need not have them.
-    public func hold(_ entry: FileEntry, then reply: @escaping Reply<HeldVersion>) {
+    public func holdVersion(of entry: FileEntry, then reply: @escaping Reply<HeldVersion>) {
         guard let id = entry.id else { return reply(.failure(.isFolder)) }
-        whenOpen { [self] in
+        runWhenRecordsLoaded { [self] in
             let held = HeldVersion(id, in: self)
             // The indexer counts the hold before it may hand the version over to its replicas.
-            onWorkerAfterIndexer { [self] in
-                let isWhole = directory.status(FileDirectory.name(id))?.size == entry.size
+            runOnWorkerAfterIndexer { [self] in
+                let isWhole =
+                    directory.sizeAndChangeTime(of: FileDirectory.fileName(of: id))?.size
+                    == entry.size
                 if isWhole { return reply(.success(held)) }
-                guard locked({ $0.index.keeps(id) }) else {
-                    return readers.run { [self] in reply(find(id, size: entry.size)) }
+                guard withState({ $0.index.isInKeptGroup(id) }) else {
+                    return readers.enqueue { [self] in reply(findOnOtherNodes(id, size: entry.size))
+                    }
                 }
                 awaitFetch(id, isUrgent: true) { reply($0.map { held }) }
             }
@@ -160,13 +165,13 @@ public final class FileStore: Sendable {
 
     /// Stops the sweep until the result is dropped, and waits for the bytes that are on their way.
     /// `reply` gets the number of files that no living node has.
-    public func holdAll(then reply: @escaping @Sendable (Int) -> Void) -> HeldVersion {
+    public func holdAllVersions(then reply: @escaping @Sendable (Int) -> Void) -> HeldVersion {
         let held = HeldVersion(nil, in: self)
         guard hasStarted, !hasFailed else {
             reply(0)
             return held
         }
-        findMissing { [self] missing in
+        findMissingVersions { [self] missing in
             if missing.isEmpty { return reply(0) }
             let tally = Guarded((left: missing.count, lost: 0))
             for id in missing {
@@ -184,12 +189,14 @@ public final class FileStore: Sendable {
     }
 
     /// Asks the disk, because somebody may have removed or cut bytes that the index has.
-    private func findMissing(then reply: @escaping @Sendable ([VersionID]) -> Void) {
-        whenOpen { [self] in
-            workers.run { [self] in
-                let index = locked { $0.index }
-                let kept = index.versions.filter { $1.records > 0 && index.keeps($0) }
-                let lost = kept.filter { directory.status(FileDirectory.name($0))?.size != $1.size }
+    private func findMissingVersions(then reply: @escaping @Sendable ([VersionID]) -> Void) {
+        runWhenRecordsLoaded { [self] in
+            workers.enqueue { [self] in
+                let index = withState { $0.index }
+                let kept = index.versions.filter { $1.records > 0 && index.isInKeptGroup($0) }
+                let lost = kept.filter {
+                    directory.sizeAndChangeTime(of: FileDirectory.fileName(of: $0))?.size != $1.size
+                }
                 reply(Array(lost.keys))
             }
         }
@@ -197,10 +204,10 @@ public final class FileStore: Sendable {
 
     // MARK: The indexer
 
-    func locked<Answer>(_ body: (inout State) -> Answer) -> Answer {
+    func withState<Value>(_ body: (inout State) -> Value) -> Value {
         state.withLock { state in
-            let answer = body(&state)
-            shown.withLock {
+            let result = body(&state)
+            publishedMetrics.withLock {
                 $0.memoryBytes = state.index.memoryBytes
                 ($0.storedBytes, $0.partials) = (
                     state.index.storedBytes, state.index.partials.count
@@ -210,42 +217,47 @@ public final class FileStore: Sendable {
                 )
                 $0.foreign = state.index.foreignCount
             }
-            return answer
+            return result
         }
     }
 
-    func whenOpen(_ task: @escaping TaskQueue.Task) {
-        indexer.run { [self] in
-            if locked({ $0.waiting?.append(task) }) == nil { task() }
+    func runWhenRecordsLoaded(_ task: @escaping TaskQueue.Task) {
+        indexer.enqueue { [self] in
+            if withState({ $0.waiting?.append(task) }) == nil { task() }
         }
     }
 
-    private func onWorkerAfterIndexer(_ task: @escaping TaskQueue.Task) {
-        indexer.run { [self] in workers.run(task) }
+    private func runOnWorkerAfterIndexer(_ task: @escaping TaskQueue.Task) {
+        indexer.enqueue { [self] in workers.enqueue(task) }
     }
 
-    func remove(_ partials: [VersionIndex.Partial]) {
+    func deletePartialFiles(_ partials: [VersionIndex.Partial]) {
         guard !partials.isEmpty else { return }
-        workers.run { [self] in for one in partials { directory.remove(FileDirectory.name(one)) } }
+        workers.enqueue { [self] in
+            for one in partials { directory.remove(FileDirectory.fileName(of: one)) }
+        }
     }
 
-    private func readDirectory(keepingMs: UInt64) {
+    private func indexFilesOnDisk(keepingMs: UInt64) {
         let nowMs = Clock.monotonicMs()
         let wallMs = Clock.wallMs()
         for id in ((try? directory.list(FileDirectory.versions)) ?? []).compactMap({ VersionID($0) }
         ) {
-            locked { $0.index.change(id, nowMs: nowMs + keepingMs) { $0.isHere = true } }
+            withState { $0.index.updateVersion(id, nowMs: nowMs + keepingMs) { $0.isHere = true } }
         }
         for name in (try? directory.list(FileDirectory.uploads)) ?? [] {
             let tags = name.split(separator: "-").compactMap { Tag($0) }
             let path = "\(FileDirectory.uploads)/\(name)"
             if tags.count == 1 { directory.remove(path) }
-            guard tags.count == 3, let (size, changedMs) = directory.status(path) else { continue }
+            guard tags.count == 3, let (size, changedMs) = directory.sizeAndChangeTime(of: path)
+            else { continue }
             let ageMs = min(wallMs - min(wallMs, changedMs), Self.partialMs)
             let partial = VersionIndex.Partial(
                 folder: tags[0], target: tags[1], id: tags[2], size: size,
                 endsAtMs: nowMs + Self.partialMs - ageMs)
-            if let replaced = locked({ $0.index.keep(partial) }) { remove([replaced]) }
+            if let replaced = withState({ $0.index.storePartialUpload(partial) }) {
+                deletePartialFiles([replaced])
+            }
         }
     }
 
@@ -253,25 +265,25 @@ public final class FileStore: Sendable {
     /// that names them.
     private func runUpkeep(_ sync: JournalSync) {
         let nowMs = Clock.monotonicMs()
-        remove(locked { $0.index.takePartials(endedAt: nowMs) })
-        for retry in locked({ exchange(&$0.delayed, with: []) }) { retry() }
-        shedForeign(nowMs: nowMs)
-        countMissing(isDue: true)
-        let sweeps = locked { state in
-            retryFetches(nowMs: nowMs, &state)
+        deletePartialFiles(withState { $0.index.takeExpiredPartialUploads(at: nowMs) })
+        for retry in withState({ exchange(&$0.delayed, with: []) }) { retry() }
+        dropForeignVersions(nowMs: nowMs)
+        countMissingFiles(isDue: true)
+        let sweeps = withState { state in
+            retryFetches(nowMs: nowMs, in: &state)
             guard state.waiting == nil, !state.isSweeping, state.backups == 0 else { return false }
-            state.isSweeping = state.index.hasUnused(dueAt: nowMs)
+            state.isSweeping = state.index.hasUnusedVersions(dueAt: nowMs)
             return state.isSweeping
         }
         guard sweeps else { return }
         sync { [self] isSynced in
-            indexer.run { [self] in
-                let due = locked {
-                    isSynced && $0.backups == 0 ? $0.index.takeUnused(dueAt: nowMs) : []
+            indexer.enqueue { [self] in
+                let due = withState {
+                    isSynced && $0.backups == 0 ? $0.index.takeUnusedVersions(dueAt: nowMs) : []
                 }
-                workers.run { [self] in
-                    for id in due { directory.remove(FileDirectory.name(id)) }
-                    locked { $0.isSweeping = false }
+                workers.enqueue { [self] in
+                    for id in due { directory.remove(FileDirectory.fileName(of: id)) }
+                    withState { $0.isSweeping = false }
                 }
             }
         }
@@ -291,40 +303,47 @@ public final class HeldVersion: Sendable {
         self.id = id
         self.store = store
         self.remote = remote.map { Guarded($0) }
-        Self.count(1, id, in: store, afterMs: 0)
+        Self.adjustHoldCount(by: 1, of: id, in: store, afterMs: 0)
     }
 
-    deinit { Self.count(-1, id, in: store, afterMs: lingersMs.load(ordering: .relaxed)) }
+    deinit {
+        Self.adjustHoldCount(by: -1, of: id, in: store, afterMs: lingersMs.load(ordering: .relaxed))
+    }
 
-    private static func count(_ step: Int, _ id: VersionID?, in store: FileStore, afterMs: UInt64) {
-        store.indexer.run {
-            store.locked { state in
+    private static func adjustHoldCount(
+        by step: Int, of id: VersionID?, in store: FileStore, afterMs: UInt64
+    ) {
+        store.indexer.enqueue {
+            store.withState { state in
                 guard let id else { return state.backups += step }
-                state.index.change(id, nowMs: Clock.monotonicMs() + afterMs) { $0.holds += step }
+                state.index.updateVersion(id, nowMs: Clock.monotonicMs() + afterMs) {
+                    $0.holds += step
+                }
             }
         }
     }
 
     /// The write of its record has an unknown outcome, so the bytes may be needed later.
-    public func linger() { lingersMs.store(FileStore.patienceMs, ordering: .relaxed) }
+    public func keepAfterRelease() { lingersMs.store(FileStore.orphanGraceMs, ordering: .relaxed) }
 
     /// The memory that the version takes while it is read.
     public var bufferBytes: Int { remote == nil ? 0 : FileStore.pieceBytes }
 
     /// Runs a task that calls `read`, one at a time.
-    public func onReader(_ task: @escaping @Sendable () -> Void) {
-        (remote == nil ? store.workers : store.readers).run(task)
+    public func runOnReaderThread(_ task: @escaping @Sendable () -> Void) {
+        (remote == nil ? store.workers : store.readers).enqueue(task)
     }
 
-    /// Fills `room`.
-    public func read(at offset: Int, into room: UnsafeMutableRawBufferPointer) throws(FileFailure) {
+    /// Fills `buffer`.
+    public func read(at offset: Int, into buffer: UnsafeMutableRawBufferPointer) throws(FileFailure)
+    {
         guard let id else { throw .notFound }
-        if store.locked({ $0.index.versions[id]?.isCutOff }) == true { throw .changed }
+        if store.withState({ $0.index.versions[id]?.isCutOff }) == true { throw .changed }
         if let remote {
             var version = remote.withLock { $0 }
             defer { remote.withLock { $0 = version } }
-            return unsafe try store.read(id, &version, at: offset, into: room)
+            return unsafe try store.readRemote(id, version: &version, at: offset, into: buffer)
         }
-        unsafe try store.directory.read(FileDirectory.name(id), at: offset, into: room)
+        unsafe try store.directory.read(FileDirectory.fileName(of: id), at: offset, into: buffer)
     }
 }

@@ -16,19 +16,19 @@ import Machine
 
     /// The threads run until the process ends.
     func start(_ name: String, threads: Int) throws(SystemError) {
-        for number in 0..<threads {
-            _ = try Thread.start(name: "\(name) \(number)") { [self] in
-                while true { if unsafe sem_wait(count) == 0 { next()() } }
+        for index in 0..<threads {
+            _ = try Thread.start(name: "\(name) \(index)") { [self] in
+                while true { if unsafe sem_wait(count) == 0 { takeNext()() } }
             }
         }
     }
 
-    func run(isUrgent: Bool = false, _ task: @escaping Task) {
+    func enqueue(isUrgent: Bool = false, _ task: @escaping Task) {
         tasks.withLock { isUrgent ? $0.front.append(task) : $0.back.append(task) }
         unsafe sem_post(count)
     }
 
-    private func next() -> Task {
+    private func takeNext() -> Task {
         tasks.withLock {
             if $0.front.isEmpty { $0 = ($0.back.reversed(), []) }
             return $0.front.removeLast()

@@ -19,7 +19,7 @@ public struct UploadTarget: Sendable {
 }
 
 /// What an upload may add to its user's folder.
-private struct Allowance {
+private struct UploadQuota {
     /// How many quotas a folder's replaced and deleted files may take before new uploads wait for the
     /// sweep. Running uploads fail one quota later.
     static let unusedQuotasMax = 2
@@ -30,31 +30,31 @@ private struct Allowance {
     /// nil: there is no quota.
     let quotaBytes: Int?
 
-    func refuse(_ log: Logger) -> FileFailure {
+    func refuseOverQuota(log: Logger) -> FileFailure {
         UserLimit.quota.countRefusal(log) { String(decoding: target.home, as: UTF8.self) }
         return .overQuota
     }
 
     /// The file that the upload replaces does not count. It may change during the upload.
-    func room(in index: VersionIndex) -> Int {
+    func remainingBytes(in index: VersionIndex) -> Int {
         guard let quotaBytes else { return 1 << 62 }
-        return quotaBytes + index.size(of: target.key) - index.bytes(in: target.folder)
+        return quotaBytes + index.size(of: target.key) - index.usedBytes(in: target.folder)
     }
 
     func needsSweep(_ index: VersionIndex, quotas: Int = unusedQuotasMax) -> Bool {
         quotaBytes.map { index.unusedBytes(in: target.folder) > quotas * $0 } ?? false
     }
 
-    func refuseUntilSweep(_ log: Logger) -> FileFailure {
-        _ = refuse(log)
+    func refuseUntilSweep(log: Logger) -> FileFailure {
+        _ = refuseOverQuota(log: log)
         return .unavailable("The folder's replaced files are still on the disk: try again later")
     }
 
-    func requireDisk(_ bytes: Int, of freeBytes: Int, _ index: inout VersionIndex)
+    func requireDiskSpace(_ bytes: Int, of freeBytes: Int, in index: inout VersionIndex)
         throws(FileFailure)
     {
-        let payer: Tenant = quotaBytes == nil ? .backend : .user(named: target.folder)
-        if index.admits(bytes, for: payer, freeBytes: freeBytes) { return }
+        let tenant: Tenant = quotaBytes == nil ? .backend : .user(named: target.folder)
+        if index.hasDiskSpace(bytes, for: tenant, freeBytes: freeBytes) { return }
         problems.scheduleCheck()
         throw .diskFull
     }
@@ -80,77 +80,79 @@ public struct UploadOptions: Sendable {
     public init() {}
 }
 
-/// The disk's side of one upload. `hash` and `write` get the same pieces in order, on workers, and
-/// may run at the same time.
+/// The disk's side of one upload. `addToChecksum` and `write` get the same pieces in order, on
+/// workers, and may run at the same time.
 public final class UploadFile: @unchecked Sendable {
     private let store: FileStore
     private var partial: VersionIndex.Partial
-    private let allowance: Allowance
+    private let quota: UploadQuota
     /// The target's count of stored uploads when this one began.
     private let storedBefore: Int
     private var checksum = Checksum()
     /// It began with bytes of the file's present version.
     public fileprivate(set) var extendsFile = false
 
-    private var name: String { FileDirectory.name(partial) }
+    private var name: String { FileDirectory.fileName(of: partial) }
 
     fileprivate init(
-        _ partial: VersionIndex.Partial, _ allowance: Allowance, storedBefore: Int,
+        _ partial: VersionIndex.Partial, _ quota: UploadQuota, storedBefore: Int,
         in store: FileStore
     ) {
         self.partial = partial
-        self.allowance = allowance
+        self.quota = quota
         self.store = store
         self.storedBefore = storedBefore
     }
 
-    public func hash(_ bytes: RawSpan) { checksum.add(bytes) }
+    public func addToChecksum(_ bytes: RawSpan) { checksum.add(bytes) }
 
     public func write(_ bytes: RawSpan) throws(FileFailure) {
         guard partial.size + bytes.count <= store.fileBytesMax else { throw .tooLarge }
         let count = bytes.count
         let freeBytes = try store.directory.freeBytes()
-        let charged = store.locked { state in
-            Result { () throws(FileFailure) in try charge(count, of: freeBytes, &state.index) }
+        let charged = store.withState { state in
+            Result { () throws(FileFailure) in
+                try chargeIfAllowed(count, of: freeBytes, in: &state.index)
+            }
         }
         try charged.get()
         do throws(FileFailure) {
             try store.directory.write(bytes, to: name, at: partial.size)
             partial.size += bytes.count
         } catch {
-            store.locked { $0.index.charge(-count, to: partial.folder) }
+            store.withState { $0.index.chargeQuotaAndDisk(-count, to: partial.folder) }
             throw error
         }
     }
 
-    private func charge(_ bytes: Int, of freeBytes: Int, _ index: inout VersionIndex)
+    private func chargeIfAllowed(_ bytes: Int, of freeBytes: Int, in index: inout VersionIndex)
         throws(FileFailure)
     {
-        guard bytes <= allowance.room(in: index) else {
-            throw allowance.refuse(store.directory.log)
+        guard bytes <= quota.remainingBytes(in: index) else {
+            throw quota.refuseOverQuota(log: store.directory.log)
         }
-        if allowance.needsSweep(index, quotas: Allowance.unusedQuotasMax + 1) {
-            throw allowance.refuseUntilSweep(store.directory.log)
+        if quota.needsSweep(index, quotas: UploadQuota.unusedQuotasMax + 1) {
+            throw quota.refuseUntilSweep(log: store.directory.log)
         }
-        try allowance.requireDisk(bytes, of: freeBytes, &index)
-        index.charge(bytes, to: partial.folder)
+        try quota.requireDiskSpace(bytes, of: freeBytes, in: &index)
+        index.chargeQuotaAndDisk(bytes, to: partial.folder)
     }
 
     /// Makes the version. The caller writes its record, and then calls `end`.
-    public func publish(then reply: @escaping FileStore.Reply<(FileEntry, HeldVersion)>) {
-        store.workers.run { [self] in
+    public func commitVersion(then reply: @escaping FileStore.Reply<(FileEntry, HeldVersion)>) {
+        store.workers.enqueue { [self] in
             do throws(FileFailure) {
-                try store.directory.publish(name, as: partial.id)
+                try store.directory.commitFile(name, as: partial.id)
             } catch {
                 return reply(.failure(error))
             }
             let held = HeldVersion(partial.id, in: store)
-            store.indexer.run { [self] in
-                store.locked {
-                    $0.index.change(partial.id, nowMs: Clock.monotonicMs()) {
+            store.indexer.enqueue { [self] in
+                store.withState {
+                    $0.index.updateVersion(partial.id, nowMs: Clock.monotonicMs()) {
                         $0.isHere = true
                         $0.size = partial.size
-                        $0.payer = partial.folder
+                        $0.chargedFolder = partial.folder
                     }
                 }
                 let entry = FileEntry(partial.id, size: partial.size, sha256: checksum.text)
@@ -160,57 +162,58 @@ public final class UploadFile: @unchecked Sendable {
     }
 
     /// From now until `end`, questions about this upload's length wait.
-    public func beginEnding() {
-        store.indexer.run { [self] in store.locked { $0.ending[partial.target, default: []] += [] }
+    public func markAsEnding() {
+        store.indexer.enqueue { [self] in
+            store.withState { $0.ending[partial.target, default: []] += [] }
         }
     }
 
     /// Call this once, when no piece is in flight. An upload that `isStored` makes the user's other
     /// attempts at the path worthless: to go on with one of them would replace the newer file.
     public func end(keeping keeps: Bool, isStored: Bool = false) {
-        store.indexer.run { [self] in
+        store.indexer.enqueue { [self] in
             partial.endsAtMs = Clock.monotonicMs() + FileStore.partialMs
-            let (dropped, waiting) = store.locked { state in
-                state.index.charge(-partial.size, to: partial.folder)
+            let (dropped, waiting) = store.withState { state in
+                state.index.chargeQuotaAndDisk(-partial.size, to: partial.folder)
                 let (running, stored) = state.uploading[partial.target] ?? (1, storedBefore)
                 state.uploading[partial.target] =
                     running > 1 ? (running - 1, stored + (isStored ? 1 : 0)) : nil
-                let fits = partial.charge <= allowance.room(in: state.index)
+                let fits = partial.charge <= quota.remainingBytes(in: state.index)
                 let isKept = keeps && fits && partial.size > 0 && stored == storedBefore
                 var dropped: VersionIndex.Partial? = partial
-                if isKept { dropped = state.index.keep(partial) }
-                if isStored { dropped = state.index.takePartial(partial.target) }
+                if isKept { dropped = state.index.storePartialUpload(partial) }
+                if isStored { dropped = state.index.takePartialUpload(partial.target) }
                 return (dropped, state.ending.removeValue(forKey: partial.target) ?? [])
             }
-            if let dropped { store.remove([dropped]) }
+            if let dropped { store.deletePartialFiles([dropped]) }
             for task in waiting { task() }
         }
     }
 
     /// Hashes the bytes that the upload begins with, and copies them if they are a version's.
-    fileprivate func prime(
-        from source: HeldVersion?, _ range: Range<Int>,
+    fileprivate func loadExistingBytes(
+        from source: HeldVersion?, range: Range<Int>,
         then reply: @escaping FileStore.Reply<UploadFile>
     ) {
-        store.workers.run { [self] in
+        store.workers.enqueue { [self] in
             let count = min(range.count, FileStore.pieceBytes)
-            let room = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
-            defer { unsafe room.deallocate() }
+            let buffer = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
+            defer { unsafe buffer.deallocate() }
             do throws(FileFailure) {
                 if range.lowerBound == 0 { try store.directory.resize(name, to: partial.size) }
                 if let source {
-                    unsafe try source.read(at: range.lowerBound, into: room)
-                    unsafe try write(UnsafeRawBufferPointer(room).bytes)
+                    unsafe try source.read(at: range.lowerBound, into: buffer)
+                    unsafe try write(UnsafeRawBufferPointer(buffer).bytes)
                 } else if count > 0 {
-                    unsafe try store.directory.read(name, at: range.lowerBound, into: room)
+                    unsafe try store.directory.read(name, at: range.lowerBound, into: buffer)
                 }
             } catch {
                 end(keeping: false)
                 return reply(.failure(error))
             }
-            unsafe hash(UnsafeRawBufferPointer(room).bytes)
+            unsafe addToChecksum(UnsafeRawBufferPointer(buffer).bytes)
             if count == range.count { return reply(.success(self)) }
-            prime(from: source, range.dropFirst(count), then: reply)
+            loadExistingBytes(from: source, range: range.dropFirst(count), then: reply)
         }
     }
 }
@@ -218,25 +221,26 @@ public final class UploadFile: @unchecked Sendable {
 extension FileStore {
     /// `present` is the file that the upload will replace.
     public func beginUpload(
-        _ target: UploadTarget, _ options: UploadOptions, present: FileEntry?, hasQuota: Bool,
+        to target: UploadTarget, options: UploadOptions, present: FileEntry?, hasQuota: Bool,
         then reply: @escaping Reply<UploadFile>
     ) {
-        let allowance = Allowance(target: target, quotaBytes: hasQuota ? quotaBytes : nil)
-        whenSwept(allowance, orAtMs: Clock.monotonicMs() + Allowance.waitMsMax) { [self] in
-            let admitted = locked { state in
+        let quota = UploadQuota(target: target, quotaBytes: hasQuota ? quotaBytes : nil)
+        runAfterSweep(quota, orAtMs: Clock.monotonicMs() + UploadQuota.waitMsMax) { [self] in
+            let admitted = withState { state in
                 Result { () throws(FileFailure) in
-                    try admit(target, options, present, allowance, &state)
+                    try admitUpload(
+                        to: target, options: options, replacing: present, quota: quota, in: &state)
                 }
             }
             guard case .success(let (file, kept)) = admitted else {
                 return reply(admitted.map(\.0))
             }
             guard file.extendsFile, let present else {
-                return file.prime(from: nil, 0..<kept, then: reply)
+                return file.loadExistingBytes(from: nil, range: 0..<kept, then: reply)
             }
-            hold(present) { result in
+            holdVersion(of: present) { result in
                 if case .success(let held) = result {
-                    return file.prime(from: held, 0..<kept, then: reply)
+                    return file.loadExistingBytes(from: held, range: 0..<kept, then: reply)
                 }
                 file.end(keeping: false)
                 reply(result.map { _ in file })
@@ -244,46 +248,47 @@ extension FileStore {
         }
     }
 
-    public func partialSize(_ target: UploadTarget, then reply: @escaping Reply<Int?>) {
-        whenSettled(target) { [self] in
-            reply(.success(locked { $0.index.partials[target.tag]?.size }))
+    public func queryPartialUploadSize(_ target: UploadTarget, then reply: @escaping Reply<Int?>) {
+        runAfterUploadEnds(to: target) { [self] in
+            reply(.success(withState { $0.index.partials[target.tag]?.size }))
         }
     }
 
     /// Reports whether there was a broken-off upload.
-    public func dropPartial(_ target: UploadTarget, then reply: @escaping @Sendable (Bool) -> Void)
-    {
-        whenSettled(target) { [self] in
-            let partial = locked { $0.index.takePartial(target.tag) }
-            if let partial { remove([partial]) }
+    public func dropPartialUpload(
+        _ target: UploadTarget, then reply: @escaping @Sendable (Bool) -> Void
+    ) {
+        runAfterUploadEnds(to: target) { [self] in
+            let partial = withState { $0.index.takePartialUpload(target.tag) }
+            if let partial { deletePartialFiles([partial]) }
             reply(partial != nil)
         }
     }
 
-    private func whenSwept(
-        _ allowance: Allowance, orAtMs endMs: UInt64, _ task: @escaping TaskQueue.Task
+    private func runAfterSweep(
+        _ quota: UploadQuota, orAtMs endMs: UInt64, _ task: @escaping TaskQueue.Task
     ) {
-        whenSettled(allowance.target) { [self] in
-            let mustWait = locked { allowance.needsSweep($0.index) }
+        runAfterUploadEnds(to: quota.target) { [self] in
+            let mustWait = withState { quota.needsSweep($0.index) }
             guard mustWait, Clock.monotonicMs() < endMs else { return task() }
-            let retry: TaskQueue.Task = { [self] in whenSwept(allowance, orAtMs: endMs, task) }
-            locked { $0.delayed.append(retry) }
+            let retry: TaskQueue.Task = { [self] in runAfterSweep(quota, orAtMs: endMs, task) }
+            withState { $0.delayed.append(retry) }
         }
     }
 
-    private func whenSettled(_ target: UploadTarget, _ task: @escaping TaskQueue.Task) {
-        whenOpen { [self] in
-            if locked({ $0.ending[target.tag]?.append(task) }) == nil { task() }
+    private func runAfterUploadEnds(to target: UploadTarget, _ task: @escaping TaskQueue.Task) {
+        runWhenRecordsLoaded { [self] in
+            if withState({ $0.ending[target.tag]?.append(task) }) == nil { task() }
         }
     }
 
     /// Returns the upload, and how many bytes it begins with.
-    private func admit(
-        _ target: UploadTarget, _ options: UploadOptions, _ present: FileEntry?,
-        _ allowance: Allowance,
-        _ state: inout State
+    private func admitUpload(
+        to target: UploadTarget, options: UploadOptions, replacing present: FileEntry?,
+        quota: UploadQuota,
+        in state: inout State
     ) throws(FileFailure) -> (UploadFile, Int) {
-        if allowance.needsSweep(state.index) { throw allowance.refuseUntilSweep(directory.log) }
+        if quota.needsSweep(state.index) { throw quota.refuseUntilSweep(log: directory.log) }
         let broken = state.index.partials[target.tag]
         let available = broken?.size ?? present?.size ?? 0
         var kept = available
@@ -294,20 +299,22 @@ extension FileStore {
         guard (0...available).contains(kept) else { throw .badOffset }
         if let size = options.size {
             guard size <= fileBytesMax else { throw .tooLarge }
-            let room = allowance.room(in: state.index) + (broken?.charge ?? 0)
-            guard size == 0 || size <= room else { throw allowance.refuse(directory.log) }
-            try allowance.requireDisk(
-                size - (broken?.size ?? 0), of: directory.freeBytes(), &state.index)
+            let remaining = quota.remainingBytes(in: state.index) + (broken?.charge ?? 0)
+            guard size == 0 || size <= remaining else {
+                throw quota.refuseOverQuota(log: directory.log)
+            }
+            try quota.requireDiskSpace(
+                size - (broken?.size ?? 0), of: directory.freeBytes(), in: &state.index)
         }
-        if broken == nil { try directory.requireRoom(0) }
-        _ = state.index.takePartial(target.tag)
+        if broken == nil { try directory.requireFreeSpace(0) }
+        _ = state.index.takePartialUpload(target.tag)
         let partial = VersionIndex.Partial(
             folder: target.folder, target: target.tag, id: broken?.id ?? .random(),
             size: broken == nil ? 0 : kept)
-        state.index.charge(partial.size, to: target.folder)
+        state.index.chargeQuotaAndDisk(partial.size, to: target.folder)
         let (running, stored) = state.uploading[target.tag] ?? (0, 0)
         state.uploading[target.tag] = (running + 1, stored)
-        let file = UploadFile(partial, allowance, storedBefore: stored, in: self)
+        let file = UploadFile(partial, quota, storedBefore: stored, in: self)
         file.extendsFile = broken == nil && kept > 0
         return (file, kept)
     }

@@ -17,7 +17,7 @@ struct VersionIndex {
         /// The folder of the last record that named it.
         var folder: Tag?
         /// The folder that pays for its bytes until they leave the disk.
-        var payer: Tag?
+        var chargedFolder: Tag?
         /// Its downloads must end, and keep it on the disk no longer.
         var isCutOff = false
 
@@ -82,61 +82,62 @@ struct VersionIndex {
     }
 
     /// A record has changed. `entry` is nil if it is gone.
-    mutating func note(
-        _ key: Tag, in folder: Tag, _ entry: FileEntry?, origin: UInt8, nowMs: UInt64
+    mutating func applyRecordChange(
+        _ key: Tag, in folder: Tag, entry: FileEntry?, origin: UInt8, nowMs: UInt64
     ) {
         let old = records.removeValue(forKey: key)
         if let entry, let id = entry.id {
             records[key] = (id, folder, entry.size)
             chargeQuota(entry.size, to: folder)
-            change(id, nowMs: nowMs) {
+            updateVersion(id, nowMs: nowMs) {
                 $0.size = entry.size
                 $0.sha256 = entry.sha256
                 $0.origin = origin
                 $0.records = $0.records + 1
                 $0.isCutOff = false
-                $0.payer = folder
+                $0.chargedFolder = folder
             }
         }
         guard let old else { return }
         chargeQuota(-old.size, to: old.folder)
-        change(old.id, nowMs: nowMs) {
+        updateVersion(old.id, nowMs: nowMs) {
             $0.records -= 1
             $0.folder = old.folder
         }
     }
 
     /// The only way to change a version: it keeps `missing`, `unused` and the sums right.
-    mutating func change(_ id: VersionID, nowMs: UInt64, _ body: (inout Version) -> Void) {
+    mutating func updateVersion(_ id: VersionID, nowMs: UInt64, _ body: (inout Version) -> Void) {
         var version = versions[id] ?? Version()
         let wasMissing = missing.remove(id) != nil
         if wasMissing { missingBytes -= version.size }
-        count(version, -1)
+        adjustDiskUsage(for: version, sign: -1)
         if version.records > 0 { totals[id.group] -= 1 }
         let wasOutdated = version.isOutdated
         body(&version)
         if version.records > 0 { totals[id.group] += 1 }
-        count(version, 1)
-        if version.records > 0, !version.isHere, keeps(id) {
+        adjustDiskUsage(for: version, sign: 1)
+        if version.records > 0, !version.isHere, isInKeptGroup(id) {
             missing.insert(id)
             missingBytes += version.size
             if !wasMissing { version.missedMs = nowMs }
         }
         unused[id] = version.isHere && !version.isNeeded ? nowMs + graceMs : nil
-        let isForeign = version.isHere && version.records > 0 && version.holds == 0 && !keeps(id)
+        let isForeign =
+            version.isHere && version.records > 0 && version.holds == 0 && !isInKeptGroup(id)
         foreign[id] = isForeign ? nowMs + Self.foreignMs : nil
         versions[id] = version.isHere || version.records + version.holds > 0 ? version : nil
         guard version.isOutdated != wasOutdated, let folder = version.folder else { return }
         let ids = outdated[folder, default: []].filter { $0 != id } + (wasOutdated ? [] : [id])
         outdated[folder] = ids.isEmpty ? nil : ids
-        if !wasOutdated { cutOffOldest(of: ids, nowMs: nowMs) }
+        if !wasOutdated { cutOffOldestDownloads(of: ids, nowMs: nowMs) }
     }
 
-    private mutating func count(_ version: Version, _ sign: Int) {
+    private mutating func adjustDiskUsage(for version: Version, sign: Int) {
         guard version.isHere else { return }
         let bytes = sign * version.size
         storedBytes += bytes
-        guard let folder = version.payer else { return }
+        guard let folder = version.chargedFolder else { return }
         chargeDisk(bytes, to: folder)
         guard !version.isNeeded else { return }
         let sum = unusedBytes(in: folder) + bytes
@@ -144,46 +145,46 @@ struct VersionIndex {
     }
 
     /// To count outdated versions against the quota would let any slow reader stop the owner's uploads.
-    private mutating func cutOffOldest(of ids: [VersionID], nowMs: UInt64) {
+    private mutating func cutOffOldestDownloads(of ids: [VersionID], nowMs: UInt64) {
         var bytes = ids.reduce(0) { $0 + (versions[$1]?.size ?? 0) }
         for id in ids.dropLast() where bytes > outdatedBytesMax {
             bytes -= versions[id]?.size ?? 0
-            change(id, nowMs: nowMs) { $0.isCutOff = true }
+            updateVersion(id, nowMs: nowMs) { $0.isCutOff = true }
         }
     }
 
-    func hasUnused(dueAt nowMs: UInt64) -> Bool { unused.values.contains { $0 <= nowMs } }
+    func hasUnusedVersions(dueAt nowMs: UInt64) -> Bool { unused.values.contains { $0 <= nowMs } }
 
     /// Forgets the versions that were due at this time. The caller removes their bytes.
-    mutating func takeUnused(dueAt timeMs: UInt64) -> [VersionID] {
+    mutating func takeUnusedVersions(dueAt timeMs: UInt64) -> [VersionID] {
         let due = unused.compactMap { $0.value <= timeMs ? $0.key : nil }
-        for id in due { change(id, nowMs: timeMs) { $0.isHere = false } }
+        for id in due { updateVersion(id, nowMs: timeMs) { $0.isHere = false } }
         return due
     }
 
     // MARK: Groups
 
-    func keeps(_ id: VersionID) -> Bool { groups >> UInt128(id.group) & 1 == 1 }
+    func isInKeptGroup(_ id: VersionID) -> Bool { groups >> UInt128(id.group) & 1 == 1 }
 
-    mutating func keep(groups wanted: UInt128, nowMs: UInt64) {
+    mutating func setKeptGroups(_ wanted: UInt128, nowMs: UInt64) {
         let changed = groups ^ wanted
         groups = wanted
         guard changed != 0 else { return }
         for (id, version) in versions
         where version.records > 0 && changed >> UInt128(id.group) & 1 == 1 {
-            change(id, nowMs: nowMs) { _ in }
+            updateVersion(id, nowMs: nowMs) { _ in }
         }
     }
 
     /// Versions that may go once their replicas confirm that they have them.
-    func foreign(dueAt nowMs: UInt64) -> [VersionID] {
+    func foreignVersions(dueAt nowMs: UInt64) -> [VersionID] {
         foreign.compactMap { $0.value <= nowMs ? $0.key : nil }
     }
 
     /// Forgets a version that its replicas have. False: it is needed here again.
-    mutating func giveUp(_ id: VersionID, nowMs: UInt64) -> Bool {
+    mutating func dropForeignVersion(_ id: VersionID, nowMs: UInt64) -> Bool {
         guard foreign[id] != nil else { return false }
-        change(id, nowMs: nowMs) { $0.isHere = false }
+        updateVersion(id, nowMs: nowMs) { $0.isHere = false }
         return true
     }
 
@@ -192,10 +193,10 @@ struct VersionIndex {
     func unusedBytes(in folder: Tag) -> Int { unusedBytes[folder, default: 0] }
 
     /// Whether an upload may add bytes to a disk on which files can take `freeBytes` more.
-    mutating func admits(_ bytes: Int, for payer: Tenant, freeBytes: Int) -> Bool {
+    mutating func hasDiskSpace(_ bytes: Int, for tenant: Tenant, freeBytes: Int) -> Bool {
         disk.capacity = disk.count + freeBytes
-        if bytes <= 0 || disk.hasCapacity(bytes, for: payer) { return true }
-        disk.countRefusal(of: bytes, for: payer)
+        if bytes <= 0 || disk.hasCapacity(bytes, for: tenant) { return true }
+        disk.countRefusal(of: bytes, for: tenant)
         return false
     }
 
@@ -209,37 +210,37 @@ struct VersionIndex {
 
     // MARK: Quotas
 
-    func bytes(in folder: Tag) -> Int { usage[folder, default: 0] }
+    func usedBytes(in folder: Tag) -> Int { usage[folder, default: 0] }
 
     /// The length of the file that a key names now.
     func size(of key: Tag) -> Int { records[key]?.size ?? 0 }
 
     /// Counts the bytes of an upload.
-    mutating func charge(_ bytes: Int, to folder: Tag) {
+    mutating func chargeQuotaAndDisk(_ bytes: Int, to folder: Tag) {
         chargeQuota(bytes, to: folder)
         chargeDisk(bytes, to: folder)
     }
 
     private mutating func chargeQuota(_ bytes: Int, to folder: Tag) {
-        let sum = self.bytes(in: folder) + bytes
+        let sum = self.usedBytes(in: folder) + bytes
         usage[folder] = sum == 0 ? nil : sum
     }
 
     /// Returns the upload that it replaces.
-    mutating func keep(_ partial: Partial) -> Partial? {
-        let replaced = takePartial(partial.target)
+    mutating func storePartialUpload(_ partial: Partial) -> Partial? {
+        let replaced = takePartialUpload(partial.target)
         partials[partial.target] = partial
-        charge(partial.charge, to: partial.folder)
+        chargeQuotaAndDisk(partial.charge, to: partial.folder)
         return replaced
     }
 
-    mutating func takePartial(_ target: Tag) -> Partial? {
+    mutating func takePartialUpload(_ target: Tag) -> Partial? {
         guard let partial = partials.removeValue(forKey: target) else { return nil }
-        charge(-partial.charge, to: partial.folder)
+        chargeQuotaAndDisk(-partial.charge, to: partial.folder)
         return partial
     }
 
-    mutating func takePartials(endedAt nowMs: UInt64) -> [Partial] {
-        partials.values.filter { $0.endsAtMs <= nowMs }.compactMap { takePartial($0.target) }
+    mutating func takeExpiredPartialUploads(at nowMs: UInt64) -> [Partial] {
+        partials.values.filter { $0.endsAtMs <= nowMs }.compactMap { takePartialUpload($0.target) }
     }
 }

@@ -25,10 +25,10 @@ struct HookAssignment {
 /// the checkpoint stays where it is, and the changes of the last two periods are sent again.
 struct HookHandover {
     /// A receiver that takes longer to answer gets the change again.
-    static let patienceMs: Int64 = 5000
+    static let timeoutMs: Int64 = 5000
 
     let sinceMs: Int64
-    /// What was dealt out when it began.
+    /// What was dispatched when it began.
     let seen: Checkpoint
     /// The checkpoint follows a change two periods later. These count from the end of the last
     /// attempt.
@@ -39,23 +39,24 @@ struct HookHandover {
 
 extension Store {
     mutating func hookAssignment(of origin: Origin) -> HookAssignment? {
-        value(.assignment(origin)).map {
-            var read = Unpacker($0)
-            let groups = GroupSet(rawValue: read.read(UInt128.self))
-            return HookAssignment(groups: groups, checkpoint: Checkpoint(encoded: read.readBytes()))
+        hookRecordValue(.assignment(origin)).map {
+            var reader = Unpacker($0)
+            let groups = GroupSet(rawValue: reader.read(UInt128.self))
+            return HookAssignment(
+                groups: groups, checkpoint: Checkpoint(encoded: reader.readBytes()))
         }
     }
 
     /// The groups whose hooks this node is to send: those of which it is the first living replica.
     /// It takes no group that a living node has not given up.
-    mutating func hookGroups(under mapView: MapView, having present: GroupSet) -> GroupSet {
+    mutating func hookGroupsToSend(under mapView: MapView, having present: GroupSet) -> GroupSet {
         var taken: GroupSet = []
-        let single = unsafe record(.checkpoint)?.stamp
+        let single = unsafe hookRecord(.checkpoint)?.stamp
         for other in mapView.living where other != mapView.me {
             taken.formUnion(hookAssignment(of: other)?.groups ?? [])
             // The node that sent for all groups before the map has not handed them over.
             if let single, single.origin == other,
-                unsafe record(.assignment(other)).map({ unsafe $0.stamp < single }) ?? true
+                unsafe hookRecord(.assignment(other)).map({ unsafe $0.stamp < single }) ?? true
             {
                 taken = .all
             }
@@ -65,41 +66,42 @@ extension Store {
     }
 
     /// Replaces this node's assignment, and keeps its checkpoint. False: that could not be stored.
-    mutating func assignHooks(of groups: GroupSet) -> Bool {
+    mutating func storeHookAssignment(of groups: GroupSet) -> Bool {
         let me = pendingChanges.origin
         if let old = hookAssignment(of: me), old.checkpoint != Checkpoint() {
             for group in old.groups {
                 let name = HookRecord.formerCheckpoint(group: group, me)
-                let checkpoint = old.checkpoint.joined(with: Checkpoint(encoded: value(name) ?? []))
-                guard write(name, checkpoint.encoded).isStored else { return false }
+                let checkpoint = old.checkpoint.maximum(
+                    with: Checkpoint(encoded: hookRecordValue(name) ?? []))
+                guard writeHookRecord(name, checkpoint.encoded).isStored else { return false }
             }
         }
-        return write(.assignment(me), HookAssignment(groups: groups).encoded).isStored
+        return writeHookRecord(.assignment(me), HookAssignment(groups: groups).encoded).isStored
     }
 
     /// For each of the groups, how far any node has come.
     mutating func hookCheckpoints(of groups: GroupSet) -> [Checkpoint] {
         var checkpoints = Array(
-            repeating: Checkpoint(encoded: value(.checkpoint) ?? []), count: Slot.groups)
-        for origin in origins(after: HookRecord.assignments) {
+            repeating: Checkpoint(encoded: hookRecordValue(.checkpoint) ?? []), count: Slot.groups)
+        for origin in hookRecordOrigins(withPrefix: HookRecord.assignments) {
             guard let assignment = hookAssignment(of: origin) else { continue }
             for group in assignment.groups.intersection(groups) {
-                checkpoints[group] = checkpoints[group].joined(with: assignment.checkpoint)
+                checkpoints[group] = checkpoints[group].maximum(with: assignment.checkpoint)
             }
         }
         for group in groups {
-            for origin in origins(after: HookRecord.formerCheckpoint(group: group)) {
+            for origin in hookRecordOrigins(withPrefix: HookRecord.formerCheckpoint(group: group)) {
                 let former = Checkpoint(
-                    encoded: value(.formerCheckpoint(group: group, origin)) ?? [])
-                checkpoints[group] = checkpoints[group].joined(with: former)
+                    encoded: hookRecordValue(.formerCheckpoint(group: group, origin)) ?? [])
+                checkpoints[group] = checkpoints[group].maximum(with: former)
             }
         }
         return checkpoints
     }
 
-    private mutating func origins(after prefix: [UInt8]) -> [Origin] {
+    private mutating func hookRecordOrigins(withPrefix prefix: [UInt8]) -> [Origin] {
         var after: [UInt8] = []
-        return (hookKeys(prefix, after: &after, count: 256) ?? []).compactMap {
+        return (nextHookKeys(withPrefix: prefix, after: &after, count: 256) ?? []).compactMap {
             Origin(String(decoding: $0.dropFirst(prefix.count), as: UTF8.self))
         }
     }

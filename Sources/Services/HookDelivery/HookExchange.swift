@@ -60,7 +60,7 @@ public final class HookExchange: @unchecked Sendable {
     let notices = Guarded(NoticeQueue())
     let backlogs = Guarded(HookBacklogs())
     let posts = Guarded<[Post]>([])
-    let answers = Guarded<[PostResult]>([])
+    let results = Guarded<[PostResult]>([])
     let metrics = Guarded(HookMetrics())
     /// When the thread calls shard 0 next, by the monotonic clock. So the shards' loop needs no
     /// timer for hooks.
@@ -71,14 +71,14 @@ public final class HookExchange: @unchecked Sendable {
     let hasHooks = Atomic(false)
     /// The time of the oldest change that a webhook has missed. Its scan needs the tombstones since.
     let missedSinceMs = Atomic(Int64.max)
-    public let isCalled = Atomic(false)
+    public let isServiceWoken = Atomic(false)
     private let waker = Guarded<Waker?>(nil)
     /// Only shard 0 uses it.
     public lazy var service = HookService(self)
 
     public init(
-        _ configuration: Configuration, _ credentials: SharedCredentials,
-        _ cluster: ClusterExchange, _ log: Logger
+        _ configuration: Configuration, credentials: SharedCredentials,
+        cluster: ClusterExchange, log: Logger
     ) {
         pushContact = configuration.pushContact
         rules = AddressRules(allowed: configuration.pushNetworks)
@@ -98,23 +98,23 @@ public final class HookExchange: @unchecked Sendable {
 
     public var isInUse: Bool { hasHooks.load(ordering: .relaxed) }
 
-    public func needlessTombstonesMs(at nowMs: Int64) -> Int64 {
+    public func tombstoneCutoffMs(at nowMs: Int64) -> Int64 {
         isInUse ? min(nowMs, missedSinceMs.load(ordering: .relaxed)) - Self.tombstoneLifeMs : .max
     }
 
     /// Makes shard 0 run `runHooks`.
-    public func call() {
-        guard !isCalled.exchange(true, ordering: .sequentiallyConsistent) else { return }
+    public func wakeService() {
+        guard !isServiceWoken.exchange(true, ordering: .sequentiallyConsistent) else { return }
         cluster.send(.hooks, to: 0)
     }
 
     /// Moves committed changes to the backlog of shard 0.
     /// Returns the keys of the records of `ReservedTable.hooks` among them.
-    public func forwardChanges(of store: inout Store) -> [[UInt8]] {
+    public func moveChangesToBacklog(of store: inout Store) -> [[UInt8]] {
         var ownKeys: [[UInt8]] = []
-        var notes: [HookNote] = []
+        var triggers: [HookTrigger] = []
         let safe = store.deliverable
-        while notes.count < 1024, let change = store.hooked.changes.first {
+        while triggers.count < 1024, let change = store.hooked.changes.first {
             guard change.position <= safe else {
                 _ = store.ensureDurable(upTo: change.position)
                 break
@@ -123,40 +123,40 @@ public final class HookExchange: @unchecked Sendable {
             if change.table == ReservedTable.hooks {
                 ownKeys.append(change.key)
             } else {
-                notes.append(store.note(of: change))
+                triggers.append(store.hookTrigger(for: change))
             }
         }
         var missed = MissedChanges()
         for (owner, sinceMs) in store.hooked.missed {
-            missed.add(MissedChanges(of: store.hookPayer(owner), sinceMs: sinceMs))
+            missed.add(MissedChanges(of: store.hookTenant(for: owner), sinceMs: sinceMs))
         }
         store.hooked.missed = [:]
-        guard !notes.isEmpty || !missed.isEmpty else { return ownKeys }
+        guard !triggers.isEmpty || !missed.isEmpty else { return ownKeys }
         let filter = store.hooked.filter
         let bytesMax = store.replyMemory.client.bytesMax / 4
         backlogs.withLock { backlogs in
-            for note in notes {
+            for trigger in triggers {
                 var hasWebhook = false
                 var hasPush = false
-                _ = note.subject.withParts { table, key in
+                _ = trigger.subject.withParts { table, key in
                     filter?.hasTopic(table: table, key: key) {
                         hasWebhook = hasWebhook || backlogs.webhooks.topics.contains($0)
                         hasPush = hasPush || backlogs.pushes.topics.contains($0)
                         return false
                     }
                 }
-                if hasWebhook { backlogs.webhooks.add(note, bytesMax: bytesMax) }
-                if hasPush { backlogs.pushes.add(note, bytesMax: bytesMax / 2) }
+                if hasWebhook { backlogs.webhooks.add(trigger, bytesMax: bytesMax) }
+                if hasPush { backlogs.pushes.add(trigger, bytesMax: bytesMax / 2) }
             }
             backlogs.webhooks.missed.add(missed)
             if !backlogs.pushes.topics.isEmpty { backlogs.pushes.missed.add(missed) }
         }
-        call()
+        wakeService()
         return ownKeys
     }
 
     /// Makes the thread call shard 0 at this time of day, unless it will do so earlier.
-    public func setAlarm(_ dueMs: Int64?, _ store: inout Store) {
+    public func scheduleServiceWake(atMs dueMs: Int64?, in store: inout Store) {
         guard let dueMs else { return }
         let alarmMs = store.nowMs + UInt64(min(max(0, dueMs - store.wallMs), 60_000))
         // Not `Atomic.min`: see docs/internals/compiler-workarounds.md.
@@ -180,12 +180,12 @@ public final class HookExchange: @unchecked Sendable {
     }
 
     /// Wakes the thread if it has been started.
-    public func interruptSender() { waker.withLock { $0?.wake() } }
+    public func wakeSenderIfStarted() { waker.withLock { $0?.wake() } }
 
     /// Waits until the thread has left libcurl, whose OpenSSL is torn down at exit.
-    public func stop() {
+    public func stopSender() {
         isStopping.store(true, ordering: .sequentiallyConsistent)
-        interruptSender()
+        wakeSenderIfStarted()
         let endMs = Clock.monotonicMs() + Self.stopMs
         while isRunning.load(ordering: .acquiring), Clock.monotonicMs() < endMs { usleep(1000) }
     }

@@ -7,7 +7,7 @@ public import Storage
 
 /// One shard's scan for the changes that the checkpoint does not cover.
 public struct HookScan: Sendable {
-    /// The scan waits while changes that are not dealt out take this part of client memory.
+    /// The scan waits while changes that are not dispatched take this part of client memory.
     private static let memoryPart = 128
 
     let number: Int
@@ -21,13 +21,13 @@ public struct HookScan: Sendable {
     public internal(set) var isAtEnd = false
 
     /// The size of the backlog that it fills. nil: a newer scan has ended this one.
-    public func backlogBytes(in exchange: HookExchange, _ store: inout Store) -> Int? {
+    public func backlogBytes(in exchange: HookExchange, store: inout Store) -> Int? {
         let (scan, bytes) = exchange.backlogs.withLock { ($0.scan, $0[isPush: !isWhole].bytes) }
         return store.hooked.filter === filter && scan == number ? bytes : nil
     }
 
     /// Looks at a few more records. False: it must wait for memory.
-    public mutating func advance(backlogBytes: Int, _ store: inout Store) -> Bool {
+    public mutating func scanMore(backlogBytes: Int, in store: inout Store) -> Bool {
         let bytesMax = store.replyMemory.client.bytesMax / Self.memoryPart
         guard backlogBytes + store.hooked.bytes < bytesMax else { return false }
         let checkpoint = checkpoint

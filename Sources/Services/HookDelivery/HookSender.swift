@@ -7,12 +7,12 @@ import Pusher
 import Synchronization
 
 /// The thread that signs, encrypts and sends the requests of hooks. It decides nothing: every
-/// answer goes back to the `HookService` or the `NoticeQueue`.
+/// result goes back to the `HookService` or the `NoticeQueue`.
 ///
 /// It is safe because libcurl's state is private, never freed, and used only by the one thread.
 @safe final class HookSender: @unchecked Sendable {
     private static let timeoutMs = 15_000
-    /// A push takes about 0.2 ms to encrypt. Answers are read between two such batches.
+    /// A push takes about 0.2 ms to encrypt. Replies are read between two such batches.
     private static let batchMax = 32
 
     private let exchange: HookExchange
@@ -56,57 +56,61 @@ import Synchronization
                 waiting += $0.filter { $0.delivery.hook.isPush }
                 $0 = []
             }
-            var answers: [HookExchange.PostResult] = []
+            var results: [HookExchange.PostResult] = []
             for post in waiting.prefix(Self.batchMax) {
-                guard let reason = begin(post) else { continue }
-                answers.append(HookExchange.PostResult(number: post.number, reason: reason))
+                guard let reason = startPost(post) else { continue }
+                results.append(HookExchange.PostResult(number: post.number, reason: reason))
             }
             waiting = waiting.count > Self.batchMax ? waiting.dropFirst(Self.batchMax) : []
             let alarmMs = exchange.alarmMs.load(ordering: .sequentiallyConsistent)
-            let wakeMs = min(alarmMs, beginNotices())
+            let wakeMs = min(alarmMs, sendDueNotices())
             let leftMs = wakeMs - min(wakeMs, Clock.monotonicMs())
             unsafe posts_wait(
-                posts, answers.isEmpty && waiting.isEmpty ? Int32(clamping: leftMs) : 0)
+                posts, results.isEmpty && waiting.isEmpty ? Int32(clamping: leftMs) : 0)
             var result = unsafe posts_result()
             while unsafe posts_next(posts, &result) != 0 {
-                let answer = unsafe answer(result)
-                if NoticeQueue.isNotice(answer.number) {
-                    endNotice(answer.number, isDelivered: (200..<300).contains(answer.status))
+                let postResult = unsafe makePostResult(from: result)
+                if NoticeQueue.isNotice(postResult.number) {
+                    finishNotice(
+                        postResult.number, isDelivered: (200..<300).contains(postResult.status))
                 } else {
-                    answers.append(answer)
+                    results.append(postResult)
                 }
             }
-            exchange.answers.withLock { $0 += answers }
+            exchange.results.withLock { $0 += results }
             let isDue =
                 alarmMs <= Clock.monotonicMs()
                 && exchange.alarmMs.compareExchange(
                     expected: alarmMs, desired: .max, ordering: .sequentiallyConsistent
                 ).exchanged
-            if isDue || !answers.isEmpty { exchange.call() }
+            if isDue || !results.isEmpty { exchange.wakeService() }
         }
     }
 
     /// Returns when the next one is due, by the monotonic clock.
-    private func beginNotices() -> UInt64 {
+    private func sendDueNotices() -> UInt64 {
         guard let url = exchange.pusherURL else { return .max }
         let nowMs = Int64(Clock.monotonicMs())
-        while let (number, message) = exchange.notices.withLock({ $0.next(atMs: nowMs) }) {
+        while let (number, message) = exchange.notices.withLock({ $0.startNextAttempt(atMs: nowMs) }
+        ) {
             let delivery = Delivery(
                 Hook(pusherURL: url), message, about: Subject([]), change: "", isEntry: false,
                 expiresAtMs: 0)
             let post = HookExchange.Post(number: number, delivery: delivery, pushKey: [])
-            if begin(post) != nil { endNotice(number, isDelivered: false) }
+            if startPost(post) != nil { finishNotice(number, isDelivered: false) }
         }
         return exchange.notices.withLock { $0.nextDueMs }.map { UInt64($0) } ?? .max
     }
 
-    private func endNotice(_ number: UInt64, isDelivered: Bool) {
+    private func finishNotice(_ number: UInt64, isDelivered: Bool) {
         let nowMs = Int64(Clock.monotonicMs())
-        exchange.notices.withLock { $0.finish(number, isDelivered: isDelivered, atMs: nowMs) }
+        exchange.notices.withLock {
+            $0.finishAttempt(number, isDelivered: isDelivered, atMs: nowMs)
+        }
     }
 
     /// Returns why the request could not begin.
-    private func begin(_ post: HookExchange.Post) -> String? {
+    private func startPost(_ post: HookExchange.Post) -> String? {
         let hook = post.delivery.hook
         let nowMs = Int64(Clock.wallMs())
         guard let url = Destination(hook.url) else { return "The URL is not valid" }
@@ -116,16 +120,16 @@ import Synchronization
                 let token = tokens.authorization(
                     for: url.origin, secret: post.pushKey, atS: UInt64(nowMs / 1000)),
                 let sender = WebPush.Key(secret: Randomness.bytes(WebPush.Key.secretBytes)),
-                let encrypted = post.delivery.encrypted(
+                let encrypted = post.delivery.encryptedPush(
                     sender: sender, salt: Randomness.bytes(WebPush.saltBytes), authorization: token,
                     atMs: nowMs)
             else { return "The push could not be encrypted" }
             request = encrypted
         } else if hook.isForPusher {
             guard let app = exchange.pusherApp else { return "The node has no PUSHER_APP_SECRET" }
-            request = Webhook.request(about: post.delivery.message, of: app, atMs: nowMs)
+            request = Webhook.signedRequest(about: post.delivery.message, of: app, atMs: nowMs)
         } else {
-            request.fields = post.delivery.signedFields(atS: nowMs / 1000)
+            request.fields = post.delivery.signedHeaderFields(atS: nowMs / 1000)
         }
         let kind = (hook.isPush ? POSTS_PUSH : 0) | (url.isSecure ? POSTS_SECURE : 0)
         let reason = unsafe posts_start(
@@ -135,15 +139,15 @@ import Synchronization
         return unsafe reason.map { unsafe String(cString: $0) }
     }
 
-    private func answer(_ result: posts_result) -> HookExchange.PostResult {
-        var answer = unsafe HookExchange.PostResult(
+    private func makePostResult(from result: posts_result) -> HookExchange.PostResult {
+        var postResult = unsafe HookExchange.PostResult(
             number: result.number, status: result.status, retryAfterS: result.retry_after_s)
-        guard answer.status < 200 else { return answer }
-        answer.status = 0
-        answer.reason =
+        guard postResult.status < 200 else { return postResult }
+        postResult.status = 0
+        postResult.reason =
             unsafe result.is_refused != 0
             ? "The receiver's address is not allowed: see docs/reference/hooks.md"
             : String(cString: result.reason)
-        return answer
+        return postResult
     }
 }

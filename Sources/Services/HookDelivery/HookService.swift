@@ -26,13 +26,13 @@ public final class HookService {
     /// The steps in which deliveries and the checkpoint are stored.
     enum Saving {
         case idle
-        case askingShards
-        /// The changes that the checkpoint covers are being dealt out.
-        case dealing(Checkpoint)
+        case queryingShards
+        /// The changes that the checkpoint covers are being dispatched.
+        case dispatching(Checkpoint)
         case writing(Checkpoint)
     }
 
-    struct Flight {
+    struct InFlightAttempt {
         let attempt: DeliveryQueue.Attempt
         var part = DeliveryQueue.Part.all
         var bytes = 0
@@ -41,12 +41,14 @@ public final class HookService {
         var followsGap = false
     }
 
-    /// A change that is being dealt out, and the hooks that have not got it yet.
-    typealias Dealing = (note: HookNote, hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)])
+    /// A change that is being dispatched, and the hooks that have not got it yet.
+    typealias Dispatch = (
+        trigger: HookTrigger, hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)]
+    )
 
     unowned let exchange: HookExchange
     public internal(set) var phase = Phase.off
-    /// Counts the starts and ends, so that a late answer to an earlier one is ignored.
+    /// Counts the starts and ends, so that a late reply to an earlier one is ignored.
     var term = 0
     public internal(set) var filter: HookFilter?
     /// For webhooks, then for pushes.
@@ -55,9 +57,9 @@ public final class HookService {
     var browsers = HookIndex()
     var legacyAdminHooks = LegacyAdminHooks()
     var queue = DeliveryQueue()
-    var flights: [UInt64: Flight] = [:]
-    var lastFlight: UInt64 = 0
-    var dealing: [Dealing?] = [nil, nil]
+    var inFlight: [UInt64: InFlightAttempt] = [:]
+    var lastAttemptNumber: UInt64 = 0
+    var dispatches: [Dispatch?] = [nil, nil]
     /// A scan looks for changes that the backlog of pushes has missed. Sending goes on meanwhile.
     var isScanningForPushes = false
     /// The recovery for which a shard takes a step now.
@@ -70,7 +72,7 @@ public final class HookService {
     /// The stored checkpoint ends before this time, whatever `checkpoint` says.
     private var checkpointLimitMs: Int64?
     var handover: HookHandover?
-    /// What has been dealt out by now, and by the last period.
+    /// What has been dispatched by now, and by the last period.
     var seen = Checkpoint()
     var seenBefore = Checkpoint()
     var saving = Saving.idle
@@ -79,13 +81,13 @@ public final class HookService {
     public internal(set) var pausedUntilMs: Int64 = 0
     /// After a revocation all hooks are checked, a few in each period.
     var sweep: [UInt8]?
-    var endsSeen = -1
-    /// The bodies under way.
-    var flyingBytes = 0
+    var revocationsSeen = -1
+    /// The bodies in flight.
+    var inFlightBytes = 0
     /// What is counted in client memory: the index, the backlogs, the deliveries and those bodies.
     public internal(set) var heldBytes = 0
     var metrics = HookMetrics()
-    /// Whether `keepPusherHook` has made the stored hook agree with the environment.
+    /// Whether `syncPusherHook` has made the stored hook agree with the environment.
     var isPusherHookSet = false
     /// When the next webhook will be late, unless it delivers.
     private(set) var lateMs: Int64?
@@ -103,32 +105,33 @@ public final class HookService {
     // MARK: Beginning and ending
 
     /// Stays off if its assignment can't be stored.
-    func begin(for groups: GroupSet?, _ store: inout Store) {
-        end(&store)
-        if let groups, !store.assignHooks(of: groups) { return }
+    func startSending(for groups: GroupSet?, in store: inout Store) {
+        stopSending(in: &store)
+        if let groups, !store.storeHookAssignment(of: groups) { return }
         filter = HookFilter(seed: Randomness.uint64(), groups: groups)
         firstCheckpoints = store.hookCheckpoints(of: groups ?? .all)
         checkpoint =
-            groups == nil ? Checkpoint(encoded: store.value(.checkpoint) ?? []) : Checkpoint()
+            groups == nil
+            ? Checkpoint(encoded: store.hookRecordValue(.checkpoint) ?? []) : Checkpoint()
         seen = checkpoint
         seenBefore = checkpoint
         phase = .indexing([])
     }
 
     /// Forgets all that is not stored. The checkpoint does not cover it.
-    func end(_ store: inout Store) {
+    func stopSending(in store: inout Store) {
         term += 1
         queue.removeAll()
         phase = .off
         saving = .idle
         filter = nil
         indexes = [HookIndex(), HookIndex()]
-        flights = [:]
-        dealing = [nil, nil]
+        inFlight = [:]
+        dispatches = [nil, nil]
         unsaved = []
         sinceMs = .max
-        endsSeen = -1
-        flyingBytes = 0
+        revocationsSeen = -1
+        inFlightBytes = 0
         handover = nil
         isScanningForPushes = false
         browsers = HookIndex()
@@ -136,11 +139,11 @@ public final class HookService {
         checkpointLimitMs = nil
         exchange.backlogs.withLock { $0 = HookBacklogs(scan: $0.scan + 1) }
         reportLateWebhooks(atMs: store.wallMs)
-        countMemory(&store)
+        updateMemoryUsage(in: &store)
     }
 
     /// Begins or continues to hand the groups over. True: that is done.
-    func handOver(_ store: inout Store) -> Bool {
+    func continueHandover(in store: inout Store) -> Bool {
         guard isSending else { return true }
         let nowMs = store.wallMs
         var state = handover ?? HookHandover(sinceMs: nowMs, seen: seen)
@@ -151,49 +154,53 @@ public final class HookService {
         }
         handover = state
         if case .idle = saving, state.periodsLeft <= 0 { return true }
-        return abs(nowMs - state.sinceMs) > 2 * HookHandover.patienceMs
+        return abs(nowMs - state.sinceMs) > 2 * HookHandover.timeoutMs
     }
 
     /// The checkpoint that the period which begins now may store.
     func storableCheckpoint(atMs nowMs: Int64) -> Checkpoint {
         defer { seenBefore = seen }
         guard let state = handover else { return seenBefore }
-        if flights.isEmpty || nowMs - state.sinceMs > HookHandover.patienceMs {
+        if inFlight.isEmpty || nowMs - state.sinceMs > HookHandover.timeoutMs {
             handover?.periodsLeft -= 1
         }
-        return seenBefore.limited(to: state.checkpointMax ?? seenBefore)
+        return seenBefore.minimum(with: state.checkpointMax ?? seenBefore)
     }
 
     /// Reads a few more records. True: all hooks and deliveries are read.
-    public func load(_ store: inout Store) -> Bool {
+    public func loadMoreRecords(from store: inout Store) -> Bool {
         switch phase {
         case .indexing(var after):
-            let keys = store.hookKeys(HookRecord.hook(id: []).key, after: &after, count: 32)
+            let keys = store.nextHookKeys(
+                withPrefix: HookRecord.hook(id: []).key, after: &after, count: 32)
             phase = keys == nil ? .restoring([]) : .indexing(after)
-            for key in keys ?? [] { adopt(key, &store) }
+            for key in keys ?? [] { applyRecordChange(key: key, in: &store) }
         case .restoring(var after):
-            guard let keys = store.hookKeys(HookRecord.deliveries, after: &after, count: 32) else {
+            guard
+                let keys = store.nextHookKeys(
+                    withPrefix: HookRecord.deliveries, after: &after, count: 32)
+            else {
                 return true
             }
             phase = .restoring(after)
-            for key in keys { adopt(key, &store) }
+            for key in keys { applyRecordChange(key: key, in: &store) }
         case .off, .scanning, .sending: return true
         }
         return false
     }
 
     /// Follows a record that was loaded, written or deleted.
-    public func adopt(_ key: [UInt8], _ store: inout Store) {
-        legacyAdminHooks.update(key: key, &store)
+    public func applyRecordChange(key: [UInt8], in store: inout Store) {
+        legacyAdminHooks.applyRecordChange(key: key, in: &store)
         guard let filter, let name = HookRecord(key) else { return }
         switch name {
         case .hook(let id):
             let number = store.hookNumber(id)
             let hook = store.hook(id)?.hook
-            let topics = (hook?.topics ?? []).map(self.number)
+            let topics = (hook?.topics ?? []).map(self.topicNumber)
             for isPush in [false, true] {
                 let own = hook?.isPush == isPush ? Set(topics) : []
-                let (added, removed) = indexes[isPush ? 1 : 0].set(own, of: number)
+                let (added, removed) = indexes[isPush ? 1 : 0].setTopics(own, ofHook: number)
                 exchange.backlogs.withLock {
                     $0[isPush: isPush].topics.formSymmetricDifference(added + removed)
                 }
@@ -201,56 +208,58 @@ public final class HookService {
                 for topic in removed { filter.adjustCount(of: topic, by: -1) }
             }
             sinceMs = min(sinceMs, hook?.sinceMs ?? .max)
-            queue.update(number, to: hook, atMs: store.wallMs)
-            keepOneUser(ofBrowser: hook, number: number, &store)
+            queue.updateHook(number, to: hook, atMs: store.wallMs)
+            deleteOtherUsersHooks(sharingBrowserWith: hook, number: number, in: &store)
         case .pending(let id, let digest):
-            guard let value = store.value(name) else { return }
+            guard let value = store.hookRecordValue(name) else { return }
             let isStatus = HookRecord.isStatus(digest)
-            if isStatus, digest != statusDigest(&store), store.hook(id) != nil { return }
+            if isStatus, digest != statusDigest(in: &store), store.hook(id) != nil { return }
             if !isStatus, groups?.has(PendingDelivery.subject(of: value).group) == false { return }
             if let stored = store.hook(id),
-                queue.restore(
-                    value, isStatus: isStatus, of: stored.number, id: id, stored.hook,
+                queue.restoreRecord(
+                    value, isStatus: isStatus, of: stored.number, id: id, hook: stored.hook,
                     atMs: store.wallMs)
             {
                 return
             }
-            store.write(name, nil)
+            store.writeHookRecord(name, nil)
         case .seen(let id, _):
-            guard let (log, offset) = seen(name, &store) else { return }
-            queue.see(log, upTo: offset, for: store.hookNumber(id), atMs: store.wallMs)
+            guard let (log, offset) = readSeenRecord(name, in: &store) else { return }
+            queue.markLogSeen(log, upTo: offset, for: store.hookNumber(id), atMs: store.wallMs)
         case .checkpoint, .assignment, .formerCheckpoint, .pushKey: break
         }
     }
 
     /// Of the users who have given the same push subscription, only the last one keeps their hooks.
     /// Every hook passes here on a node that sends, also one that another node has taken meanwhile.
-    private func keepOneUser(ofBrowser hook: Hook?, number: UInt64, _ store: inout Store) {
+    private func deleteOtherUsersHooks(
+        sharingBrowserWith hook: Hook?, number: UInt64, in store: inout Store
+    ) {
         guard let hook, hook.isPush else {
-            _ = browsers.set([], of: number)
+            _ = browsers.setTopics([], ofHook: number)
             return
         }
         let browser = UInt64(truncatingIfNeeded: Subject(hook.secret + hook.url).hashValue)
-        _ = browsers.set([browser], of: number)
-        let all = browsers.hooks(of: browser).compactMap { store.hook(number: $0) }
+        _ = browsers.setTopics([browser], ofHook: number)
+        let all = browsers.hooks(withTopic: browser).compactMap { store.hook(number: $0) }
             .filter { $0.hook.url == hook.url && $0.hook.secret == hook.secret }
         let last = all.max { $0.stamp < $1.stamp }
-        for other in all where other.hook.maker.user != last?.hook.maker.user {
-            delete(other.id, &store)
+        for other in all where other.hook.creator.user != last?.hook.creator.user {
+            deleteHook(other.id, in: &store)
         }
     }
 
-    private func statusDigest(_ store: inout Store) -> [UInt8] {
+    private func statusDigest(in store: inout Store) -> [UInt8] {
         HookRecord.statusDigest(of: groups == nil ? nil : store.pendingChanges.origin)
     }
 
     /// How a hook is doing on all nodes that send.
-    func status(of stored: StoredHook, _ store: inout Store) -> HookStatus {
-        var status = isSending ? queue.status(of: stored.number) : HookStatus()
+    func status(of stored: StoredHook, in store: inout Store) -> HookStatus {
+        var status = isSending ? queue.status(ofHook: stored.number) : HookStatus()
         let senders: [Origin?] = store.mapView.map { Array($0.living.union([$0.me])) } ?? [nil]
         for digest in senders.map(HookRecord.statusDigest)
-        where !isSending || digest != statusDigest(&store) {
-            let value = store.value(.pending(id: stored.id, digest: digest))
+        where !isSending || digest != statusDigest(in: &store) {
+            let value = store.hookRecordValue(.pending(id: stored.id, digest: digest))
             if let other = value.flatMap({ HookStatus(encoded: $0, of: stored.hook) }) {
                 status.add(other)
             }
@@ -258,15 +267,17 @@ public final class HookService {
         return status
     }
 
-    private func number(of topic: Subject) -> UInt64 {
+    private func topicNumber(of topic: Subject) -> UInt64 {
         topic.withParts(asTopic: true) {
             filter?.registerTopic(table: $0, key: $1, isPrefix: topic.isPrefix) ?? 0
         }
     }
 
-    /// The value of a `seen` record is an offset, and then its log.
-    func seen(_ name: HookRecord, _ store: inout Store) -> (log: Subject, offset: LogOffset)? {
-        guard let value = store.value(name),
+    /// The value of a `readSeenRecord` record is an offset, and then its log.
+    func readSeenRecord(_ name: HookRecord, in store: inout Store) -> (
+        log: Subject, offset: LogOffset
+    )? {
+        guard let value = store.hookRecordValue(name),
             let offset = unsafe value.prefix(LogOffset.textBytes).withUnsafeBytes({
                 unsafe LogOffset($0.bytes)
             })
@@ -275,153 +286,174 @@ public final class HookService {
     }
 
     @discardableResult
-    func delete(_ id: [UInt8], _ store: inout Store) -> Reply.Status {
-        let status = store.write(.hook(id: id), nil)
-        adopt(HookRecord.hook(id: id).key, &store)
+    func deleteHook(_ id: [UInt8], in store: inout Store) -> Reply.Status {
+        let status = store.writeHookRecord(.hook(id: id), nil)
+        applyRecordChange(key: HookRecord.hook(id: id).key, in: &store)
         return status
     }
 
-    // MARK: Makers
+    // MARK: Creators
 
-    /// The hook, unless it has ended with its maker's account, API key or password, or by a
+    /// The hook, unless it has ended with its creator's account, API key or password, or by a
     /// revocation. Then it is deleted.
-    func living(_ stored: StoredHook?, _ store: inout Store) -> StoredHook? {
+    func hookUnlessRevoked(_ stored: StoredHook?, in store: inout Store) -> StoredHook? {
         guard let stored else { return nil }
-        let maker = stored.hook.maker
+        let creator = stored.hook.creator
         let credentials = exchange.credentials
-        let hasKey = maker.apiKey.map { credentials.keys.isInForce($0, atMs: UInt64(store.wallMs)) }
+        let hasKey = creator.apiKey.map {
+            credentials.keys.isInForce($0, atMs: UInt64(store.wallMs))
+        }
         let era = credentials.revocations.currentEra(
-            of: maker.user, session: maker.session ?? maker.user,
-            isPrivileged: Caller(.anonymous, Caller.Rights(rawValue: maker.rights)).isPrivileged,
+            of: creator.user, session: creator.session ?? creator.user,
+            isPrivileged: Caller(.anonymous, Caller.Rights(rawValue: creator.rights)).isPrivileged,
             nowS: UInt64(store.wallMs / 1000))
-        if hasKey != false, !stored.hook.isPush || !maker.era.hasEnded(by: era) { return stored }
-        delete(stored.id, &store)
+        if hasKey != false, !stored.hook.isPush || !creator.era.hasEnded(by: era) { return stored }
+        deleteHook(stored.id, in: &store)
         return nil
     }
 
-    /// nil: the node has no room for another user or topic list.
-    func caller(of hook: Hook, _ store: inout Store) -> Caller? {
-        let maker = hook.maker
+    /// nil: the node has no capacity for another user or topic list.
+    func creatorIdentity(of hook: Hook, in store: inout Store) -> Caller? {
+        let creator = hook.creator
         let nowS = UInt64(store.wallMs / 1000)
         // The list is needed until the key's shard has read the record.
-        let grants = maker.grants.map {
+        let grants = creator.grants.map {
             exchange.credentials.grants.findOrAddNumber(
                 of: Grants(packed: $0), endsAtS: nowS + 60, nowS: nowS)
         }
-        guard let owner = owner(maker.user, &store), let grants = grants ?? .some(0) else {
+        guard let owner = recordOwner(for: creator.user, in: &store),
+            let grants = grants ?? .some(0)
+        else {
             return nil
         }
-        return Caller(owner, Caller.Rights(rawValue: maker.rights), grants: grants)
+        return Caller(owner, Caller.Rights(rawValue: creator.rights), grants: grants)
     }
 
-    private func owner(_ user: Identifier, _ store: inout Store) -> RecordOwner? {
+    private func recordOwner(for user: Identifier, in store: inout Store) -> RecordOwner? {
         return store.owners.number(adding: user, name: RawSpan()).map {
             RecordOwner(rawValue: $0)
         }
     }
 
-    /// Deletes a user's ended hooks at once. `sweepEnded` finds those beyond the first thousand.
-    public func deleteEnded(of user: Identifier, _ store: inout Store) {
+    /// Deletes a user's ended hooks at once. `sweepRevokedHooks` finds those beyond the first
+    /// thousand.
+    public func deleteRevokedHooks(of user: Identifier, in store: inout Store) {
         var after: [UInt8] = []
         let own = HookRecord.hook(id: HookRecord.id(user: user, name: [])).key
-        deleteEnded(among: store.hookKeys(own, after: &after, count: 1000) ?? [], &store)
+        deleteRevokedHooks(
+            among: store.nextHookKeys(withPrefix: own, after: &after, count: 1000) ?? [], in: &store
+        )
     }
 
-    func sweepEnded(_ store: inout Store) {
-        let ends = exchange.credentials.revocations.changes
-        if sweep == nil, ends != endsSeen {
+    func sweepRevokedHooks(in store: inout Store) {
+        let revocations = exchange.credentials.revocations.changes
+        if sweep == nil, revocations != revocationsSeen {
             sweep = []
-            endsSeen = ends
+            revocationsSeen = revocations
         }
         guard var after = sweep else { return }
-        let keys = store.hookKeys(HookRecord.hook(id: []).key, after: &after, count: 256)
+        let keys = store.nextHookKeys(
+            withPrefix: HookRecord.hook(id: []).key, after: &after, count: 256)
         sweep = keys == nil ? nil : after
-        deleteEnded(among: keys ?? [], &store)
+        deleteRevokedHooks(among: keys ?? [], in: &store)
     }
 
-    private func deleteEnded(among keys: [[UInt8]], _ store: inout Store) {
+    private func deleteRevokedHooks(among keys: [[UInt8]], in store: inout Store) {
         for key in keys {
-            if case .hook(let id) = HookRecord(key) { _ = living(store.hook(id), &store) }
+            if case .hook(let id) = HookRecord(key) {
+                _ = hookUnlessRevoked(store.hook(id), in: &store)
+            }
         }
     }
 
-    // MARK: Dealing changes out
+    // MARK: Dispatching changes
 
     /// Gives one change to one hook of a kind. False: that backlog is empty.
-    public func deal(isPush: Bool, _ store: inout Store) -> Bool {
+    public func dispatchNextChange(isPush: Bool, in store: inout Store) -> Bool {
         let kind = isPush ? 1 : 0
-        if dealing[kind] == nil {
-            let (note, missed) = exchange.backlogs.withLock {
-                ($0[isPush: isPush].next(), $0.webhooks.takeMissed())
+        if dispatches[kind] == nil {
+            let (trigger, missed) = exchange.backlogs.withLock {
+                ($0[isPush: isPush].takeNext(), $0.webhooks.takeMissed())
             }
-            if !missed.isEmpty { tellWebhooks(of: missed, &store) }
-            guard let note else { return false }
+            if !missed.isEmpty { recordMissedForAllWebhooks(missed, in: &store) }
+            guard let trigger else { return false }
             var hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)] = []
             // A start takes out again what had expired before it.
-            if note.expiry == nil
-                || !firstCheckpoints[note.subject.group].covers(note.stamp, expiry: note.expiry)
+            if trigger.expiry == nil
+                || !firstCheckpoints[trigger.subject.group].covers(
+                    trigger.stamp, expiry: trigger.expiry)
             {
-                _ = note.subject.withParts { table, key in
+                _ = trigger.subject.withParts { table, key in
                     filter?.hasTopic(table: table, key: key) {
-                        hooks.append(($0, indexes[kind].hooks(of: $0).makeIterator()))
+                        hooks.append(($0, indexes[kind].hooks(withTopic: $0).makeIterator()))
                         return false
                     }
                 }
             }
-            dealing[kind] = (note, hooks)
+            dispatches[kind] = (trigger, hooks)
         }
-        guard let (note, last) = dealing[kind].map({ ($0.note, $0.hooks.count - 1) }), last >= 0
+        guard let (trigger, last) = dispatches[kind].map({ ($0.trigger, $0.hooks.count - 1) }),
+            last >= 0
         else {
-            if let note = dealing[kind].take()?.note { seen.cover(note.stamp, expiry: note.expiry) }
+            if let trigger = dispatches[kind].take()?.trigger {
+                seen.extend(toCover: trigger.stamp, expiry: trigger.expiry)
+            }
             return true
         }
-        guard let topic = dealing[kind]?.hooks[last].topic,
-            let number = dealing[kind]?.hooks[last].rest.next()
+        guard let topic = dispatches[kind]?.hooks[last].topic,
+            let number = dispatches[kind]?.hooks[last].rest.next()
         else {
-            dealing[kind]?.hooks.removeLast()
+            dispatches[kind]?.hooks.removeLast()
             return true
         }
         // Of a hook's topics that name the key, only the first counts.
         if let stored = store.hook(number: number),
-            stored.hook.topics.first(where: { $0.covers(note.subject) }).map(self.number) == topic,
-            isOwed(note, by: stored.hook, &store)
+            stored.hook.topics.first(where: { $0.covers(trigger.subject) }).map(self.topicNumber)
+                == topic,
+            shouldDeliver(trigger, to: stored.hook, in: &store)
         {
             let memory = store.replyMemory.client
-            queue.note(
-                note, for: number, id: stored.id, stored.hook, hasRoom: memory.hasCapacity(for: 1),
+            queue.enqueueChange(
+                trigger, for: number, id: stored.id, hook: stored.hook,
+                hasCapacity: memory.hasCapacity(for: 1),
                 bytesMax: memory.bytesMax / 2, atMs: store.wallMs)
         }
         return true
     }
 
-    private func isOwed(_ note: HookNote, by hook: Hook, _ store: inout Store) -> Bool {
-        if note.isFound || note.expiry != nil,
-            (note.expiry ?? note.stamp).milliseconds < hook.sinceMs
+    private func shouldDeliver(_ trigger: HookTrigger, to hook: Hook, in store: inout Store) -> Bool
+    {
+        if trigger.isFromScan || trigger.expiry != nil,
+            (trigger.expiry ?? trigger.stamp).milliseconds < hook.sinceMs
         {
             return false
         }
-        // Records that the maker may not read must not show in `owed`, nor displace others.
-        guard hook.isPush, let caller = caller(of: hook, &store) else { return true }
-        return store.with(note.subject) { store, table, key in
+        // Records that the creator may not read must not show in `pendingCount`, nor displace
+        // others.
+        guard hook.isPush, let caller = creatorIdentity(of: hook, in: &store) else { return true }
+        return store.withTableAndKey(trigger.subject) { store, table, key in
             guard let table else { return false }
             return unsafe store.readAccess(to: table, for: caller).permits(
-                key, ownedBy: RecordOwner(rawValue: note.owner))
+                key, ownedBy: RecordOwner(rawValue: trigger.owner))
         }
     }
 
     // MARK: Sending
 
     /// Takes the next attempt that is due.
-    public func nextReading(_ store: inout Store) -> HookReading? {
-        while let attempt = queue.next(atMs: store.wallMs) {
-            lastFlight += 1
-            flights[lastFlight] = Flight(attempt: attempt)
-            guard let stored = living(store.hook(number: attempt.hook), &store) else {
-                finish(lastFlight, .dropped(.all), &store)
+    public func nextDeliveryRead(in store: inout Store) -> DeliveryRead? {
+        while let attempt = queue.startNextAttempt(atMs: store.wallMs) {
+            lastAttemptNumber += 1
+            inFlight[lastAttemptNumber] = InFlightAttempt(attempt: attempt)
+            guard let stored = hookUnlessRevoked(store.hook(number: attempt.hook), in: &store)
+            else {
+                finishAttempt(lastAttemptNumber, outcome: .dropped(.all), in: &store)
                 continue
             }
-            guard let caller = caller(of: stored.hook, &store) else {
-                finish(lastFlight, .failed("The node has too many topic lists"), &store)
+            guard let caller = creatorIdentity(of: stored.hook, in: &store) else {
+                finishAttempt(
+                    lastAttemptNumber, outcome: .failed("The node has too many topic lists"),
+                    in: &store)
                 continue
             }
             var floor = LogOffset.zero
@@ -429,104 +461,109 @@ public final class HookService {
                 let since = Stamp(milliseconds: attempt.pending.sinceMs, counter: 0, origin: 0)
                 let name = HookRecord.seen(id: stored.id, digest: attempt.pending.subject.digest)
                 floor = LogOffset(stamp: Stamp(rawValue: max(1, since.rawValue) - 1), ordinal: .max)
-                floor = max(floor, seen(name, &store)?.offset ?? .zero)
+                floor = max(floor, readSeenRecord(name, in: &store)?.offset ?? .zero)
             }
-            return HookReading(
-                number: lastFlight, hook: stored.hook, caller: caller,
+            return DeliveryRead(
+                number: lastAttemptNumber, hook: stored.hook, caller: caller,
                 subject: attempt.pending.subject,
                 event: attempt.event, isRestored: attempt.pending.isRestored, floor: floor)
         }
         return nil
     }
 
-    /// Passes what a shard has read on to the thread.
-    public func send(_ number: UInt64, _ result: HookReading.Result, _ store: inout Store) {
+    /// Hands what a shard has read to the sender thread.
+    public func sendAttempt(_ number: UInt64, result: DeliveryRead.Result, in store: inout Store) {
         switch result {
-        case .outcome(let outcome): finish(number, outcome, &store)
+        case .outcome(let outcome): finishAttempt(number, outcome: outcome, in: &store)
         case .message(let delivery, let part, let followsGap):
-            guard var flight = flights[number] else { return }
-            let key = delivery.hook.isPush ? store.value(.pushKey) : []
+            guard var flight = inFlight[number] else { return }
+            let key = delivery.hook.isPush ? store.hookRecordValue(.pushKey) : []
             guard let key, !delivery.hook.isPush || exchange.pushContact != nil else {
-                return finish(
-                    number, .failed("The node that sends hooks has no --push-contact"), &store)
+                return finishAttempt(
+                    number, outcome: .failed("The node that sends hooks has no --push-contact"),
+                    in: &store)
             }
             flight.part = part
             flight.bytes = delivery.message.count
             flight.url = delivery.hook.url
             flight.isPush = delivery.hook.isPush
             flight.followsGap = followsGap
-            flights[number] = flight
-            flyingBytes += flight.bytes
-            countMemory(&store)
+            inFlight[number] = flight
+            inFlightBytes += flight.bytes
+            updateMemoryUsage(in: &store)
             exchange.posts.withLock {
                 $0.append(HookExchange.Post(number: number, delivery: delivery, pushKey: key))
             }
         }
     }
 
-    func receive(_ answer: HookExchange.PostResult, _ store: inout Store) {
-        guard let flight = flights[answer.number] else { return }
-        if (200..<300).contains(answer.status) {
+    func handlePostResult(_ result: HookExchange.PostResult, in store: inout Store) {
+        guard let flight = inFlight[result.number] else { return }
+        if (200..<300).contains(result.status) {
             metrics.deliveries += 1
             if flight.followsGap { metrics.gaps += 1 }
-            return finish(answer.number, .delivered(flight.part), &store)
+            return finishAttempt(result.number, outcome: .delivered(flight.part), in: &store)
         }
         metrics.failures += 1
-        let reason = answer.status == 0 ? answer.reason : "The receiver answered \(answer.status)"
-        let afterMs = answer.retryAfterS > 0 ? min(answer.retryAfterS, 86_400) * 1000 : nil
-        let wasFine = queue.status(of: flight.attempt.hook).lastError == nil
-        finish(answer.number, .failed(reason, retryAfterMs: afterMs), &store)
+        let reason = result.status == 0 ? result.reason : "The receiver answered \(result.status)"
+        let afterMs = result.retryAfterS > 0 ? min(result.retryAfterS, 86_400) * 1000 : nil
+        let wasFine = queue.status(ofHook: flight.attempt.hook).lastError == nil
+        finishAttempt(result.number, outcome: .failed(reason, retryAfterMs: afterMs), in: &store)
         // The hook may have got another address meanwhile.
         guard let stored = store.hook(number: flight.attempt.hook), stored.hook.url == flight.url
         else { return }
         let isGone =
-            (answer.status == 410 && !stored.hook.isForPusher)
-            || (answer.status == 404 && flight.isPush)
-        if isGone { delete(stored.id, &store) }
+            (result.status == 410 && !stored.hook.isForPusher)
+            || (result.status == 404 && flight.isPush)
+        if isGone { deleteHook(stored.id, in: &store) }
         if !flight.isPush, wasFine || isGone {
             exchange.log.warn(
-                isGone ? "webhook deleted" : "webhook failed", ("hook", Self.name(stored.id)),
+                isGone ? "webhook deleted" : "webhook failed",
+                ("hook", Self.hookName(fromID: stored.id)),
                 ("error", reason))
         }
     }
 
-    private func finish(_ number: UInt64, _ outcome: DeliveryQueue.Outcome, _ store: inout Store) {
-        guard let flight = flights.removeValue(forKey: number) else { return }
-        flyingBytes -= flight.bytes
+    private func finishAttempt(
+        _ number: UInt64, outcome: DeliveryQueue.Outcome, in store: inout Store
+    ) {
+        guard let flight = inFlight.removeValue(forKey: number) else { return }
+        inFlightBytes -= flight.bytes
         var random: UInt64 = 0
         if case .failed = outcome { random = Randomness.uint64() }
-        queue.finish(flight.attempt, outcome, atMs: store.wallMs, random: random)
+        queue.finishAttempt(flight.attempt, outcome: outcome, atMs: store.wallMs, random: random)
     }
 
     // MARK: Storing and reporting
 
     /// Stores one more delivery, and after the last one the checkpoint. False: nothing more can be
     /// stored now.
-    public func save(_ store: inout Store) -> Bool {
-        if case .dealing(let next) = saving {
-            let (isDealt, needsScan) = exchange.backlogs.withLock {
-                ($0.webhooks.hasDealtEarlier && $0.pushes.hasDealtEarlier, $0.hasMissed)
+    public func saveNextRecord(in store: inout Store) -> Bool {
+        if case .dispatching(let next) = saving {
+            let (isDispatched, needsScan) = exchange.backlogs.withLock {
+                ($0.webhooks.hasDispatchedEarlier && $0.pushes.hasDispatchedEarlier, $0.hasMissed)
             }
             // The checkpoint must not pass a change that only a scan can find.
             let keepsCheckpoint = needsScan || isScanningForPushes
-            guard isDealt || keepsCheckpoint else { return false }
+            guard isDispatched || keepsCheckpoint else { return false }
             saving = .writing(keepsCheckpoint ? checkpoint : next)
             unsaved = queue.takeUnsaved()[...]
         }
         guard case .writing(let next) = saving else { return false }
         if let record = unsaved.first {
-            let digest = record.subject?.digest ?? statusDigest(&store)
-            let owner = record.payer.flatMap { self.owner($0, &store) } ?? .system
+            let digest = record.subject?.digest ?? statusDigest(in: &store)
+            let owner = record.tenant.flatMap { self.recordOwner(for: $0, in: &store) } ?? .system
             var status = Reply.Status.missing
             let isSaved = queue.save(record) {
-                status = store.write(.pending(id: record.id, digest: digest), $0, of: owner)
+                status = store.writeHookRecord(
+                    .pending(id: record.id, digest: digest), $0, of: owner)
                 return status.isStored
             }
             if !isSaved {
-                // What a user has no room for must not keep the deliveries of others from the disk.
-                guard record.payer != nil, status != .unwritable else { return false }
+                // A user who is over a limit must not keep the deliveries of others from the disk.
+                guard record.tenant != nil, status != .unwritable else { return false }
                 let limit = status == .overQuota ? "your quota" : "--max-memory"
-                queue.skip(record, because: "\(limit) is used up", atMs: store.wallMs)
+                queue.skipSaving(record, because: "\(limit) is used up", atMs: store.wallMs)
             }
             unsaved.removeFirst()
             return true
@@ -540,7 +577,7 @@ public final class HookService {
             let value =
                 groups.map { HookAssignment(groups: $0, checkpoint: stored).encoded }
                 ?? stored.encoded
-            guard store.write(name, value).isStored else { return false }
+            guard store.writeHookRecord(name, value).isStored else { return false }
         }
         checkpointLimitMs = limitMs
         checkpoint = next
@@ -551,20 +588,20 @@ public final class HookService {
 
     var hasToSave: Bool { queue.hasUnsaved || seen != checkpoint || handover != nil }
 
-    public func report(_ store: inout Store) {
+    public func publishStatus(in store: inout Store) {
         for (id, reason) in queue.stops {
             exchange.log.error(
-                "hook stopped", ("hook", Self.name(id)), ("why", reason),
+                "hook stopped", ("hook", Self.hookName(fromID: id)), ("why", reason),
                 ("hint", "fix its receiver, then PUT the hook again"))
         }
         queue.stops = []
         metrics.count = hookCount
-        metrics.owed = queue.owed
+        metrics.pendingCount = queue.pendingCount
         metrics.stopped = queue.stoppedCount
         let metrics = metrics
         exchange.metrics.withLock { $0 = metrics }
         reportLateWebhooks(atMs: store.wallMs)
-        countMemory(&store)
+        updateMemoryUsage(in: &store)
     }
 
     /// A push hook is no problem, because any user can make one that fails.
@@ -578,7 +615,8 @@ public final class HookService {
                 ("hint", "make the receiver faster, or raise --client-memory"))
         }
         let wasAnyLate = isAnyLate
-        (isAnyLate, lateMs) = queue.checkWebhooks(lateMs: Int64(Problem.stallMs), atMs: nowMs)
+        (isAnyLate, lateMs) = queue.checkForLateWebhooks(
+            lateMs: Int64(Problem.stallMs), atMs: nowMs)
         guard isAnyLate != wasAnyLate else { return }
         guard isAnyLate else { return problems.clear(.webhookStalled) }
         problems.raise(
@@ -586,15 +624,15 @@ public final class HookService {
             "A webhook has a change that has been due for over 30 s, or has stopped.")
     }
 
-    private func countMemory(_ store: inout Store) {
+    private func updateMemoryUsage(in store: inout Store) {
         let backlogBytes = exchange.backlogs.withLock { $0.webhooks.bytes + $0.pushes.bytes }
-        let bytes = indexBytes + backlogBytes + queue.pushBytes + queue.webhookBytes + flyingBytes
+        let bytes = indexBytes + backlogBytes + queue.pushBytes + queue.webhookBytes + inFlightBytes
         // The queues have pools of their own, and nobody is disconnected for them.
         store.replyMemory.client.forceAcquire(bytes - heldBytes, for: .backend)
         heldBytes = bytes
     }
 
-    static func name(_ id: [UInt8]) -> String {
+    static func hookName(fromID id: [UInt8]) -> String {
         String(decoding: id.dropFirst(Identifier.textCount + 1), as: UTF8.self)
     }
 }

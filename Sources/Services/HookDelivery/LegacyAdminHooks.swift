@@ -16,17 +16,18 @@ struct LegacyAdminHooks {
     private var isScanned = false
 
     /// Looks at a few more hooks. True: all have been seen.
-    mutating func scan(_ store: inout Store) -> Bool {
+    mutating func scanMore(in store: inout Store) -> Bool {
         if isScanned { return true }
-        let keys = store.hookKeys(
-            HookRecord.hook(id: []).key, after: &lastScannedKey, count: Self.scanStepMax)
-        for key in keys ?? [] { update(key: key, &store) }
+        let keys = store.nextHookKeys(
+            withPrefix: HookRecord.hook(id: []).key, after: &lastScannedKey, count: Self.scanStepMax
+        )
+        for key in keys ?? [] { applyRecordChange(key: key, in: &store) }
         isScanned = keys == nil
         return isScanned
     }
 
     /// Follows a changed record. A restore, or a copy from another node, can add such a hook.
-    mutating func update(key: [UInt8], _ store: inout Store) {
+    mutating func applyRecordChange(key: [UInt8], in store: inout Store) {
         guard isScanned || !lastScannedKey.isEmpty, case .hook(let id) = HookRecord(key),
             !id.starts(with: HookRecord.id(user: .admin, name: []))
         else { return }
@@ -39,7 +40,7 @@ struct LegacyAdminHooks {
 
     /// The id of the admin's hook with this name. If several have the name, each credential still
     /// gets the one that it has made.
-    func id(named name: [UInt8], for user: Identifier, _ store: inout Store) -> [UInt8] {
+    func id(named name: [UInt8], for user: Identifier, in store: inout Store) -> [UInt8] {
         let usual = HookRecord.id(user: .admin, name: name)
         let named = ids.filter { $0.dropFirst(Identifier.textCount + 1).elementsEqual(name) }
             .sorted { $0.lexicographicallyPrecedes($1) }
@@ -51,7 +52,7 @@ struct LegacyAdminHooks {
 extension Hook {
     /// Whether a credential with all rights of the admin has put it.
     var isOfAdmin: Bool {
-        Caller.Rights(rawValue: maker.rights).contains(.admin) && maker.grants == nil
+        Caller.Rights(rawValue: creator.rights).contains(.admin) && creator.grants == nil
             && !isForPusher
     }
 }

@@ -13,10 +13,10 @@ extension Hook {
     static let pusherID = HookRecord.id(user: OwnerNumbers.nobody, name: Array("pusher".utf8))
 
     init(pusherURL url: [UInt8]) {
-        let maker = Maker(
+        let creator = Creator(
             user: .admin, apiKey: nil, rights: Caller.admin.rights.rawValue, grants: nil,
             era: EndedLogins.Era(password: 0, loggedOutS: 0))
-        self.init(topics: Webhook.topics.map { Subject($0) }, url: url, maker: maker)
+        self.init(topics: Webhook.topics.map { Subject($0) }, url: url, creator: creator)
         // Several nodes may make it at once. What is pending belongs to each of these.
         createdMs = 1
     }
@@ -25,27 +25,28 @@ extension Hook {
 extension HookService {
     /// At its start a node makes the stored hook agree with its environment. Later it only replaces
     /// a missing one, so that nodes with different URLs do not fight.
-    public func keepPusherHook(_ store: inout Store) {
+    public func syncPusherHook(in store: inout Store) {
         let url = exchange.pusherURL
         guard url != nil || !isPusherHookSet else { return }
         if store.isInCluster, exchange.cluster.view.withLock({ $0?.isCaughtUp }) != true { return }
         let old = store.hook(Hook.pusherID)
         if let old,
-            isPusherHookSet || old.hook.url == url && !status(of: old, &store).isStopped(old.hook)
+            isPusherHookSet
+                || old.hook.url == url && !status(of: old, in: &store).isStopped(old.hook)
         {
             isPusherHookSet = true
             return
         }
         guard let url else {
-            isPusherHookSet = old == nil || delete(Hook.pusherID, &store).isStored
+            isPusherHookSet = old == nil || deleteHook(Hook.pusherID, in: &store).isStored
             return
         }
         var hook = Hook(pusherURL: url)
         hook.sinceMs = old?.hook.sinceMs ?? exchange.startMs
         hook.putMs = max(store.wallMs, (old?.hook.putMs ?? 0) + 1)
         let name = HookRecord.hook(id: Hook.pusherID)
-        isPusherHookSet = store.write(name, hook.encoded).isStored
-        adopt(name.key, &store)
+        isPusherHookSet = store.writeHookRecord(name, hook.encoded).isStored
+        applyRecordChange(key: name.key, in: &store)
     }
 }
 
@@ -63,11 +64,11 @@ extension Tenant {
 
 extension HookExchange {
     /// Sends one of Pusher's webhooks from this node. Any shard may call it.
-    public func post(_ event: WebhookEvent, for payer: Tenant) {
+    public func postPusherWebhook(_ event: WebhookEvent, for tenant: Tenant) {
         guard pusherURL != nil else { return }
-        let message = Webhook.text(of: event)
+        let message = Webhook.eventJSON(for: event)
         let merges = if case .cacheMiss = event { true } else { false }
-        if notices.withLock({ $0.add(message, for: payer, merges: merges) }) {
+        if notices.withLock({ $0.add(message, for: tenant, merges: merges) }) {
             wakeSender()
         }
     }

@@ -18,19 +18,19 @@ struct StoredHook {
 }
 
 extension Store {
-    mutating func record(_ name: HookRecord) -> Record? {
+    mutating func hookRecord(_ name: HookRecord) -> Record? {
         unsafe name.key.withUnsafeBytes {
             unsafe keyspace.get(Key(ReservedTable.hooks, $0, hasher: keyspace.hasher), at: wallMs)
         }
     }
 
-    mutating func value(_ name: HookRecord) -> [UInt8]? {
-        unsafe record(name).map { unsafe Array($0.value) }
+    mutating func hookRecordValue(_ name: HookRecord) -> [UInt8]? {
+        unsafe hookRecord(name).map { unsafe Array($0.value) }
     }
 
     /// Writes a record; nil deletes it. One with an owner counts for their quota.
     @discardableResult
-    mutating func write(
+    mutating func writeHookRecord(
         _ name: HookRecord, _ value: [UInt8]?, of owner: RecordOwner = .system,
         expiry: Expiry = .never
     ) -> Reply.Status {
@@ -73,7 +73,9 @@ extension Store {
     }
 
     /// The next keys of `ReservedTable.hooks` with a prefix. nil: there are no more.
-    mutating func hookKeys(_ prefix: [UInt8], after: inout [UInt8], count: Int) -> [[UInt8]]? {
+    mutating func nextHookKeys(withPrefix prefix: [UInt8], after: inout [UInt8], count: Int)
+        -> [[UInt8]]?
+    {
         var keys: [[UInt8]] = []
         let last = unsafe prefix.withUnsafeBytes { prefix in
             var page = unsafe keyspace.beginListing(
@@ -89,7 +91,7 @@ extension Store {
     }
 
     /// The table of a key, if it exists, and the key.
-    public mutating func with<Result>(
+    public mutating func withTableAndKey<Result>(
         _ subject: Subject, asTopic: Bool = false,
         _ body: (inout Store, TableNumber?, RawSpan) -> Result
     ) -> Result {
@@ -99,8 +101,8 @@ extension Store {
         }
     }
 
-    public mutating func shows(_ subject: Subject, to caller: Caller) -> Bool {
-        with(subject) { store, table, key in
+    public mutating func isReadable(_ subject: Subject, by caller: Caller) -> Bool {
+        withTableAndKey(subject) { store, table, key in
             let key = unsafe table.map {
                 unsafe Key($0, key.unsafeBuffer, hasher: store.keyspace.hasher)
             }
@@ -110,36 +112,37 @@ extension Store {
     }
 
     /// Hooks store their tenants, and the number of a name holds only in this process.
-    mutating func hookPayer(_ owner: RecordOwner) -> Tenant {
+    mutating func hookTenant(for owner: RecordOwner) -> Tenant {
         if owner.rawValue < Principal.firstNamed || owner.isHidden { return .user(owner.rawValue) }
         let identifier = owners.identifier(of: owner.rawValue)
         return .user(identifiedBy: identifier.high ^ identifier.low)
     }
 
-    mutating func note(of change: HookedChange) -> HookNote {
+    mutating func hookTrigger(for change: HookedChange) -> HookTrigger {
         let key = change.key
         let subject = unsafe Subject(table: tableName(change.table).bytes, key: key.bytes)
         let entries = change.entries.map {
             HookEvent.Entries(after: $0.after, end: $0.end, count: $0.count, closes: $0.closes)
         }
-        var note = HookNote(
+        var trigger = HookTrigger(
             subject,
             HookEvent(
                 change.kind, revision: change.revision, version: change.version, entries: entries),
             owner: change.owner.rawValue, stamp: change.stamp, expiry: change.expiry,
-            isFound: change.isFound)
-        note.sinceMs = change.sinceMs
-        note.payer =
-            change.owner == .pusher ? Tenant(ofPusherKey: change.key) : hookPayer(change.owner)
-        return note
+            isFromScan: change.isFound)
+        trigger.sinceMs = change.sinceMs
+        trigger.tenant =
+            change.owner == .pusher
+            ? Tenant(ofPusherKey: change.key) : hookTenant(for: change.owner)
+        return trigger
     }
 
     /// Makes the key for Web Push unless there is one. False: it could not be stored.
-    public mutating func makePushKey() -> Bool {
-        while unsafe record(.pushKey) == nil {
+    public mutating func createPushKeyIfMissing() -> Bool {
+        while unsafe hookRecord(.pushKey) == nil {
             guard let key = WebPush.Key(secret: Randomness.bytes(WebPush.Key.secretBytes))
             else { continue }
-            guard write(.pushKey, key.secret).isStored else { return false }
+            guard writeHookRecord(.pushKey, key.secret).isStored else { return false }
         }
         return true
     }

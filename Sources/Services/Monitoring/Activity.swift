@@ -28,14 +28,14 @@ public struct Activity: Sendable {
     }
 
     /// The newest come first.
-    public func events(_ search: ClientSearch, limit: Int) -> [ActivityEvent] {
+    public func events(matching search: ClientSearch, limit: Int) -> [ActivityEvent] {
         let clients =
             search.names.isEmpty
             ? Array(users.all.values) + anonymous.all.values
             : search.names.compactMap { users.all[$0] }
         let found = clients.flatMap { client in
             client.rows.reversed().filter {
-                search.topic.isEmpty || $0.topics.contains(where: search.finds(topic:))
+                search.topic.isEmpty || $0.topics.contains(where: search.matches(topic:))
             }
         }
         let order = found.indices.sorted { found[$0].timeMs > found[$1].timeMs }
@@ -43,18 +43,20 @@ public struct Activity: Sendable {
     }
 
     /// One line of JSON for each event, as far as `bytesMax` allows.
-    public func lines(_ search: ClientSearch, limit: Int, node: String, bytesMax: Int) -> [UInt8] {
+    public func jsonLines(matching search: ClientSearch, limit: Int, node: String, bytesMax: Int)
+        -> [UInt8]
+    {
         var text: [UInt8] = []
-        for event in events(search, limit: limit) where text.count < bytesMax {
-            let topic = event.topics.first(where: search.finds(topic:))
+        for event in events(matching: search, limit: limit) where text.count < bytesMax {
+            let topic = event.topics.first(where: search.matches(topic:))
             text += event.json(node: node, topic: topic).utf8
             text += "\n".utf8
         }
         return text
     }
 
-    /// The newest of several nodes' `lines`, separated by commas.
-    public static func merge(_ lines: [UInt8], limit: Int) -> [UInt8] {
+    /// The newest of several nodes' `jsonLines`, separated by commas.
+    public static func mergeLines(_ lines: [UInt8], limit: Int) -> [UInt8] {
         func time(_ line: ArraySlice<UInt8>) -> ArraySlice<UInt8> {
             line.prefix { $0 != UInt8(ascii: ",") }
         }
@@ -65,9 +67,9 @@ public struct Activity: Sendable {
 }
 
 extension ClientSearch {
-    public func finds(user: String?) -> Bool { names.isEmpty || names.contains { $0 == user } }
+    public func matches(user: String?) -> Bool { names.isEmpty || names.contains { $0 == user } }
 
-    public func finds(topic other: String) -> Bool {
+    public func matches(topic other: String) -> Bool {
         topic.isEmpty || TopicText.overlap(topic, other)
     }
 }
@@ -85,11 +87,11 @@ private struct Clients<Name: Hashable & Sendable> {
         client.add(event)
         byteCount += client.byteCount
         all[name] = client
-        if byteCount > bytesMax { forgetOldest() }
+        if byteCount > bytesMax { evictOldest() }
     }
 
     /// Frees a sixteenth at once, so that sorting is rare.
-    private mutating func forgetOldest() {
+    private mutating func evictOldest() {
         let times = all.map { (name: $0.key, lastMs: $0.value.rows.last?.timeMs ?? 0) }
         for (name, _) in times.sorted(by: { $0.lastMs < $1.lastMs }) {
             guard byteCount > bytesMax - bytesMax / 16 else { return }
@@ -109,7 +111,7 @@ private struct ClientRows {
     private(set) var byteCount = 0
 
     mutating func add(_ event: ActivityEvent) {
-        count(event)
+        insertOrMerge(event)
         let similar = rows.indices.filter {
             rows[$0].hasSameCause(as: event)
                 && (rows[$0].request != nil || !rows[$0].topics.isEmpty)
@@ -118,15 +120,15 @@ private struct ClientRows {
             var oldest = remove(at: similar[0])
             oldest.request = nil
             oldest.topics = []
-            count(oldest)
+            insertOrMerge(oldest)
         }
         while rows.count > Self.rowsMax { remove(at: oldestOfCommonestStatus) }
     }
 
-    private mutating func count(_ event: ActivityEvent) {
+    private mutating func insertOrMerge(_ event: ActivityEvent) {
         var row = event
-        if let place = rows.lastIndex(where: event.repeats) {
-            let earlier = remove(at: place)
+        if let index = rows.lastIndex(where: event.repeats) {
+            let earlier = remove(at: index)
             row.count += earlier.count
             row.timeMs = max(row.timeMs, earlier.timeMs)
         }
@@ -135,9 +137,9 @@ private struct ClientRows {
     }
 
     @discardableResult
-    private mutating func remove(at place: Int) -> ActivityEvent {
-        byteCount -= rows[place].byteCount
-        return rows.remove(at: place)
+    private mutating func remove(at index: Int) -> ActivityEvent {
+        byteCount -= rows[index].byteCount
+        return rows.remove(at: index)
     }
 
     private var oldestOfCommonestStatus: Int {

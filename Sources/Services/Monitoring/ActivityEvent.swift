@@ -45,10 +45,12 @@ public struct ActivityEvent: Equatable, Sendable {
 
     /// About how much memory the event takes.
     var byteCount: Int {
-        func bytes(_ text: String?) -> Int { text.map { 48 + $0.utf8.count } ?? 0 }
-        let ofClient = bytes(user) + bytes(address) + bytes(lists?.json.description)
-        let ofRequest = topics.reduce(bytes(request)) { $0 + bytes($1) }
-        return MemoryLayout<Self>.stride + ofClient + ofRequest + bytes(reason)
+        func memoryBytes(of text: String?) -> Int { text.map { 48 + $0.utf8.count } ?? 0 }
+        let ofClient =
+            memoryBytes(of: user) + memoryBytes(of: address)
+            + memoryBytes(of: lists?.json.description)
+        let ofRequest = topics.reduce(memoryBytes(of: request)) { $0 + memoryBytes(of: $1) }
+        return MemoryLayout<Self>.stride + ofClient + ofRequest + memoryBytes(of: reason)
     }
 
     /// One line of JSON. It begins with the time, so lines of several nodes can be sorted as text.

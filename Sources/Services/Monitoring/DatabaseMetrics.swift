@@ -32,7 +32,7 @@ public struct DatabaseMetrics {
     }
 
     /// The form in which shards send metrics to each other: a line for each database.
-    public static func text(_ all: [DatabaseMetrics]) -> String {
+    public static func encode(_ all: [DatabaseMetrics]) -> String {
         all.map { "\($0.database) \($0.keys) \($0.expiring) \($0.endsS)\n" }.joined()
     }
 
@@ -41,15 +41,15 @@ public struct DatabaseMetrics {
         var all: [DatabaseMetrics] = []
         for text in texts {
             for line in String(decoding: text, as: UTF8.self).split(separator: "\n") {
-                let words = line.split(separator: " ").compactMap { Int64($0) }
-                guard words.count == 4 else { continue }
+                let fields = line.split(separator: " ").compactMap { Int64($0) }
+                guard fields.count == 4 else { continue }
                 let one = DatabaseMetrics(
-                    database: Int(words[0]), keys: Int(words[1]), expiring: Int(words[2]),
-                    endsS: words[3])
-                if let place = all.firstIndex(where: { $0.database == one.database }) {
-                    all[place].keys += one.keys
-                    all[place].expiring += one.expiring
-                    all[place].endsS &+= one.endsS
+                    database: Int(fields[0]), keys: Int(fields[1]), expiring: Int(fields[2]),
+                    endsS: fields[3])
+                if let index = all.firstIndex(where: { $0.database == one.database }) {
+                    all[index].keys += one.keys
+                    all[index].expiring += one.expiring
+                    all[index].endsS &+= one.endsS
                 } else {
                     all.append(one)
                 }

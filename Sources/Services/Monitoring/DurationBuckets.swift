@@ -25,7 +25,7 @@ enum DurationBuckets {
     }
 
     /// The longest duration a bucket holds; nil for the last, which has no bound.
-    static func boundNs(_ index: Int) -> UInt64? {
+    static func upperBoundNs(ofBucket index: Int) -> UInt64? {
         guard index < count - 1 else { return nil }
         let exponent = UInt64(firstExponent + index >> stepBits)
         let step = UInt64(index & 3)
@@ -41,7 +41,9 @@ enum DurationBuckets {
         var seen: UInt64 = 0
         for (index, count) in counts.enumerated() {
             seen &+= count
-            if seen >= wanted { return boundNs(index) ?? boundNs(self.count - 2) ?? 0 }
+            if seen >= wanted {
+                return upperBoundNs(ofBucket: index) ?? upperBoundNs(ofBucket: self.count - 2) ?? 0
+            }
         }
         return 0
     }

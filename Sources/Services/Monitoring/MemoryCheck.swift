@@ -7,9 +7,9 @@
 public struct MemoryCheck: Sendable {
     public static let periodMs: UInt64 = 500
     /// How long the difference must be above the margin. A single long request may exceed it briefly.
-    public static let patienceMs: UInt64 = 2000
+    public static let gracePeriodMs: UInt64 = 2000
     private static let marginBytesMin = 32 << 20
-    /// A smaller difference is not worth a look at the heap.
+    /// A smaller difference is not worth reading the heap's size.
     private static let noticedBytesMin = 8 << 20
 
     /// What the accounts allow for memory that they do not count byte by byte.
@@ -33,7 +33,7 @@ public struct MemoryCheck: Sendable {
     public private(set) var refuses = false
     /// The difference after loading. It counts as explained, so a restart always ends a refusal.
     private var startBytes: Int?
-    /// Resident memory that was not in use at the last look at the heap.
+    /// Resident memory that was not in use when the heap's size was last read.
     private var keptBytes = 0
 
     /// `limitBytes` is the sum of `--max-memory` and `--client-memory`. By default they leave an
@@ -44,18 +44,20 @@ public struct MemoryCheck: Sendable {
 
     /// Each excess is a size minus what the accounts explain of it. True: the allocator should
     /// return its free memory to the kernel.
-    public mutating func sample(residentExcess: Int, heapExcess: () -> Int, nowMs: UInt64) -> Bool {
+    public mutating func sampleAndDecideToTrim(
+        residentExcess: Int, heapExcess: () -> Int, nowMs: UInt64
+    ) -> Bool {
         keptBytes = min(keptBytes, max(0, residentExcess))
         var excess = residentExcess - keptBytes
-        let looksAtHeap = excess - (startBytes ?? 0) > Self.noticedBytesMin
-        if looksAtHeap {
+        let readsHeap = excess - (startBytes ?? 0) > Self.noticedBytesMin
+        if readsHeap {
             excess = max(0, min(residentExcess, heapExcess()))
             keptBytes = residentExcess - excess
         }
         if startBytes == nil { startBytes = max(0, excess) }
         unexplainedBytes = max(0, excess - (startBytes ?? 0))
         overSinceMs = unexplainedBytes > marginBytes ? overSinceMs ?? nowMs : nil
-        refuses = overSinceMs.map { nowMs >= $0 + Self.patienceMs } ?? false
-        return looksAtHeap && keptBytes > marginBytes
+        refuses = overSinceMs.map { nowMs >= $0 + Self.gracePeriodMs } ?? false
+        return readsHeap && keptBytes > marginBytes
     }
 }

@@ -31,9 +31,9 @@ struct MetricRow: Sendable {
     /// Rows with the same name must follow each other: the exposition format wants all samples of a
     /// metric in one block.
     static let all: [MetricRow] =
-        requests("1xx") { $0.answers1xx } + requests("2xx") { $0.answers2xx }
-        + requests("3xx") { $0.answers3xx } + requests("4xx") { $0.answers4xx }
-        + requests("5xx") { $0.answers5xx } + requests("resp") { $0.commands }
+        requestRows("1xx") { $0.replies1xx } + requestRows("2xx") { $0.replies2xx }
+        + requestRows("3xx") { $0.replies3xx } + requestRows("4xx") { $0.replies4xx }
+        + requestRows("5xx") { $0.replies5xx } + requestRows("resp") { $0.commands }
         + [
             MetricRow("needletail_received_bytes", .counter, "Bytes received from clients.") {
                 $0.receivedBytes
@@ -80,11 +80,11 @@ struct MetricRow: Sendable {
             MetricRow(
                 "needletail_ftp_strangers", .counter,
                 "Data connections refused because their address was not the FTP client's."
-            ) { $0.ftpStrangers },
+            ) { $0.ftpAddressMismatches },
         ]
-        + logins("accepted") { $0.loginsAccepted } + logins("refused") { $0.loginsRefused }
-        + logins("throttled") { $0.loginsThrottled }
-        + logins("turned_away") { $0.loginsTurnedAway }
+        + loginRows("accepted") { $0.loginsAccepted } + loginRows("refused") { $0.loginsRefused }
+        + loginRows("throttled") { $0.loginsThrottled }
+        + loginRows("turned_away") { $0.loginsTurnedAway }
         + [
             MetricRow(
                 "needletail_shard_messages", .counter, "Messages received from other shards."
@@ -158,7 +158,7 @@ struct MetricRow: Sendable {
             },
         ]
 
-    private static func requests(
+    private static func requestRows(
         _ digits: StaticString, _ value: @escaping @Sendable (ShardCounters) -> UInt64
     ) -> [MetricRow] {
         [
@@ -169,7 +169,7 @@ struct MetricRow: Sendable {
         ]
     }
 
-    private static func logins(
+    private static func loginRows(
         _ outcome: StaticString, _ value: @escaping @Sendable (ShardCounters) -> UInt64
     ) -> [MetricRow] {
         [

@@ -6,7 +6,7 @@ import Wire
 public struct MetricsHistory: Sendable {
     public struct Point: Equatable, Sendable {
         var timeMs: UInt64
-        var listeners: UInt64 = 0
+        var subscribers: UInt64 = 0
         var keys: UInt64 = 0
         /// These two are totals since the start.
         var requests: UInt64 = 0
@@ -15,7 +15,7 @@ public struct MetricsHistory: Sendable {
         public init(_ shards: [ShardCounters], atMs timeMs: UInt64) {
             self.timeMs = timeMs
             for counters in shards {
-                listeners &+= counters.streamsOpen
+                subscribers &+= counters.streamsOpen
                 keys &+= counters.keys
                 requests &+= counters.requests
                 events &+= counters.eventsPushed
@@ -64,7 +64,7 @@ public struct MetricsHistory: Sendable {
     public var json: String {
         let rows = points.map {
             JSONText([
-                "time": $0.timeMs, "listeners": $0.listeners, "keys": $0.keys,
+                "time": $0.timeMs, "listeners": $0.subscribers, "keys": $0.keys,
                 "requests": $0.requests, "events": $0.events,
             ])
         }

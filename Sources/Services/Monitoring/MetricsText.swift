@@ -25,100 +25,112 @@ public struct MetricsText {
     private init(isOpenMetrics: Bool) { self.isOpenMetrics = isOpenMetrics }
 
     private mutating func add(_ snapshot: NodeSnapshot) {
-        addFacts(snapshot)
+        addNodeInfo(snapshot)
         addRows(snapshot)
         addPools()
-        begin("needletail_problem", "gauge", "1 for each problem that the node has now.")
+        beginFamily(
+            "needletail_problem", type: "gauge", help: "1 for each problem that the node has now.")
         for entry in snapshot.problems {
             text += "needletail_problem{name=\"\(entry.problem.rawValue)\"} 1\n"
         }
-        counter(
+        addCounter(
             "needletail_writes_refused_for_quota", "Writes refused at a user's quota.",
-            UserLimit.quota.refusals)
-        counter(
+            value: UserLimit.quota.refusals)
+        addCounter(
             "needletail_requests_refused_for_rate", "Requests refused at a client's rate limit.",
-            UserLimit.rate.refusals)
-        gauge(
+            value: UserLimit.rate.refusals)
+        addGauge(
             "needletail_memory_limit_bytes", "Memory limit for records and their index.",
-            snapshot.memoryBytesMax)
-        gauge("needletail_tables", "Named tables.", snapshot.tables)
-        gauge(
+            value: snapshot.memoryBytesMax)
+        addGauge("needletail_tables", "Named tables.", value: snapshot.tables)
+        addGauge(
             "needletail_block_pool_used_bytes", "Memory used for replies and partial requests.",
-            snapshot.blockPoolUsedBytes)
-        gauge(
+            value: snapshot.blockPoolUsedBytes)
+        addGauge(
             "needletail_block_pool_limit_bytes", "Memory limit for replies and partial requests.",
-            snapshot.blockPoolBytes * snapshot.shards.count)
-        gauge(
+            value: snapshot.blockPoolBytes * snapshot.shards.count)
+        addGauge(
             "needletail_body_budget_used_bytes", "Memory used for incoming request bodies.",
-            snapshot.bodyBytes)
-        gauge(
+            value: snapshot.bodyBytes)
+        addGauge(
             "needletail_body_budget_limit_bytes", "Memory limit for incoming request bodies.",
-            snapshot.bodyBytesMax)
-        gauge(
+            value: snapshot.bodyBytesMax)
+        addGauge(
             "needletail_client_memory_used_bytes",
-            "Memory used for clients, except for short replies.", snapshot.clientBytes)
-        gauge(
+            "Memory used for clients, except for short replies.", value: snapshot.clientBytes)
+        addGauge(
             "needletail_client_memory_limit_bytes",
             "Memory limit for clients, except for short replies.",
-            snapshot.clientBytesMax)
-        gauge(
+            value: snapshot.clientBytesMax)
+        addGauge(
             "needletail_memory_unexplained_bytes",
             "Memory in use that the node cannot account for.",
-            snapshot.memory.unexplainedBytes)
-        gauge(
+            value: snapshot.memory.unexplainedBytes)
+        addGauge(
             "needletail_memory_unexplained_limit_bytes",
             "Limit of unexplained memory. After 2 s above it, users' requests are refused.",
-            snapshot.memory.marginBytes)
-        gauge(
+            value: snapshot.memory.marginBytes)
+        addGauge(
             "needletail_connections_limit", "Maximum number of open connections.",
-            snapshot.connectionsMax)
-        gauge(
+            value: snapshot.connectionsMax)
+        addGauge(
             "needletail_log_uncovered_bytes", "Journal bytes written since the last snapshot.",
-            snapshot.journalBytes)
-        if let disk = DiskUsage(of: snapshot.facts.directory) {
-            gauge("needletail_disk_used_bytes", "Used space on the data's disk.", disk.usedBytes)
-            gauge("needletail_disk_free_bytes", "Free space on the data's disk.", disk.freeBytes)
+            value: snapshot.journalBytes)
+        if let disk = DiskUsage(of: snapshot.nodeInfo.directory) {
+            addGauge(
+                "needletail_disk_used_bytes", "Used space on the data's disk.",
+                value: disk.usedBytes)
+            addGauge(
+                "needletail_disk_free_bytes", "Free space on the data's disk.",
+                value: disk.freeBytes)
         }
-        gauge("needletail_snapshot_bytes", "Size of the last snapshot.", snapshot.snapshots.bytes)
-        begin(
-            "needletail_snapshot_duration_seconds", "gauge", "How long the last snapshot took.",
+        addGauge(
+            "needletail_snapshot_bytes", "Size of the last snapshot.",
+            value: snapshot.snapshots.bytes)
+        beginFamily(
+            "needletail_snapshot_duration_seconds", type: "gauge",
+            help: "How long the last snapshot took.",
             unit: "seconds")
         text += "needletail_snapshot_duration_seconds "
         text += "\(Decimals.text(snapshot.snapshots.durationMs, places: 3))\n"
-        counter("needletail_snapshots_taken", "Snapshots taken.", snapshot.snapshots.taken)
-        counter("needletail_snapshots_failed", "Snapshots that failed.", snapshot.snapshots.failed)
-        gauge(
+        addCounter(
+            "needletail_snapshots_taken", "Snapshots taken.", value: snapshot.snapshots.taken)
+        addCounter(
+            "needletail_snapshots_failed", "Snapshots that failed.",
+            value: snapshot.snapshots.failed)
+        addGauge(
             "needletail_last_backup_time_seconds",
             "Unix time of the last complete backup from this node; 0 if never.",
-            snapshot.lastBackupS)
+            value: snapshot.lastBackupS)
         if let endsS = snapshot.certificateEndsS {
-            gauge(
+            addGauge(
                 "needletail_certificate_expiry_time_seconds",
-                "Unix time at which the TLS certificate expires.", endsS)
+                "Unix time at which the TLS certificate expires.", value: endsS)
         }
-        histogram(
+        addHistogram(
             "needletail_snapshot_slice_seconds", "Time spent on a snapshot in one event loop turn.",
-            snapshot.slices,
+            counts: snapshot.slices,
             sumNs: snapshot.sum(\.sliceNs))
-        histogram(
+        addHistogram(
             "needletail_turn_duration_seconds",
             "Duration of one turn of a shard's event loop, from input to last reply.",
-            snapshot.turns,
+            counts: snapshot.turns,
             sumNs: snapshot.sum(\.turnNs))
-        histogram(
+        addHistogram(
             "needletail_request_duration_seconds",
-            "Duration of the turn that answered a request.", snapshot.requests,
+            "Duration of the turn that answered a request.", counts: snapshot.requests,
             sumNs: snapshot.sum(\.serviceNs))
-        histogram(
+        addHistogram(
             "needletail_push_duration_seconds",
-            "Time from a change until a shard's last subscriber is sent it.", snapshot.pushes,
+            "Time from a change until a shard's last subscriber is sent it.",
+            counts: snapshot.pushes,
             sumNs: snapshot.sum(\.pushNs))
         addHooksAndFiles(snapshot)
         addLimits(snapshot)
         if let lagMs = snapshot.outboxLagMs {
-            begin(
-                "needletail_outbox_lag_seconds", "gauge",
-                "Age of the oldest pending call in the PostgreSQL outbox.", unit: "seconds")
+            beginFamily(
+                "needletail_outbox_lag_seconds", type: "gauge",
+                help: "Age of the oldest pending call in the PostgreSQL outbox.", unit: "seconds")
             text += "needletail_outbox_lag_seconds \(Decimals.text(lagMs, places: 3))\n"
         }
         if let cluster = snapshot.cluster { add(cluster) }
@@ -132,24 +144,26 @@ public struct MetricsText {
 
     private mutating func addBandwidth(_ snapshot: NodeSnapshot) {
         guard let bandwidth = snapshot.bandwidth else { return }
-        counter(
+        addCounter(
             "needletail_bandwidth_sent_bytes",
-            "Bytes sent to clients, with the headers of TCP and TLS.", bandwidth.sentBytes)
-        gauge(
+            "Bytes sent to clients, with the headers of TCP and TLS.", value: bandwidth.sentBytes)
+        addGauge(
             "needletail_bandwidth_limit_bytes", "Bytes a second that --bandwidth stands for.",
-            bandwidth.bytesPerS)
+            value: bandwidth.bytesPerS)
     }
 
     private mutating func addQuota(_ quota: QuotaMetrics) {
-        begin("needletail_cpu_quota_cores", "gauge", "The cgroup's CPU quota, in processors.")
+        beginFamily(
+            "needletail_cpu_quota_cores", type: "gauge",
+            help: "The cgroup's CPU quota, in processors.")
         text += "needletail_cpu_quota_cores \(quota.cores)\n"
-        counter(
+        addCounter(
             "needletail_cpu_quota_used_seconds", "Processor time of the node and its NATS.",
             ns: quota.usedNs)
-        counter(
+        addCounter(
             "needletail_cpu_throttled", "Times that the kernel has paused the cgroup.",
-            quota.throttling.count)
-        counter(
+            value: quota.throttling.count)
+        addCounter(
             "needletail_cpu_throttled_seconds", "The length of those pauses.",
             ns: quota.throttling.ns)
     }
@@ -157,139 +171,149 @@ public struct MetricsText {
     private mutating func addHooksAndFiles(_ snapshot: NodeSnapshot) {
         let hooks = snapshot.hooks
         let files = snapshot.files
-        gauge("needletail_hooks", "Hooks that this node sends.", hooks.count)
-        gauge("needletail_hooks_owed", "Pending changes of all hooks.", hooks.owed)
-        gauge("needletail_hooks_stopped", "Hooks that have stopped.", hooks.stopped)
-        counter(
+        addGauge("needletail_hooks", "Hooks that this node sends.", value: hooks.count)
+        addGauge(
+            "needletail_hooks_owed", "Pending changes of all hooks.", value: hooks.pendingCount)
+        addGauge("needletail_hooks_stopped", "Hooks that have stopped.", value: hooks.stopped)
+        addCounter(
             "needletail_hook_deliveries", "Webhooks and pushes that were accepted.",
-            hooks.deliveries)
-        counter("needletail_hook_failures", "Webhooks and pushes that failed.", hooks.failures)
-        counter(
+            value: hooks.deliveries)
+        addCounter(
+            "needletail_hook_failures", "Webhooks and pushes that failed.", value: hooks.failures)
+        addCounter(
             "needletail_hook_drops", "Pusher webhooks that were dropped.",
-            hooks.drops)
-        gauge("needletail_files_stored_bytes", "Bytes of files on this disk.", files.storedBytes)
-        gauge(
+            value: hooks.drops)
+        addGauge(
+            "needletail_files_stored_bytes", "Bytes of files on this disk.",
+            value: files.storedBytes)
+        addGauge(
             "needletail_files_missing", "Files whose contents are missing on this node.",
-            files.missing)
-        gauge(
+            value: files.missing)
+        addGauge(
             "needletail_files_missing_bytes", "Size of the files that are missing on this node.",
-            files.missingBytes)
-        gauge(
-            "needletail_files_partial", "Interrupted uploads that can be resumed.", files.partials)
-        counter(
+            value: files.missingBytes)
+        addGauge(
+            "needletail_files_partial", "Interrupted uploads that can be resumed.",
+            value: files.partials)
+        addCounter(
             "needletail_hook_gaps",
             "Times that retention dropped entries which a webhook had yet to send.",
-            hooks.gaps)
+            value: hooks.gaps)
     }
 
     private mutating func add(_ cluster: ClusterView) {
-        gauge("needletail_cluster_members", "Nodes in the cluster.", cluster.nodes.count)
-        gauge(
+        addGauge("needletail_cluster_members", "Nodes in the cluster.", value: cluster.nodes.count)
+        addGauge(
             "needletail_cluster_members_alive", "Nodes that this node can reach, itself included.",
-            cluster.nodes.count(where: \.isAlive))
-        gauge(
+            value: cluster.nodes.count(where: \.isAlive))
+        addGauge(
             "needletail_cluster_has_majority", "1 while this node can reach a majority.",
-            2 * cluster.nodes.count(where: \.isAlive) > cluster.nodes.count ? 1 : 0)
-        gauge(
+            value: 2 * cluster.nodes.count(where: \.isAlive) > cluster.nodes.count ? 1 : 0)
+        addGauge(
             "needletail_cluster_members_behind", "Nodes that cannot keep up, or cannot write.",
-            cluster.behindCount)
-        gauge(
+            value: cluster.behindCount)
+        addGauge(
             "needletail_cluster_clock_is_far",
             "1 while this node refuses writes because of clock skew.",
-            cluster.isClockFar ? 1 : 0)
-        counter(
+            value: cluster.isClockFar ? 1 : 0)
+        addCounter(
             "needletail_cluster_lost_writes",
             "Writes of this node that another node overwrote during a partition.",
-            cluster.lostWrites)
-        gauge(
+            value: cluster.lostWrites)
+        addGauge(
             "needletail_cluster_engine_connected", "1 while the node is connected to NATS.",
-            cluster.hasEngine ? 1 : 0)
-        gauge(
+            value: cluster.hasEngine ? 1 : 0)
+        addGauge(
             "needletail_cluster_engine_healthy", "1 while NATS has a leader and is up to date.",
-            cluster.engine.isHealthy ? 1 : 0)
-        gauge(
+            value: cluster.engine.isHealthy ? 1 : 0)
+        addGauge(
             "needletail_cluster_engine_memory_bytes", "Resident memory of this node's NATS server.",
-            cluster.engine.memoryBytes)
-        counter(
+            value: cluster.engine.memoryBytes)
+        addCounter(
             "needletail_cluster_elections", "Times that this node has found a leader.",
-            cluster.engine.leaderChanges)
-        counter(
+            value: cluster.engine.leaderChanges)
+        addCounter(
             "needletail_cluster_early_elections",
             "Times that this node has made NATS elect a new leader of the strong log.",
-            cluster.engine.earlyElections)
-        gauge(
+            value: cluster.engine.earlyElections)
+        addGauge(
             "needletail_cluster_pending_changes", "Changes that NATS has not stored yet.",
-            cluster.unstored)
-        gauge(
+            value: cluster.unstored)
+        addGauge(
             "needletail_cluster_lag_seconds", "Age of the state that all nodes have on disk.",
-            (cluster.nodes.map(\.lagMs).max() ?? 0) / 1000)
-        counter("needletail_cluster_sent_changes", "Changes sent to other nodes.", cluster.sent)
-        counter(
+            value: (cluster.nodes.map(\.lagMs).max() ?? 0) / 1000)
+        addCounter(
+            "needletail_cluster_sent_changes", "Changes sent to other nodes.", value: cluster.sent)
+        addCounter(
             "needletail_cluster_sent_bytes", "Bytes of the changes sent to other nodes.",
-            cluster.sentBytes)
-        counter(
+            value: cluster.sentBytes)
+        addCounter(
             "needletail_cluster_merged_changes", "Changes received from other nodes.",
-            cluster.merged)
-        counter(
+            value: cluster.merged)
+        addCounter(
             "needletail_cluster_home_moves", "Times this node became the write leader.",
-            cluster.arrivals)
-        counter(
+            value: cluster.arrivals)
+        addCounter(
             "needletail_cluster_audits", "Replica audits that this node has led.",
-            cluster.audits.finished)
-        counter(
+            value: cluster.audits.finished)
+        addCounter(
             "needletail_cluster_audit_differences",
-            "Record copies that differed in this node's audits.", cluster.audits.differing)
-        counter(
+            "Record copies that differed in this node's audits.", value: cluster.audits.differing)
+        addCounter(
             "needletail_cluster_moved_bytes", "Bytes copied to this node for group moves.",
-            cluster.movedBytes)
+            value: cluster.movedBytes)
         let mapView = cluster.mapView
-        gauge(
+        addGauge(
             "needletail_cluster_map_number", "Version of the cluster map; 0 without one.",
-            mapView?.map.number ?? 0)
-        gauge(
+            value: mapView?.map.number ?? 0)
+        addGauge(
             "needletail_cluster_groups_held", "Groups that this node serves, of 128.",
-            mapView?.served.count ?? Slot.groups)
-        gauge(
+            value: mapView?.served.count ?? Slot.groups)
+        addGauge(
             "needletail_cluster_groups_moving", "Groups that are moving between nodes.",
-            mapView?.map.unsettled ?? 0)
-        gauge(
+            value: mapView?.map.unsettled ?? 0)
+        addGauge(
             "needletail_cluster_groups_short_of_copies",
-            "Groups with fewer live replicas than --replicas.", cluster.copies.shortGroups.count)
-        gauge(
+            "Groups with fewer live replicas than --replicas.",
+            value: cluster.copies.shortGroups.count)
+        addGauge(
             "needletail_cluster_groups_unreachable", "Groups without a live replica.",
-            mapView?.orphans.count ?? 0)
+            value: mapView?.orphans.count ?? 0)
     }
 
     private mutating func addPools() {
-        begin(
-            "needletail_pool_refusals" + (isOpenMetrics ? "" : "_total"), "counter",
-            "Clients that were refused, delayed or disconnected because a shared pool was full.")
+        beginFamily(
+            "needletail_pool_refusals" + (isOpenMetrics ? "" : "_total"), type: "counter",
+            help:
+                "Clients that were refused, delayed or disconnected because a shared pool was full."
+        )
         for pool in PoolName.allCases {
             let count = pool.counters.refusals
             text += "needletail_pool_refusals_total{pool=\"\(pool.rawValue)\"} \(count)\n"
         }
     }
 
-    private mutating func addFacts(_ snapshot: NodeSnapshot) {
-        let facts = snapshot.facts
+    private mutating func addNodeInfo(_ snapshot: NodeSnapshot) {
+        let nodeInfo = snapshot.nodeInfo
         if isOpenMetrics {
-            begin("needletail_build", "info", "The running program.")
+            beginFamily("needletail_build", type: "info", help: "The running program.")
         } else {
-            begin("needletail_build_info", "gauge", "The running program.")
+            beginFamily("needletail_build_info", type: "gauge", help: "The running program.")
         }
-        text += "needletail_build_info{version=\"\(escaped(facts.version))\","
-        text += "io_driver=\"\(facts.driver)\",node_id=\"\(escaped(facts.nodeID))\"} 1\n"
-        begin("needletail_io_driver", "gauge", "1 for the I/O backend in use.")
+        text += "needletail_build_info{version=\"\(escaped(nodeInfo.version))\","
+        text += "io_driver=\"\(nodeInfo.driver)\",node_id=\"\(escaped(nodeInfo.nodeID))\"} 1\n"
+        beginFamily("needletail_io_driver", type: "gauge", help: "1 for the I/O backend in use.")
         for driver in ["uring", "epoll"] {
-            let value = driver == facts.driver ? 1 : 0
+            let value = driver == nodeInfo.driver ? 1 : 0
             text += "needletail_io_driver{driver=\"\(driver)\"} \(value)\n"
         }
-        begin(
-            "needletail_start_time_seconds", "gauge", "Unix time at which the node started.",
+        beginFamily(
+            "needletail_start_time_seconds", type: "gauge",
+            help: "Unix time at which the node started.",
             unit: "seconds")
         text += "needletail_start_time_seconds "
-        text += "\(Decimals.text(UInt64(clamping: facts.startedMs), places: 3))\n"
-        gauge("needletail_shards", "Shards: one thread each.", snapshot.shards.count)
+        text += "\(Decimals.text(UInt64(clamping: nodeInfo.startedMs), places: 3))\n"
+        addGauge("needletail_shards", "Shards: one thread each.", value: snapshot.shards.count)
     }
 
     private mutating func addRows(_ snapshot: NodeSnapshot) {
@@ -299,9 +323,9 @@ public struct MetricsText {
             let isCounter = row.kind == .counter
             if name != family {
                 family = name
-                begin(
-                    isOpenMetrics || !isCounter ? name : name + "_total", row.kind.rawValue,
-                    "\(row.help)", unit: name.hasSuffix("_bytes") ? "bytes" : nil)
+                beginFamily(
+                    isOpenMetrics || !isCounter ? name : name + "_total", type: row.kind.rawValue,
+                    help: "\(row.help)", unit: name.hasSuffix("_bytes") ? "bytes" : nil)
             }
             let sample = isCounter ? name + "_total" : name
             let label = row.label.map { "\($0.name)=\"\($0.value)\"" }
@@ -320,37 +344,42 @@ public struct MetricsText {
 
     // MARK: The format
 
-    private mutating func begin(
-        _ family: String, _ type: String, _ help: String, unit: String? = nil
+    private mutating func beginFamily(
+        _ family: String, type: String, help: String, unit: String? = nil
     ) {
         text += "# HELP \(family) \(help)\n# TYPE \(family) \(type)\n"
         if isOpenMetrics, let unit { text += "# UNIT \(family) \(unit)\n" }
     }
 
-    private mutating func gauge(_ name: String, _ help: String, _ value: some BinaryInteger) {
-        begin(name, "gauge", help, unit: ["bytes", "seconds"].first { name.hasSuffix("_" + $0) })
+    private mutating func addGauge(_ name: String, _ help: String, value: some BinaryInteger) {
+        beginFamily(
+            name, type: "gauge", help: help,
+            unit: ["bytes", "seconds"].first { name.hasSuffix("_" + $0) })
         text += "\(name) \(UInt64(clamping: value))\n"
     }
 
     /// `name` comes without `_total`, as in `MetricRow`.
-    private mutating func counter(_ name: String, _ help: String, _ value: UInt64) {
-        begin(isOpenMetrics ? name : name + "_total", "counter", help)
+    private mutating func addCounter(_ name: String, _ help: String, value: UInt64) {
+        beginFamily(isOpenMetrics ? name : name + "_total", type: "counter", help: help)
         text += "\(name)_total \(value)\n"
     }
 
-    private mutating func counter(_ name: String, _ help: String, ns: UInt64) {
-        begin(isOpenMetrics ? name : name + "_total", "counter", help, unit: "seconds")
+    private mutating func addCounter(_ name: String, _ help: String, ns: UInt64) {
+        beginFamily(
+            isOpenMetrics ? name : name + "_total", type: "counter", help: help, unit: "seconds")
         text += "\(name)_total \(Decimals.seconds(ns: ns))\n"
     }
 
-    private mutating func histogram(
-        _ name: String, _ help: String, _ counts: [UInt64], sumNs: UInt64
+    private mutating func addHistogram(
+        _ name: String, _ help: String, counts: [UInt64], sumNs: UInt64
     ) {
-        begin(name, "histogram", help, unit: "seconds")
+        beginFamily(name, type: "histogram", help: help, unit: "seconds")
         var total: UInt64 = 0
         for (bucket, count) in counts.enumerated() {
             total &+= count
-            let bound = DurationBuckets.boundNs(bucket).map { Decimals.seconds(ns: $0) } ?? "+Inf"
+            let bound =
+                DurationBuckets.upperBoundNs(ofBucket: bucket).map { Decimals.seconds(ns: $0) }
+                ?? "+Inf"
             text += "\(name)_bucket{le=\"\(bound)\"} \(total)\n"
         }
         text += "\(name)_sum \(Decimals.seconds(ns: sumNs))\n\(name)_count \(total)\n"

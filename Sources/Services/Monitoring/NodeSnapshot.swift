@@ -9,7 +9,7 @@ import Synchronization
 
 /// The metrics of all shards at about the same moment. No shard is stopped to read them.
 public struct NodeSnapshot {
-    let facts: NodeFacts
+    let nodeInfo: NodeInfo
     let nowMs: Int64
     let shards: [ShardCounters]
     let tables: Int
@@ -52,19 +52,19 @@ public struct NodeSnapshot {
     public var problems: [Problems.Entry] = []
 
     public init(
-        _ facts: NodeFacts, _ metrics: [ShardMetrics], _ memory: MemoryCheck, _ store: inout Store
+        _ nodeInfo: NodeInfo, metrics: [ShardMetrics], memory: MemoryCheck, store: inout Store
     ) {
         func histogram(_ add: (ShardMetrics, inout [UInt64]) -> Void) -> [UInt64] {
             metrics.reduce(into: Array(repeating: 0, count: DurationBuckets.count)) { add($1, &$0) }
         }
-        self.facts = facts
+        self.nodeInfo = nodeInfo
         self.memory = memory
         nowMs = store.wallMs
         shards = metrics.map(\.counters)
-        turns = histogram { $0.addTurns(to: &$1) }
-        requests = histogram { $0.addRequests(to: &$1) }
-        slices = histogram { $0.addSlices(to: &$1) }
-        pushes = histogram { $0.addPushes(to: &$1) }
+        turns = histogram { $0.addTurnHistogram(to: &$1) }
+        requests = histogram { $0.addRequestHistogram(to: &$1) }
+        slices = histogram { $0.addSliceHistogram(to: &$1) }
+        pushes = histogram { $0.addPushHistogram(to: &$1) }
         // Other shards may have made tables since.
         store.registry.refreshCopy(&store.tables)
         // Every node also has the table `pusher`.

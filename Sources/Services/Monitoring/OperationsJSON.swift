@@ -9,13 +9,13 @@ import Wire
 /// The JSON replies for operators and programs: `/metrics`, `/stats`, `/membership`.
 public struct OperationsJSON {
     let snapshot: NodeSnapshot
-    private var facts: NodeFacts { snapshot.facts }
+    private var nodeInfo: NodeInfo { snapshot.nodeInfo }
 
     public init(_ snapshot: NodeSnapshot) { self.snapshot = snapshot }
 
     public var metrics: String {
         let sum = snapshot.sum
-        let problems = Problems.jsonRows(snapshot.problems, node: facts.address)
+        let problems = Problems.jsonRows(snapshot.problems, node: nodeInfo.address)
         let shards = snapshot.shards.map {
             JSONText([
                 "key_count": $0.keys, "requests": $0.requests, "connections": $0.connectionsOpen,
@@ -37,10 +37,10 @@ public struct OperationsJSON {
 
     private var node: JSONText {
         let sum = snapshot.sum
-        let uptimeS = max(0, snapshot.nowMs - facts.startedMs) / 1000
+        let uptimeS = max(0, snapshot.nowMs - nodeInfo.startedMs) / 1000
         return JSONText([
-            "node_id": facts.nodeID, "key_count": sum(\.keys), "wal_size": snapshot.journalBytes,
-            "timestamp": snapshot.nowMs, "version": facts.version, "io_driver": facts.driver,
+            "node_id": nodeInfo.nodeID, "key_count": sum(\.keys), "wal_size": snapshot.journalBytes,
+            "timestamp": snapshot.nowMs, "version": nodeInfo.version, "io_driver": nodeInfo.driver,
             "uptime_seconds": uptimeS, "tables": snapshot.tables,
             "keyspace_bytes": sum(\.keyspaceBytes),
             "memory": JSONText([
@@ -66,11 +66,12 @@ public struct OperationsJSON {
         }
         return JSONText([
             "requests": JSONText([
-                "total": sum(\.requests), "1xx": sum(\.answers1xx), "2xx": sum(\.answers2xx),
-                "3xx": sum(\.answers3xx), "4xx": sum(\.answers4xx), "5xx": sum(\.answers5xx),
+                "total": sum(\.requests), "1xx": sum(\.replies1xx), "2xx": sum(\.replies2xx),
+                "3xx": sum(\.replies3xx), "4xx": sum(\.replies4xx), "5xx": sum(\.replies5xx),
                 "resp": sum(\.commands),
             ]),
-            "latency_ms": latency(snapshot.requests, snapshot.averageServiceNs),
+            "latency_ms": latencyJSON(
+                counts: snapshot.requests, averageNs: snapshot.averageServiceNs),
             "connections": JSONText([
                 "open": sum(\.connectionsOpen), "accepted": sum(\.connectionsAccepted),
                 "refused": sum(\.connectionsRefused), "limit": snapshot.connectionsMax,
@@ -90,20 +91,20 @@ public struct OperationsJSON {
                 "events": sum(\.eventsPushed), "conflated": sum(\.eventsConflated),
                 "bytes": sum(\.streamBytes),
             ]),
-            "push_ms": latency(snapshot.pushes, snapshot.averagePushNs),
+            "push_ms": latencyJSON(counts: snapshot.pushes, averageNs: snapshot.averagePushNs),
         ])
     }
 
     private var storage: JSONText {
-        func budget(used: some JSONWritable, limit: some JSONWritable) -> JSONText {
+        func budgetJSON(used: some JSONWritable, limit: some JSONWritable) -> JSONText {
             JSONText(["used_bytes": used, "limit_bytes": limit])
         }
         let (snapshots, files) = (snapshot.snapshots, snapshot.files)
         let poolBytes = snapshot.blockPoolBytes * snapshot.shards.count
         return JSONText([
-            "body_budget": budget(used: snapshot.bodyBytes, limit: snapshot.bodyBytesMax),
-            "client_memory": budget(used: snapshot.clientBytes, limit: snapshot.clientBytesMax),
-            "block_pool": budget(used: snapshot.blockPoolUsedBytes, limit: poolBytes),
+            "body_budget": budgetJSON(used: snapshot.bodyBytes, limit: snapshot.bodyBytesMax),
+            "client_memory": budgetJSON(used: snapshot.clientBytes, limit: snapshot.clientBytesMax),
+            "block_pool": budgetJSON(used: snapshot.blockPoolUsedBytes, limit: poolBytes),
             "log": JSONText([
                 "written_bytes": snapshot.sum(\.journalBytes), "syncs": snapshot.sum(\.syncs),
                 "trouble": JSONText(value: snapshot.diskTrouble.map { "\($0)" }),
@@ -117,7 +118,7 @@ public struct OperationsJSON {
                 "missing_bytes": files.missingBytes, "to_hand_over": files.foreign,
                 "partial": files.partials,
             ]),
-            "disk": DiskUsage(of: facts.directory).map {
+            "disk": DiskUsage(of: nodeInfo.directory).map {
                 JSONText(["used_bytes": $0.usedBytes, "free_bytes": $0.freeBytes])
             },
         ])
@@ -148,7 +149,8 @@ public struct OperationsJSON {
             "average_latency_ms": milliseconds(ns: snapshot.averageServiceNs),
             "active_sse_connections": snapshot.sum(\.streamsOpen),
             "cluster": JSONText([
-                "nodes": nodes, "alive": alive, "node_id": facts.nodeID, "address": facts.address,
+                "nodes": nodes, "alive": alive, "node_id": nodeInfo.nodeID,
+                "address": nodeInfo.address,
                 "leader": leader, "shards": snapshot.shards.count,
             ]),
         ]).description
@@ -156,12 +158,12 @@ public struct OperationsJSON {
 
     /// Empty while the cluster has no leader.
     private var leader: String {
-        guard let cluster = snapshot.cluster else { return facts.address }
+        guard let cluster = snapshot.cluster else { return nodeInfo.address }
         return cluster.nodes.first { $0.isLeader }?.address ?? ""
     }
 
     /// A single node is its whole cluster, and the leader.
-    private var addresses: [String] { snapshot.cluster?.nodes.map(\.address) ?? [facts.address] }
+    private var addresses: [String] { snapshot.cluster?.nodes.map(\.address) ?? [nodeInfo.address] }
 
     public var members: String { JSONText(value: addresses).description }
 
@@ -169,7 +171,7 @@ public struct OperationsJSON {
         guard let cluster = snapshot.cluster else { return aloneInDetail }
         let map = cluster.mapView?.map
         let members = cluster.nodes.map { node in
-            let isMe = node.nodeID == facts.nodeID
+            let isMe = node.nodeID == nodeInfo.nodeID
             let health = node.isAlive ? "alive" : "dead"
             let status = isMe && snapshot.isDraining ? "draining" : health
             let weight = map?.weight(of: node.origin) ?? 1
@@ -202,7 +204,7 @@ public struct OperationsJSON {
                 "stale_engines": copies.staleEngines, "counted": copies.isCounted,
                 "refusing_groups": copies.refusingGroups.count,
             ]),
-            "shards": snapshot.shards.count, "version": facts.version,
+            "shards": snapshot.shards.count, "version": nodeInfo.version,
             "engine": cluster.hasEngine ? "connected" : "away", "caught_up": cluster.isCaughtUp,
         ])
     }
@@ -217,13 +219,15 @@ public struct OperationsJSON {
             ]).description
         }
         let addresses = Dictionary(cluster.nodes.map { ($0.origin, $0.address) }) { $1 }
-        func list(_ origins: [Origin]) -> [String] { origins.compactMap { addresses[$0] } }
-        let groups = map.groups.indices.map { list(map.replicas(of: $0)) }
-        let moves = map.groups.enumerated().compactMap { number, group -> JSONText? in
+        func addressList(of origins: [Origin]) -> [String] { origins.compactMap { addresses[$0] } }
+        let groups = map.groups.indices.map { addressList(of: map.replicas(of: $0)) }
+        let moves = map.groups.enumerated().compactMap { index, group -> JSONText? in
             let gains = group.roles.filter { $0.value == .gains }.keys.sorted()
             let leaves = group.roles.filter { $0.value == .leaves }.keys.sorted()
             if gains.isEmpty, leaves.isEmpty { return nil }
-            return JSONText(["group": number, "gains": list(gains), "leaves": list(leaves)])
+            return JSONText([
+                "group": index, "gains": addressList(of: gains), "leaves": addressList(of: leaves),
+            ])
         }
         return JSONText([
             "number": map.number, "replicas": map.replicas, "moving": map.unsettled,
@@ -234,13 +238,13 @@ public struct OperationsJSON {
     private var aloneInDetail: String {
         let details = JSONText([
             "status": snapshot.isDraining ? "draining" : "alive", "last_heartbeat": snapshot.nowMs,
-            "shards": snapshot.shards.count, "leader": true, "node_id": facts.nodeID,
-            "version": facts.version,
+            "shards": snapshot.shards.count, "leader": true, "node_id": nodeInfo.nodeID,
+            "version": nodeInfo.version,
         ])
-        return JSONText(fields: [(Array(facts.address.utf8), details)]).description
+        return JSONText(fields: [(Array(nodeInfo.address.utf8), details)]).description
     }
 
-    private func latency(_ counts: [UInt64], _ averageNs: UInt64) -> JSONText {
+    private func latencyJSON(counts: [UInt64], averageNs: UInt64) -> JSONText {
         func quantile(_ part: Double) -> JSONText {
             milliseconds(ns: DurationBuckets.quantileNs(part, of: counts))
         }

@@ -23,9 +23,9 @@ public struct RedisInfo {
         public init(_ metrics: [ShardMetrics]) {
             shards = metrics.map(\.counters)
             for (shard, counters) in zip(metrics, shards) {
-                shard.addCommands(to: &commands)
-                shard.addRejections(to: &rejections)
-                shard.addFailures(to: &failures)
+                shard.addCommandCounts(to: &commands)
+                shard.addRejectionCounts(to: &rejections)
+                shard.addFailureCounts(to: &failures)
                 errorReplies &+= shard.errorReplies
                 peakBytes &+= max(shard.peakBytes, counters.keyspaceBytes)
             }
@@ -40,7 +40,7 @@ public struct RedisInfo {
     /// which commands to send.
     public static let redisVersion = "7.4.0"
 
-    private let facts: NodeFacts
+    private let nodeInfo: NodeInfo
     private let counts: Counts
     /// The counts at the last CONFIG RESETSTAT.
     private let before: Counts
@@ -50,11 +50,11 @@ public struct RedisInfo {
     private let redirects: Bool
 
     public init(
-        _ facts: NodeFacts, _ metrics: [ShardMetrics], since before: Counts,
+        _ nodeInfo: NodeInfo, _ metrics: [ShardMetrics], since before: Counts,
         clients: (open: Int, max: Int, blocked: Int), pubsub: (channels: Int, patterns: Int),
         isLoading: Bool, redirects: Bool
     ) {
-        self.facts = facts
+        self.nodeInfo = nodeInfo
         counts = Counts(metrics)
         self.before = before
         self.clients = clients
@@ -72,10 +72,10 @@ public struct RedisInfo {
     /// The default sections of INFO: all except `commandstats`.
     private static var usualSections: [String] { sections.filter { $0 != "commandstats" } }
 
-    private static func sections(_ words: RESPArguments) -> [String] {
+    private static func sections(requestedBy arguments: RESPArguments) -> [String] {
         var wanted: [String] = []
-        for place in 1..<max(1, words.count) {
-            let name = String(decoding: words[place]).lowercased()
+        for index in 1..<max(1, arguments.count) {
+            let name = String(decoding: arguments[index]).lowercased()
             if ["all", "everything"].contains(name) { return Self.sections }
             wanted += name == "default" ? Self.usualSections : [name]
         }
@@ -83,20 +83,20 @@ public struct RedisInfo {
     }
 
     /// Whether INFO needs the metrics of the other shards' databases.
-    public static func asksForDatabases(_ words: RESPArguments) -> Bool {
-        sections(words).contains("keyspace")
+    public static func needsDatabaseMetrics(for arguments: RESPArguments) -> Bool {
+        sections(requestedBy: arguments).contains("keyspace")
     }
 
     public func text(
-        _ words: RESPArguments, _ databases: [DatabaseMetrics], _ store: inout Store
+        for arguments: RESPArguments, databases: [DatabaseMetrics], in store: inout Store
     ) -> String {
         var text = ""
-        for section in Self.sections(words) {
+        for section in Self.sections(requestedBy: arguments) {
             if !text.isEmpty { text += "\r\n" }
             let title =
                 section == "cpu" ? "CPU" : section.prefix(1).uppercased() + section.dropFirst()
             text += "# \(title)\r\n"
-            for (name, value) in metrics(section, databases, &store) {
+            for (name, value) in metrics(ofSection: section, databases: databases, in: &store) {
                 text += "\(name):\(value)\r\n"
             }
         }
@@ -104,7 +104,7 @@ public struct RedisInfo {
     }
 
     private func metrics(
-        _ section: String, _ databases: [DatabaseMetrics], _ store: inout Store
+        ofSection section: String, databases: [DatabaseMetrics], in store: inout Store
     ) -> [(String, String)] {
         switch section {
         case "server": serverMetrics(atMs: store.wallMs)
@@ -114,13 +114,13 @@ public struct RedisInfo {
                 ("blocked_clients", "\(clients.blocked)"),
                 ("tracking_clients", "\(store.shared.trackers.load(ordering: .relaxed))"),
             ]
-        case "memory": Self.memoryMetrics(counts, &store)
+        case "memory": Self.memoryMetrics(counts, in: &store)
         case "persistence": persistenceMetrics(&store)
         case "stats": statsMetrics(atMs: store.wallMs)
         case "replication":
             [
                 ("role", "master"), ("connected_slaves", "0"),
-                ("master_replid", facts.nodeID),
+                ("master_replid", nodeInfo.nodeID),
                 ("master_repl_offset", "\(store.keyspace.position)"),
             ]
         case "cpu": processorMetrics()
@@ -137,15 +137,15 @@ public struct RedisInfo {
     }
 
     private func serverMetrics(atMs nowMs: Int64) -> [(String, String)] {
-        let seconds = max(0, (nowMs - facts.startedMs) / 1000)
+        let seconds = max(0, (nowMs - nodeInfo.startedMs) / 1000)
         return [
             ("redis_version", Self.redisVersion),
             ("redis_mode", redirects ? "cluster" : "standalone"),
-            ("needletail_version", facts.version), ("os", SystemInfo.system),
+            ("needletail_version", nodeInfo.version), ("os", SystemInfo.system),
             ("arch_bits", "\(Int.bitWidth)"),
-            ("multiplexing_api", facts.driver), ("process_id", "\(getpid())"),
-            ("run_id", facts.nodeID),
-            ("tcp_port", facts.port),
+            ("multiplexing_api", nodeInfo.driver), ("process_id", "\(getpid())"),
+            ("run_id", nodeInfo.nodeID),
+            ("tcp_port", nodeInfo.port),
             ("server_time_usec", "\(nowMs * 1000)"), ("uptime_in_seconds", "\(seconds)"),
             ("uptime_in_days", "\(seconds / 86400)"),
             ("shards", "\(counts.shards.count)"),
@@ -154,20 +154,21 @@ public struct RedisInfo {
     }
 
     /// MEMORY STATS shows these too.
-    public static func memoryMetrics(_ counts: Counts, _ store: inout Store) -> [(String, String)] {
+    public static func memoryMetrics(_ counts: Counts, in store: inout Store) -> [(String, String)]
+    {
         let used = counts.sum(\.keyspaceBytes)
         let resident = SystemInfo.residentBytes
         let machine = Memory.availableBytes() ?? 0
-        let most = store.limits.memoryBytesMax
+        let limit = store.limits.memoryBytesMax
         return [
-            ("used_memory", "\(used)"), ("used_memory_human", human(Int(used))),
+            ("used_memory", "\(used)"), ("used_memory_human", humanReadableSize(Int(used))),
             ("used_memory_rss", "\(resident)"),
-            ("used_memory_rss_human", human(resident)),
+            ("used_memory_rss_human", humanReadableSize(resident)),
             ("used_memory_peak", "\(counts.peakBytes)"),
-            ("used_memory_peak_human", human(Int(counts.peakBytes))),
+            ("used_memory_peak_human", humanReadableSize(Int(counts.peakBytes))),
             ("total_system_memory", "\(machine)"),
-            ("total_system_memory_human", human(machine)),
-            ("maxmemory", "\(most)"), ("maxmemory_human", human(most)),
+            ("total_system_memory_human", humanReadableSize(machine)),
+            ("maxmemory", "\(limit)"), ("maxmemory_human", humanReadableSize(limit)),
             ("maxmemory_policy", store.limits.evicts ? "allkeys-lru" : "noeviction"),
         ]
     }
@@ -176,7 +177,7 @@ public struct RedisInfo {
     private func persistenceMetrics(_ store: inout Store) -> [(String, String)] {
         let dumps =
             store.durability.dumper?.metrics
-            ?? Dumper.Metrics(lastSaveS: facts.startedMs / 1000)
+            ?? Dumper.Metrics(lastSaveS: nodeInfo.startedMs / 1000)
         let snapshots = store.durability.snapshotter?.metrics ?? Snapshotter.Metrics()
         let isRewriting = store.durability.signals.isRunning
         let base = store.durability.signals.bytes.load(ordering: .relaxed)
@@ -229,10 +230,10 @@ public struct RedisInfo {
     /// How often each command was executed. The time it took is not measured, but parsers need its
     /// fields.
     private func commandMetrics() -> [(String, String)] {
-        CommandTable.rows.enumerated().compactMap { number, row in
-            let calls = counts.commands[number] &- before.commands[number]
-            let rejected = counts.rejections[number] &- before.rejections[number]
-            let failed = counts.failures[number] &- before.failures[number]
+        CommandTable.rows.enumerated().compactMap { index, row in
+            let calls = counts.commands[index] &- before.commands[index]
+            let rejected = counts.rejections[index] &- before.rejections[index]
+            let failed = counts.failures[index] &- before.failures[index]
             guard calls > 0 || rejected > 0 || failed > 0 else { return nil }
             return (
                 "cmdstat_\(row.name)",
@@ -255,7 +256,7 @@ public struct RedisInfo {
     }
 
     /// A size as Redis writes it for people: `512B`, `1.50K`, `2.00G`.
-    private static func human(_ bytes: Int) -> String {
+    private static func humanReadableSize(_ bytes: Int) -> String {
         guard bytes >= 1024 else { return "\(bytes)B" }
         var unit = 1024
         var letters = "KMGTP"[...]

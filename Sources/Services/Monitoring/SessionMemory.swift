@@ -11,10 +11,10 @@ public struct SessionMemory: Sendable {
         spareBytes = self.machineBytes / 16 + max(self.machineBytes / 16, shardBytes)
     }
 
-    /// The part that listeners leave for requests.
+    /// The part that subscribers leave for requests.
     public var reserveBytes: Int { machineBytes / 32 }
 
-    /// Listeners always get a little, so that a node with full records still serves HTTPS.
+    /// Subscribers always get a little, so that a node with full records still serves HTTPS.
     public func bytesMax(beside others: Int) -> Int {
         max(machineBytes - spareBytes - others, machineBytes / 24) + reserveBytes
     }

@@ -7,11 +7,11 @@ public import Wire
 public struct ShardCounters: BitwiseCopyable, Sendable {
     /// Replies begun, by class of status. Every request gets one reply, and so does input that is
     /// not a valid request.
-    public var answers1xx: UInt64 = 0
-    public var answers2xx: UInt64 = 0
-    public var answers3xx: UInt64 = 0
-    public var answers4xx: UInt64 = 0
-    public var answers5xx: UInt64 = 0
+    public var replies1xx: UInt64 = 0
+    public var replies2xx: UInt64 = 0
+    public var replies3xx: UInt64 = 0
+    public var replies4xx: UInt64 = 0
+    public var replies5xx: UInt64 = 0
 
     /// RESP commands carried out on this shard.
     public var commands: UInt64 = 0
@@ -39,13 +39,13 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
     public var ftpTransfersCompleted: UInt64 = 0
     public var ftpTransfersFailed: UInt64 = 0
     /// Data connections from or to another address than the client's.
-    public var ftpStrangers: UInt64 = 0
+    public var ftpAddressMismatches: UInt64 = 0
 
     public var loginsAccepted: UInt64 = 0
     public var loginsRefused: UInt64 = 0
     public var loginsThrottled: UInt64 = 0
-    /// Refused because too many logins were in progress, or because there was no room for another
-    /// account.
+    /// Refused because too many logins were in progress, or because there was no capacity for
+    /// another account.
     public var loginsTurnedAway: UInt64 = 0
 
     /// Messages taken from the mailboxes that other shards write to.
@@ -62,7 +62,7 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
     public var refusedForMemory: UInt64 = 0
     public var memoryLimitReached: UInt64 = 0
 
-    /// All records but the node's own, and those of them that are in tenants' private spaces.
+    /// All records but the node's own, and those of them that are in users' private spaces.
     public var keys: UInt64 = 0
     public var privateKeys: UInt64 = 0
     public var keyspaceBytes: UInt64 = 0
@@ -105,23 +105,23 @@ public struct ShardCounters: BitwiseCopyable, Sendable {
 
     public init() {}
 
-    @inlinable static var words: Int {
+    @inlinable static var wordCount: Int {
         MemoryLayout<ShardCounters>.size / MemoryLayout<UInt64>.size
     }
 
     /// Requests over HTTP and RESP.
     @inlinable public var requests: UInt64 {
-        answers1xx &+ answers2xx &+ answers3xx &+ answers4xx &+ answers5xx &+ commands
+        replies1xx &+ replies2xx &+ replies3xx &+ replies4xx &+ replies5xx &+ commands
     }
 
     @inlinable
-    public mutating func countAnswer(_ status: HTTPStatus) {
+    public mutating func countReply(_ status: HTTPStatus) {
         switch status.rawValue {
-        case ..<200: answers1xx &+= 1
-        case ..<300: answers2xx &+= 1
-        case ..<400: answers3xx &+= 1
-        case ..<500: answers4xx &+= 1
-        default: answers5xx &+= 1
+        case ..<200: replies1xx &+= 1
+        case ..<300: replies2xx &+= 1
+        case ..<400: replies3xx &+= 1
+        case ..<500: replies4xx &+= 1
+        default: replies5xx &+= 1
         }
     }
 }

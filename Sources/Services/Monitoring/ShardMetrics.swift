@@ -18,7 +18,7 @@ public struct ShardMetrics: @unchecked Sendable {
     /// and event deliveries; the calls, rejections and failures of each row of the RESP command
     /// table; all error replies; the peak of the records' memory.
     @usableFromInline let words: ImmortalArray<Atomic<UInt64>>
-    @inlinable static var turnsAt: Int { padding + ShardCounters.words }
+    @inlinable static var turnsAt: Int { padding + ShardCounters.wordCount }
     @inlinable static var requestsAt: Int { turnsAt + DurationBuckets.count }
     @inlinable static var slicesAt: Int { requestsAt + DurationBuckets.count }
     @inlinable static var pushesAt: Int { slicesAt + DurationBuckets.count }
@@ -42,7 +42,7 @@ public struct ShardMetrics: @unchecked Sendable {
         unsafe withUnsafeMutableBytes(of: &counters) { bytes in
             // Lets the compiler drop the check of each index.
             checkIndex(Self.turnsAt, count: words.count)
-            for word in 0..<ShardCounters.words {
+            for word in 0..<ShardCounters.wordCount {
                 unsafe words[Self.padding &+ word].store(
                     bytes.load(fromByteOffset: word &* 8, as: UInt64.self), ordering: .relaxed)
             }
@@ -53,42 +53,44 @@ public struct ShardMetrics: @unchecked Sendable {
     @inlinable
     public func countTurn(ns: UInt64, requests: UInt64) {
         let bucket = DurationBuckets.index(ofNs: ns)
-        add(1, to: Self.turnsAt &+ bucket)
-        if requests > 0 { add(requests, to: Self.requestsAt &+ bucket) }
+        add(1, toWordAt: Self.turnsAt &+ bucket)
+        if requests > 0 { add(requests, toWordAt: Self.requestsAt &+ bucket) }
     }
 
     /// Counts the time that a turn has spent on a snapshot or a dump.
     public func countSlice(ns: UInt64) {
-        add(1, to: Self.slicesAt &+ DurationBuckets.index(ofNs: ns))
+        add(1, toWordAt: Self.slicesAt &+ DurationBuckets.index(ofNs: ns))
     }
 
     /// Counts an event, by the time from the change to its delivery to the last subscriber of this
     /// shard.
     @inlinable
     public func countPush(ns: UInt64) {
-        add(1, to: Self.pushesAt &+ DurationBuckets.index(ofNs: ns))
+        add(1, toWordAt: Self.pushesAt &+ DurationBuckets.index(ofNs: ns))
     }
 
     /// Counts a RESP command.
     @inlinable @inline(__always)
-    public func countCommand(_ facts: CommandMetadata) {
-        add(1, to: Self.commandsAt &+ Int(facts.rowIndex))
+    public func countCommand(_ metadata: CommandMetadata) {
+        add(1, toWordAt: Self.commandsAt &+ Int(metadata.rowIndex))
     }
 
     /// Counts an error reply of RESP.
-    public func countError(of facts: CommandMetadata?, isRejected: Bool) {
-        add(1, to: Self.errorsAt)
-        guard let facts else { return }
-        add(1, to: (isRejected ? Self.rejectionsAt : Self.failuresAt) + Int(facts.rowIndex))
+    public func countError(of metadata: CommandMetadata?, isRejected: Bool) {
+        add(1, toWordAt: Self.errorsAt)
+        guard let metadata else { return }
+        add(
+            1, toWordAt: (isRejected ? Self.rejectionsAt : Self.failuresAt) + Int(metadata.rowIndex)
+        )
     }
 
     /// Called with the memory of the records before it falls.
-    public func notePeak(bytes: UInt64) {
+    public func recordPeak(bytes: UInt64) {
         if bytes > peakBytes { words[Self.peakAt].store(bytes, ordering: .relaxed) }
     }
 
     @inlinable @inline(__always)
-    func add(_ amount: UInt64, to word: Int) {
+    func add(_ amount: UInt64, toWordAt word: Int) {
         let before = words[word].load(ordering: .relaxed)
         words[word].store(before &+ amount, ordering: .relaxed)
     }
@@ -98,7 +100,7 @@ public struct ShardMetrics: @unchecked Sendable {
     public var counters: ShardCounters {
         var counters = ShardCounters()
         unsafe withUnsafeMutableBytes(of: &counters) { bytes in
-            for word in 0..<ShardCounters.words {
+            for word in 0..<ShardCounters.wordCount {
                 unsafe bytes.storeBytes(
                     of: words[Self.padding + word].load(ordering: .relaxed), toByteOffset: word * 8,
                     as: UInt64.self)
@@ -107,23 +109,31 @@ public struct ShardMetrics: @unchecked Sendable {
         return counters
     }
 
-    func addTurns(to counts: inout [UInt64]) { add(Self.turnsAt, to: &counts) }
-    func addSlices(to counts: inout [UInt64]) { add(Self.slicesAt, to: &counts) }
-    func addPushes(to counts: inout [UInt64]) { add(Self.pushesAt, to: &counts) }
-    func addRequests(to counts: inout [UInt64]) { add(Self.requestsAt, to: &counts) }
+    func addTurnHistogram(to counts: inout [UInt64]) { addWords(from: Self.turnsAt, to: &counts) }
+    func addSliceHistogram(to counts: inout [UInt64]) { addWords(from: Self.slicesAt, to: &counts) }
+    func addPushHistogram(to counts: inout [UInt64]) { addWords(from: Self.pushesAt, to: &counts) }
+    func addRequestHistogram(to counts: inout [UInt64]) {
+        addWords(from: Self.requestsAt, to: &counts)
+    }
 
     /// `counts` has an element for each row of the command table.
-    func addCommands(to counts: inout [UInt64]) { add(Self.commandsAt, to: &counts) }
-    func addRejections(to counts: inout [UInt64]) { add(Self.rejectionsAt, to: &counts) }
-    func addFailures(to counts: inout [UInt64]) { add(Self.failuresAt, to: &counts) }
+    func addCommandCounts(to counts: inout [UInt64]) {
+        addWords(from: Self.commandsAt, to: &counts)
+    }
+    func addRejectionCounts(to counts: inout [UInt64]) {
+        addWords(from: Self.rejectionsAt, to: &counts)
+    }
+    func addFailureCounts(to counts: inout [UInt64]) {
+        addWords(from: Self.failuresAt, to: &counts)
+    }
 
     var errorReplies: UInt64 { words[Self.errorsAt].load(ordering: .relaxed) }
     /// The present memory of the records may be higher.
     var peakBytes: UInt64 { words[Self.peakAt].load(ordering: .relaxed) }
 
-    private func add(_ start: Int, to counts: inout [UInt64]) {
-        for place in counts.indices {
-            counts[place] &+= words[start + place].load(ordering: .relaxed)
+    private func addWords(from start: Int, to counts: inout [UInt64]) {
+        for index in counts.indices {
+            counts[index] &+= words[start + index].load(ordering: .relaxed)
         }
     }
 }

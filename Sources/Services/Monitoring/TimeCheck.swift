@@ -1,6 +1,6 @@
 /// Finds out who has used the processor time of a shard's turn.
 ///
-/// Reading a thread's processor time is a system call, which is too dear for each request. So
+/// Reading a thread's processor time is a system call, which is too expensive for each request. So
 /// requests are timed by the processor's cycle counter, and the processor time is read only after a
 /// long one. Time in which the thread did not run is then in no request's cost.
 public struct TimeCheck {
@@ -10,7 +10,7 @@ public struct TimeCheck {
     #else
     public static var usualTurnNsMax: UInt64 { 100_000_000 }
     #endif
-    /// Shorter requests are not looked at: between a tenth and half of a millisecond.
+    /// Shorter requests are not measured: between a tenth and half of a millisecond.
     @inlinable public static var longTicksMin: UInt64 { 1 << 19 }
     /// A turn begins with a new reading if the last one is older.
     @inlinable public static var readingAgeNsMax: UInt64 { 10_000_000 }
@@ -31,8 +31,9 @@ public struct TimeCheck {
 
     /// The processor time of one client in this turn.
     public struct Cost {
-        /// The number of the client that pays; nil: all strangers whose address this shard does not know.
-        public let payer: UInt64?
+        /// The number of the client that pays; nil: all anonymous clients whose address this shard
+        /// does not know.
+        public let tenant: UInt64?
         public let principal: String
         /// The command or route that took longest.
         public var request: String
@@ -59,13 +60,15 @@ public struct TimeCheck {
     }
 
     /// The least processor time that this turn has used, given the thread's time now.
-    public func usedInTurnNs(processorNs: UInt64) -> UInt64 {
+    public func minimumUsedInTurnNs(processorNs: UInt64) -> UInt64 {
         processorNs - min(processorNs, turnBaseNs)
     }
 
     /// The least and the most processor time that was used since the tick `start`. What an earlier
     /// call has returned is not returned again.
-    public mutating func measure(since start: UInt64, now: Reading) -> ClosedRange<UInt64> {
+    public mutating func takeProcessorTimeRange(since start: UInt64, now: Reading) -> ClosedRange<
+        UInt64
+    > {
         defer { last = now }
         // A thread may move to a processor whose counter is behind.
         guard now.ticks > last.ticks, now.ns > last.ns, now.processorNs > last.processorNs else {
@@ -76,27 +79,29 @@ public struct TimeCheck {
         let usedNs = now.processorNs - last.processorNs
         let part = Double(begun - last.ticks) / Double(now.ticks - last.ticks)
         let beforeNs = min(wallNs, UInt64(part * Double(wallNs)))
-        let most = min(usedNs, wallNs - beforeNs)
-        return min(most, usedNs - min(usedNs, beforeNs))...most
+        let maximum = min(usedNs, wallNs - beforeNs)
+        return min(maximum, usedNs - min(usedNs, beforeNs))...maximum
     }
 
-    /// Adds a user's or a stranger's request.
+    /// Adds the request of a user or an anonymous client.
     public mutating func charge(
-        _ ns: UInt64, to payer: UInt64?, principal: String, request: String, turn: UInt32
+        _ ns: UInt64, to tenant: UInt64?, principal: String, request: String, turn: UInt32
     ) {
-        enter(turn)
-        let known = costs.firstIndex { $0.payer == payer }
-        if known == nil { costs.append(Cost(payer: payer, principal: principal, request: request)) }
-        let place = known ?? costs.count - 1
-        costs[place].ns += ns
-        if ns > costs[place].longestNs {
-            costs[place].longestNs = ns
-            costs[place].request = request
+        resetIfNewTurn(turn)
+        let known = costs.firstIndex { $0.tenant == tenant }
+        if known == nil {
+            costs.append(Cost(tenant: tenant, principal: principal, request: request))
+        }
+        let index = known ?? costs.count - 1
+        costs[index].ns += ns
+        if ns > costs[index].longestNs {
+            costs[index].longestNs = ns
+            costs[index].request = request
         }
     }
 
     public mutating func chargeAdmin(_ ns: UInt64, request: String, turn: UInt32) {
-        enter(turn)
+        resetIfNewTurn(turn)
         adminNs += ns
         if ns > adminLongest.ns { adminLongest = (request, ns) }
     }
@@ -105,20 +110,20 @@ public struct TimeCheck {
         case fast
         /// Without the admin's requests the turn would have been fast.
         case admin(ns: UInt64, request: String)
-        /// `dearest` is nil if the node's own work, such as delivery, took the time.
-        case slow(ns: UInt64, dearest: Cost?)
+        /// `costliest` is nil if the node's own work, such as delivery, took the time.
+        case slow(ns: UInt64, costliest: Cost?)
     }
 
     public mutating func endTurn(_ turn: UInt32, processorNs: UInt64) -> Verdict {
-        enter(turn)
+        resetIfNewTurn(turn)
         guard processorNs > turnBaseNs + turnNsMax else { return .fast }
         let ns = processorNs - turnBaseNs
         if ns <= adminNs + turnNsMax { return .admin(ns: ns, request: adminLongest.request) }
-        let dearest = costs.filter { $0.ns > turnNsMax / 2 }.max { $0.ns < $1.ns }
-        return .slow(ns: ns, dearest: dearest)
+        let costliest = costs.filter { $0.ns > turnNsMax / 2 }.max { $0.ns < $1.ns }
+        return .slow(ns: ns, costliest: costliest)
     }
 
-    private mutating func enter(_ turn: UInt32) {
+    private mutating func resetIfNewTurn(_ turn: UInt32) {
         guard turn != self.turn else { return }
         self.turn = turn
         adminNs = 0

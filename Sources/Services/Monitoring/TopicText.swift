@@ -9,13 +9,13 @@ public enum TopicText {
     private static let bytesMax = 200
     private static let opening = " (topic "
 
-    public static func of(table: [UInt8], key: [UInt8], isKey: Bool) -> String {
-        shown(table + "/".utf8 + key + (isKey ? "" : "*").utf8)
+    public static func make(table: [UInt8], key: [UInt8], isKey: Bool) -> String {
+        printable(table + "/".utf8 + key + (isKey ? "" : "*").utf8)
     }
 
     /// Control characters become `?`, so that the text is safe in any protocol's error.
-    static func shown(_ name: [UInt8]) -> String {
-        var end = min(RequestNote.startOfToken(in: name), bytesMax)
+    static func printable(_ name: [UInt8]) -> String {
+        var end = min(LoggedRequest.startOfToken(in: name), bytesMax)
         while end > 0, end < name.count, UTF8.isContinuation(name[end]) { end -= 1 }
         let bytes = name[..<end].map { $0 < 0x20 ? UInt8(ascii: "?") : $0 }
         return String(decoding: bytes, as: UTF8.self) + (end < name.count ? "*" : "")
@@ -30,12 +30,12 @@ public enum TopicText {
     }
 
     /// The sentence of a 403, which ends with the topic that was refused.
-    public static func message(_ reason: String, naming topic: String) -> String {
+    public static func refusalMessage(_ reason: String, naming topic: String) -> String {
         reason + opening + topic + ")"
     }
 
     /// Takes such a sentence apart. It is all that comes back from another node.
-    public static func split(_ message: String) -> (reason: String, topic: String)? {
+    public static func parseRefusalMessage(_ message: String) -> (reason: String, topic: String)? {
         let bytes = Array(message.utf8)
         guard let start = bytes.indices.first(where: { bytes[$0...].starts(with: opening.utf8) })
         else { return nil }
@@ -55,12 +55,12 @@ public struct TokenLists: Equatable, Sendable {
     public let json: JSONText
 
     public init(read: [[UInt8]], write: [[UInt8]]) {
-        func shown(_ list: [[UInt8]]) -> [JSONText] {
-            var topics = list.prefix(Self.shownMax).map(TopicText.shown)
+        func printableTopics(_ list: [[UInt8]]) -> [JSONText] {
+            var topics = list.prefix(Self.shownMax).map(TopicText.printable)
             if list.count > Self.shownMax { topics.append("…") }
             return topics.map { JSONText(logged: $0) }
         }
-        json = JSONText(["read": shown(read), "write": shown(write)])
+        json = JSONText(["read": printableTopics(read), "write": printableTopics(write)])
     }
 }
 

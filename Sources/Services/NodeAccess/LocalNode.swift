@@ -19,7 +19,8 @@ public struct LocalNode: Equatable, Sendable {
         public let tls: TLSOptions?
     }
 
-    public let settings = ServiceSettings.find(directory: nil, environment: LocalNode.environment)
+    public let settings = ServiceSettings.find(
+        directory: nil, environment: LocalNode.environmentVariable)
 
     public init() {}
 
@@ -27,16 +28,16 @@ public struct LocalNode: Equatable, Sendable {
         if case .found = settings { true } else { false }
     }
 
-    public var adminPassword: String? { variable("ADMIN_PASSWORD") }
+    public var adminPassword: String? { setting(named: "ADMIN_PASSWORD") }
 
     /// The node's `--dir`.
-    public var directory: String { variable("NEEDLETAIL_DIR") ?? Configuration().dir }
+    public var directory: String { setting(named: "NEEDLETAIL_DIR") ?? Configuration().dir }
 
     /// Where clients connect, or where `/metrics` is served.
     public func listener(forOperators: Bool = false) throws(AccessFailure) -> Listener {
         do throws(OptionsError) {
             let url = try NodeURL {
-                $0 == "NEEDLETAIL_OPERATIONS" && !forOperators ? nil : variable($0)
+                $0 == "NEEDLETAIL_OPERATIONS" && !forOperators ? nil : setting(named: $0)
             }
             return Listener(
                 host: url.address.host, port: url.address.port,
@@ -53,20 +54,22 @@ public struct LocalNode: Equatable, Sendable {
         for line in (FileBytes.readText("/proc/locks") ?? "").split(separator: "\n") {
             // "1: FLOCK ADVISORY WRITE PID MAJOR:MINOR:INODE 0 EOF". On btrfs, stat(2) names
             // another device, so the program's name confirms the match instead.
-            let words = line.split(separator: " ")
-            guard words.count > 5, words[5].hasSuffix(":\(lock.st_ino)"),
-                FileBytes.readText("/proc/\(words[4])/comm")?.hasPrefix("needletail") == true
+            let fields = line.split(separator: " ")
+            guard fields.count > 5, fields[5].hasSuffix(":\(lock.st_ino)"),
+                FileBytes.readText("/proc/\(fields[4])/comm")?.hasPrefix("needletail") == true
             else { continue }
-            return Int(words[4])
+            return Int(fields[4])
         }
         return nil
     }
 
     /// Runs `needletail token`, which finds the same node. The key may be in files whose formats
     /// only the server knows. The command prints its own errors.
-    public func token(_ options: [String], program: String? = nil) throws(AccessFailure) -> String {
+    public func issueToken(_ options: [String], program: String? = nil) throws(AccessFailure)
+        -> String
+    {
         let program = program ?? Self.serverProgram
-        let command = ([program, "token"] + options).map(Self.quoted).joined(separator: " ")
+        let command = ([program, "token"] + options).map(Self.shellQuoted).joined(separator: " ")
         let failure = AccessFailure("\(program) signed no token")
         guard let output = unsafe popen(command, "r") else { throw failure }
         var bytes = [UInt8](repeating: 0, count: 8192)
@@ -81,16 +84,16 @@ public struct LocalNode: Equatable, Sendable {
     }
 
     /// For the CLI, which does not import Machine.
-    public static func environment(_ name: String) -> String? {
+    public static func environmentVariable(_ name: String) -> String? {
         SystemInfo.environment(name)
     }
 
-    private func variable(_ name: String) -> String? {
-        let value = Self.environment(name) ?? settings[name]
+    private func setting(named name: String) -> String? {
+        let value = Self.environmentVariable(name) ?? settings[name]
         return value == "" ? nil : value
     }
 
-    private static func quoted(_ word: String) -> String {
-        "'" + word.map { $0 == "'" ? "'\\''" : String($0) }.joined() + "'"
+    private static func shellQuoted(_ argument: String) -> String {
+        "'" + argument.map { $0 == "'" ? "'\\''" : String($0) }.joined() + "'"
     }
 }

@@ -7,7 +7,7 @@ extension ServiceSettings {
 
     /// Call before a secret of the service is sent. While the service is down, any user of the
     /// machine can listen on its port.
-    public func checkListener(host: String, port: UInt16) throws(AccessFailure) {
+    public func verifyPortOwner(host: String, port: UInt16) throws(AccessFailure) {
         guard let directory = self["NEEDLETAIL_DIR"] else { return }
         var status = stat()
         let owner = unsafe stat(directory, &status) == 0 ? status.st_uid : 0
@@ -26,10 +26,11 @@ extension ServiceSettings {
         let tables = ["tcp", "tcp6"].compactMap { try? FileBytes.read("/proc/self/net/\($0)") }
         return tables.flatMap { $0.split(separator: 0x0A) }.compactMap { line in
             // "0: ADDRESS:PORT PEER STATE QUEUES TIMER RETRIES UID …", and 0A is the state LISTEN.
-            let words = line.split(separator: 0x20).map { String(decoding: $0, as: UTF8.self) }
-            guard words.count > 7, words[3] == "0A", UInt16(words[1].suffix(4), radix: 16) == port
+            let fields = line.split(separator: 0x20).map { String(decoding: $0, as: UTF8.self) }
+            guard fields.count > 7, fields[3] == "0A",
+                UInt16(fields[1].suffix(4), radix: 16) == port
             else { return nil }
-            return uid_t(words[7])
+            return uid_t(fields[7])
         }
     }
 }

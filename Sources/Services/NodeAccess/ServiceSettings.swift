@@ -8,7 +8,7 @@ public enum ServiceSettings: Equatable, Sendable {
     case found([String: String])
     case unreadable(path: String)
     /// There is a service, but the working directory has a node of its own.
-    case passedOver(directory: String)
+    case skipped(directory: String)
     /// There is no service, or the command is about another node.
     case unused
 
@@ -25,7 +25,7 @@ public enum ServiceSettings: Equatable, Sendable {
         switch self {
         case .found, .unused: nil
         case .unreadable(let path): "cannot read the service's settings in \(path): try sudo"
-        case .passedOver(let directory): "this is for the node in \(directory), not for the service"
+        case .skipped(let directory): "this is for the node in \(directory), not for the service"
         }
     }
 
@@ -40,7 +40,7 @@ public enum ServiceSettings: Equatable, Sendable {
             environment($0)?.isEmpty == false
         }
         if command == "migrate", namesDatabase { return .unused }
-        let directory = directory(in: arguments)
+        let directory = dirOption(in: arguments)
         if command == "backup", arguments.count > 2, directory == nil { return .unused }
         return find(directory: directory, environment: environment)
     }
@@ -52,7 +52,7 @@ public enum ServiceSettings: Equatable, Sendable {
         let path = given("NEEDLETAIL_SETTINGS") ?? usualPath
         if path == usualPath, unsafe access(path, F_OK) != 0 { return .unused }
         let text = FileBytes.readText(path)
-        var variables = parse(text ?? "")
+        var variables = parseEnvironmentFile(text ?? "")
         variables["NEEDLETAIL_DIR"] = variables["NEEDLETAIL_DIR"] ?? usualDirectory
 
         if let directory = directory ?? given("NEEDLETAIL_DIR") {
@@ -64,32 +64,32 @@ public enum ServiceSettings: Equatable, Sendable {
         if given("NEEDLETAIL_LISTEN") ?? given("NEEDLETAIL_OPERATIONS") != nil { return .unused }
         let own = Configuration().dir
         if unsafe access("\(own)/manifest", F_OK) == 0 {
-            return text == nil ? .unused : .passedOver(directory: own)
+            return text == nil ? .unused : .skipped(directory: own)
         }
         return text == nil ? .unreadable(path: path) : .found(variables)
     }
 
-    private static func directory(in arguments: [String]) -> String? {
-        guard let place = arguments.lastIndex(where: { $0 == "--dir" || $0.hasPrefix("--dir=") })
+    private static func dirOption(in arguments: [String]) -> String? {
+        guard let index = arguments.lastIndex(where: { $0 == "--dir" || $0.hasPrefix("--dir=") })
         else { return nil }
-        return arguments[place] == "--dir"
-            ? arguments.dropFirst(place + 1).first
-            : String(arguments[place].dropFirst("--dir=".count))
+        return arguments[index] == "--dir"
+            ? arguments.dropFirst(index + 1).first
+            : String(arguments[index].dropFirst("--dir=".count))
     }
 
     /// Reads `NAME=value` as systemd.exec(5) describes it for `EnvironmentFile`, except for values
     /// that take several lines. A comment becomes a name that nobody asks for.
-    private static func parse(_ text: String) -> [String: String] {
+    private static func parseEnvironmentFile(_ text: String) -> [String: String] {
         var variables: [String: String] = [:]
         for line in text.split(whereSeparator: \.isNewline) {
             guard let equals = line.firstIndex(of: "=") else { continue }
             let name = line[..<equals].filter { !$0.isWhitespace }
-            variables[String(name)] = value(line[equals...].dropFirst())
+            variables[String(name)] = unquotedValue(line[equals...].dropFirst())
         }
         return variables
     }
 
-    private static func value(_ text: Substring) -> String {
+    private static func unquotedValue(_ text: Substring) -> String {
         var rest = text.drop(while: \.isWhitespace)
         while rest.last?.isWhitespace == true { rest.removeLast() }
         let quote = ["\"", "'"].first { (mark: Character) in

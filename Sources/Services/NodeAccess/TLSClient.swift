@@ -57,7 +57,7 @@ public struct TLSOptions: Equatable, Sendable {
     deinit { unsafe SSL_CTX_free(context) }
 
     /// Returns OpenSSL's session, which the caller frees. The caller also keeps the socket.
-    public func shakeHands(on socket: Int32) throws(AccessFailure) -> OpaquePointer {
+    public func handshake(on socket: Int32) throws(AccessFailure) -> OpaquePointer {
         ERR_clear_error()
         let checks = options.check.applies(to: socket)
         if checks, !hasAuthorities { try loadAuthorities() }
@@ -85,8 +85,9 @@ public struct TLSOptions: Equatable, Sendable {
         guard checks, verdict != Int(X509_V_OK) else {
             throw AccessFailure("no TLS: \(Self.lastError ?? "the handshake got no answer")")
         }
-        let why = unsafe String(cString: X509_verify_cert_error_string(verdict))
-        throw AccessFailure("the certificate is not trusted: \(why); --insecure skips this check")
+        let reason = unsafe String(cString: X509_verify_cert_error_string(verdict))
+        throw AccessFailure(
+            "the certificate is not trusted: \(reason); --insecure skips this check")
     }
 
     /// OpenSSL's reason for the failure of this thread's last call.

@@ -31,27 +31,27 @@ struct OutboxRow {
     var fault: String? {
         let table = table
         guard kind != nil, (1...Key.bytesMax).contains(topic.count - table.count - 1),
-            TableName.judge(table.bytes) == .good, !table.bytes.equals(Tables.filesName)
+            TableName.validate(table.bytes) == .valid, !table.bytes.equals(Tables.filesName)
         else { return "The node does not take this verb or topic" }
         if verb == "delete" { return nil }
         if value.isEmpty { return "The value is longer than --max-value allows" }
         guard
             case .invalid(let offset, let reason) = JSONValidator.validate(value.bytes)
         else { return nil }
-        return ErrorText.notJSON(at: offset, reason).string
+        return ErrorText.notJSON(at: offset, reason: reason).string
     }
 }
 
 /// What the database has yet to learn about calls.
-struct Settlement {
+struct BatchOutcome {
     /// These rows go. Those in `failures` move to `needletail.failed`.
     var finished: [UInt64] = []
     var failures: [(number: UInt64, reason: String)] = []
     /// Topics that can't be written now, and the last reason.
     var delayed: [[UInt8]] = []
-    var delay = ""
+    var delayReason = ""
 
-    mutating func finish(_ number: UInt64, failure: String?) {
+    mutating func recordFinishedCall(_ number: UInt64, failure: String?) {
         finished.append(number)
         if let failure { failures.append((number, failure)) }
     }
@@ -61,20 +61,20 @@ struct Settlement {
 /// each key. So a call begins only when all earlier calls on its key are safe, or in its own step.
 struct Batch {
     private var queues: [ArraySlice<OutboxRow>] = []
-    private(set) var settlement = Settlement()
+    private(set) var outcome = BatchOutcome()
 
     var isFinished: Bool { queues.isEmpty }
 
     /// `rows` are in the order of their numbers.
     init(_ rows: [OutboxRow]) {
-        var places: [[UInt8]: Int] = [:]
+        var indexByTopic: [[UInt8]: Int] = [:]
         for row in rows {
             if let fault = row.fault {
-                settlement.finish(row.number, failure: fault)
-            } else if let place = places[row.topic] {
-                queues[place].append(row)
+                outcome.recordFinishedCall(row.number, failure: fault)
+            } else if let index = indexByTopic[row.topic] {
+                queues[index].append(row)
             } else {
-                places[row.topic] = queues.count
+                indexByTopic[row.topic] = queues.count
                 queues.append([row])
             }
         }
@@ -101,15 +101,15 @@ struct Batch {
     /// Takes a result for each run of `nextRound`. A key that made no progress is delayed. So is one
     /// whose run was cut short, or its backlog would fill every batch.
     mutating func finishRound(_ results: [RunResult]) {
-        for (place, result) in zip(queues.indices, results) {
+        for (index, result) in zip(queues.indices, results) {
             for failure in result.failures {
-                guard let row = queues[place].popFirst() else { break }
-                settlement.finish(row.number, failure: failure)
+                guard let row = queues[index].popFirst() else { break }
+                outcome.recordFinishedCall(row.number, failure: failure)
             }
-            if result.mustWait, let row = queues[place].first {
-                settlement.delayed.append(row.topic)
-                settlement.delay = result.delay
-                queues[place] = []
+            if result.mustWait, let row = queues[index].first {
+                outcome.delayed.append(row.topic)
+                outcome.delayReason = result.delayReason
+                queues[index] = []
             }
         }
         queues.removeAll(where: \.isEmpty)

@@ -1,7 +1,7 @@
 import Keyspace
 import Cluster
 
-/// Consecutive calls of one kind on one key. The key's shard carries them out in one step.
+/// Consecutive calls of one kind on one key. The key's shard executes them in one step.
 public struct CallRun: Sendable {
     /// The numbers travel between nodes.
     public enum Kind: UInt8, Sendable { case records, entries, messages }
@@ -10,7 +10,7 @@ public struct CallRun: Sendable {
         /// It rises with each call on a key, also after the database was restored.
         public let number: UInt64
         /// Where its value is in `values`. A deletion has none.
-        public let place: Range<Int>
+        public let valueRange: Range<Int>
         /// 0: the record does not expire.
         public let ttlMs: Int64
     }
@@ -26,7 +26,7 @@ public struct CallRun: Sendable {
     mutating func add(number: UInt64, value: some Sequence<UInt8>, ttlMs: Int64) {
         let start = values.count
         values += value
-        calls.append(Call(number: number, place: start..<values.count, ttlMs: ttlMs))
+        calls.append(Call(number: number, valueRange: start..<values.count, ttlMs: ttlMs))
     }
 }
 
@@ -35,11 +35,11 @@ public struct RunResult: Sendable {
     /// For each finished call: nil if it is applied and safe, or why it can never be applied.
     public var failures: [String?] = []
     /// Why the next call can't be applied now.
-    public var delay = ""
+    public var delayReason = ""
 
-    public init(delay: String = "") { self.delay = delay }
+    public init(delayReason: String = "") { self.delayReason = delayReason }
 
-    var mustWait: Bool { failures.isEmpty || !delay.isEmpty }
+    var mustWait: Bool { failures.isEmpty || !delayReason.isEmpty }
 }
 
 extension CallRun {
@@ -56,7 +56,7 @@ extension CallRun {
             packer.put(UInt32(run.calls.count))
             for call in run.calls {
                 packer.put(call.number)
-                packer.put(Array(run.values[call.place]))
+                packer.put(Array(run.values[call.valueRange]))
                 packer.put(call.ttlMs)
             }
         }
@@ -89,7 +89,7 @@ extension RunResult {
         var packer = Packer()
         for result in results {
             packer.put(texts: result.failures.map { $0 ?? "" })
-            packer.put(result.delay)
+            packer.put(result.delayReason)
         }
         return packer.bytes
     }
@@ -99,7 +99,7 @@ extension RunResult {
         let results = (0..<count).map { _ in
             var result = RunResult()
             result.failures = from.readTexts().map { $0.isEmpty ? nil : $0 }
-            result.delay = from.readText()
+            result.delayReason = from.readText()
             return result
         }
         return from.isValid ? results : nil

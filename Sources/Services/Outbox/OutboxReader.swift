@@ -16,15 +16,15 @@ public final class OutboxRound: Sendable {
         self.runs = runs
         self.deadlineMs = deadlineMs
         self.waker = waker
-        let silent = RunResult(delay: "The write was not confirmed in time")
+        let silent = RunResult(delayReason: "The write was not confirmed in time")
         state = Guarded((Array(repeating: silent, count: runs.count), runs.count))
     }
 
-    /// Reports the results of the runs at these places.
-    public func finish(_ places: [Int], _ results: [RunResult]) {
+    /// Reports the results of the runs at these indices.
+    public func finishRuns(at indices: [Int], with results: [RunResult]) {
         let isLast = state.withLock { state in
-            for (place, result) in zip(places, results) { state.results[place] = result }
-            state.left -= places.count
+            for (index, result) in zip(indices, results) { state.results[index] = result }
+            state.left -= indices.count
             return state.left == 0
         }
         if isLast { waker.wake() }
@@ -76,8 +76,8 @@ public final class OutboxReader: @unchecked Sendable {
 
     // Only the thread uses these.
     private var state = ReaderState()
-    private var settlement = Settlement()
-    private var lastDelay = ""
+    private var outcome = BatchOutcome()
+    private var lastDelayReason = ""
     private var lastFailure = ""
     private var isLate = false
     private var isShutOut = false
@@ -127,16 +127,18 @@ public final class OutboxReader: @unchecked Sendable {
                 }
                 state.isInCluster = host.isInCluster()
                 let mayRead = !isLast && host.isReady()
-                let hasCalls = try advance(as: name, of: host.lineage, mayRead: mayRead)
-                report(isShutOut: mayRead && !state.hasLease && !state.isInCluster && !isRefused)
+                let hasCalls = try acknowledgeAndRenewLease(
+                    as: name, of: host.lineage, mayRead: mayRead)
+                updateProblem(
+                    isShutOut: mayRead && !state.hasLease && !state.isInCluster && !isRefused)
                 if hasCalls {
-                    apply(Batch(try read()), host)
+                    apply(Batch(try readRows()), on: host)
                 } else if !isLast {
-                    try awaitCalls()
+                    try waitForNewCalls()
                 }
-                recover()
+                clearConnectionProblems()
             } catch {
-                lose(error)
+                handleConnectionLoss(error)
                 if !isLast { waker.wait(timeoutMs: Self.reconnectAfterMs) }
             }
         }
@@ -156,34 +158,36 @@ public final class OutboxReader: @unchecked Sendable {
     }
 
     /// Tells the database what is finished, and keeps the lease. Returns whether calls are ready.
-    private func advance(as name: String, of lineage: String, mayRead: Bool) throws(Postgres
+    private func acknowledgeAndRenewLease(as name: String, of lineage: String, mayRead: Bool)
+        throws(Postgres
         .Failure) -> Bool
     {
-        let askedMs = Clock.monotonicMs()
+        let requestedMs = Clock.monotonicMs()
         let hadLease = state.hasLease
-        let request = state.request(at: askedMs, mayRead: mayRead)
+        let request = state.nextLeaseRequest(at: requestedMs, mayRead: mayRead)
         _ = try postgres.consumeNotifications()
-        let failures = settlement.failures.map { "\"\($0.number)\":\(Logger.quoted($0.reason))" }
-        let delayed = settlement.delayed.map { Logger.quoted(String(decoding: $0, as: UTF8.self)) }
+        let failures = outcome.failures.map { "\"\($0.number)\":\(Logger.quoted($0.reason))" }
+        let delayed = outcome.delayed.map { Logger.quoted(String(decoding: $0, as: UTF8.self)) }
         let rows = try postgres.run(
             "SELECT * FROM needletail.outbox_advance_for($1, $2, $3, $4, $5, $6, $7, $8)",
             [
                 lineage, name, "\(request.leaseMs)", "\(Self.callsMax)", "\(request.retries)",
-                "{\(settlement.finished.map(String.init).joined(separator: ","))}",
+                "{\(outcome.finished.map(String.init).joined(separator: ","))}",
                 "{\(failures.joined(separator: ","))}", "[\(delayed.joined(separator: ","))]",
             ])
-        report(isRefused: rows.isEmpty)
+        updateProblem(isRefused: rows.isEmpty)
         let row = rows.first ?? Self.rowWithoutLease
         guard row.count == 5 else { throw postgres.unexpectedReply }
-        settlement = Settlement()
-        state.answered(
-            request, askedMs: askedMs, leaseLeftMs: UInt64(row[0]) ?? 0, isBehind: row[2] == "t")
+        outcome = BatchOutcome()
+        state.recordLeaseReply(
+            to: request, requestedMs: requestedMs, leaseLeftMs: UInt64(row[0]) ?? 0,
+            isBehind: row[2] == "t")
         if state.hasLease != hadLease { log.info("outbox", ("reading", "\(state.hasLease)")) }
-        report(lagMs: UInt64(row[3]) ?? 0, hasFailed: row[4] == "t")
+        updateProblems(lagMs: UInt64(row[3]) ?? 0, hasFailed: row[4] == "t")
         return row[1] != "0"
     }
 
-    private func read() throws(Postgres.Failure) -> [OutboxRow] {
+    private func readRows() throws(Postgres.Failure) -> [OutboxRow] {
         try postgres.run(
             "SELECT * FROM needletail.outbox_read($1, $2, $3)",
             ["\(Self.callsMax)", "\(Self.bytesMax)", "\(valueBytesMax)"]
@@ -197,10 +201,10 @@ public final class OutboxReader: @unchecked Sendable {
         }
     }
 
-    private func apply(_ batch: consuming Batch, _ host: Host) {
+    private func apply(_ batch: consuming Batch, on host: Host) {
         let beganMs = Clock.monotonicMs()
-        if state.deadline(at: beganMs) == nil { state.ranOutOfTime(at: beganMs) }
-        while !batch.isFinished, let deadlineMs = state.deadline(at: Clock.monotonicMs()) {
+        if state.roundDeadlineMs(at: beganMs) == nil { state.recordTimeout(at: beganMs) }
+        while !batch.isFinished, let deadlineMs = state.roundDeadlineMs(at: Clock.monotonicMs()) {
             let round = OutboxRound(batch.nextRound, deadlineMs: deadlineMs, waker)
             host.apply(round)
             while round.state.withLock({ $0.left > 0 }), case let nowMs = Clock.monotonicMs(),
@@ -210,18 +214,18 @@ public final class OutboxReader: @unchecked Sendable {
             }
             batch.finishRound(round.state.withLock { $0.results })
             let nowMs = Clock.monotonicMs()
-            if nowMs >= deadlineMs { state.ranOutOfTime(at: nowMs) }
+            if nowMs >= deadlineMs { state.recordTimeout(at: nowMs) }
             if nowMs >= beganMs + Self.batchMs { break }
         }
-        settlement = batch.settlement
-        state.finished(settlement, at: Clock.monotonicMs())
-        if !settlement.delayed.isEmpty, settlement.delay != lastDelay {
-            lastDelay = settlement.delay
-            log.warn("outbox calls wait", ("why", lastDelay))
+        outcome = batch.outcome
+        state.recordBatchOutcome(outcome, at: Clock.monotonicMs())
+        if !outcome.delayed.isEmpty, outcome.delayReason != lastDelayReason {
+            lastDelayReason = outcome.delayReason
+            log.warn("outbox calls wait", ("why", lastDelayReason))
         }
     }
 
-    private func awaitCalls() throws(Postgres.Failure) {
+    private func waitForNewCalls() throws(Postgres.Failure) {
         let pauseMs = state.pauseMs(at: Clock.monotonicMs())
         guard state.hasLease else { return waker.wait(timeoutMs: pauseMs) }
         // The last statement may have read a notification from the socket.
@@ -232,8 +236,8 @@ public final class OutboxReader: @unchecked Sendable {
 
     // MARK: Problems
 
-    /// Anybody may read a problem's message, so only the log has the database's own words.
-    private func lose(_ failure: Postgres.Failure) {
+    /// Anybody may read a problem's message, so only the log has the database's error text.
+    private func handleConnectionLoss(_ failure: Postgres.Failure) {
         postgres.disconnect()
         guard failure.description != lastFailure else { return }
         lastFailure = failure.description
@@ -247,14 +251,14 @@ public final class OutboxReader: @unchecked Sendable {
     }
 
     /// Only a whole turn of the loop shows that the outbox can be read again.
-    private func recover() {
+    private func clearConnectionProblems() {
         guard !lastFailure.isEmpty else { return }
         lastFailure = ""
         problems.clear(.outboxNotMigrated)
         problems.clear(.outboxAway)
     }
 
-    private func report(isRefused: Bool) {
+    private func updateProblem(isRefused: Bool) {
         guard isRefused != self.isRefused else { return }
         self.isRefused = isRefused
         let message = "The outbox in PostgreSQL belongs to another node or cluster."
@@ -263,7 +267,7 @@ public final class OutboxReader: @unchecked Sendable {
 
     /// A single node never gets the calls that a former member of its cluster reads. The lease of a
     /// dead one ends by itself.
-    private func report(isShutOut: Bool) {
+    private func updateProblem(isShutOut: Bool) {
         guard isShutOut != self.isShutOut else { return }
         self.isShutOut = isShutOut
         problems.raiseOrClear(
@@ -271,9 +275,9 @@ public final class OutboxReader: @unchecked Sendable {
             afterMs: 2 * ReaderState.Timing.long.leaseMs)
     }
 
-    private func report(lagMs: UInt64, hasFailed: Bool) {
+    private func updateProblems(lagMs: UInt64, hasFailed: Bool) {
         oldestMs.store(lagMs == 0 ? 0 : Clock.wallMs() &- lagMs, ordering: .relaxed)
-        if lagMs == 0 { lastDelay = "" }
+        if lagMs == 0 { lastDelayReason = "" }
         if isLate != (lagMs > Problem.stallMs) {
             isLate.toggle()
             problems.raiseOrClear(

@@ -16,19 +16,19 @@ struct ReaderState {
         static let long = Timing(leaseMs: 5000, roundMs: 2000)
     }
 
-    /// After a deadline: for the answer's way back, and for another node whose clock is behind.
+    /// After a deadline: for the reply's way back, and for another node whose clock is behind.
     static let marginMs: UInt64 = 500
     /// Without a notification, a change arrives within 0.2 s.
     static let pollMs: UInt64 = 150
     private static let standbyPollMs: UInt64 = 200
     /// How long a reader that has given up its lease leaves it to the others.
-    private static let restMs: UInt64 = 1000
+    private static let cooldownMs: UInt64 = 1000
     private static let retryMs: ClosedRange<UInt64> = 25...2000
     /// How long a backlog may keep delayed keys waiting, and how long a member reads in vain before
     /// it lets another try.
-    private static let patienceMs: UInt64 = 10_000
+    private static let stallTimeoutMs: UInt64 = 10_000
 
-    struct Request: Equatable {
+    struct LeaseRequest: Equatable {
         /// 0 gives the lease up.
         var leaseMs: UInt64
         /// The delayed keys are tried again.
@@ -44,31 +44,31 @@ struct ReaderState {
     private var hasRetried = false
     private var isBehind = false
     private var stuckSinceMs: UInt64?
-    private var restsUntilMs: UInt64 = 0
+    private var cooldownUntilMs: UInt64 = 0
 
     var hasLease: Bool { leaseEndMs > 0 }
 
-    private func timing(at nowMs: UInt64) -> Timing {
+    private func leaseTiming(at nowMs: UInt64) -> Timing {
         isInCluster && nowMs >= slowUntilMs ? .short : .long
     }
 
     /// A batch could not begin within the lease, or a round has lasted until its deadline.
-    mutating func ranOutOfTime(at nowMs: UInt64) { slowUntilMs = nowMs + Self.patienceMs }
+    mutating func recordTimeout(at nowMs: UInt64) { slowUntilMs = nowMs + Self.stallTimeoutMs }
 
     /// `mayRead`: the node is ready, and is not stopping.
-    func request(at nowMs: UInt64, mayRead: Bool) -> Request {
+    func nextLeaseRequest(at nowMs: UInt64, mayRead: Bool) -> LeaseRequest {
         // Delayed calls are the oldest, so each retry would start the backlog from the beginning.
-        let dueMs = retryAtMs.map { isBehind ? $0 + Self.patienceMs : $0 }
-        return Request(
-            leaseMs: mayRead && nowMs >= restsUntilMs ? timing(at: nowMs).leaseMs : 0,
+        let dueMs = retryAtMs.map { isBehind ? $0 + Self.stallTimeoutMs : $0 }
+        return LeaseRequest(
+            leaseMs: mayRead && nowMs >= cooldownUntilMs ? leaseTiming(at: nowMs).leaseMs : 0,
             retries: nowMs >= dueMs ?? .max)
     }
 
-    /// The database has answered a request that was made at `askedMs`.
-    mutating func answered(
-        _ request: Request, askedMs: UInt64, leaseLeftMs: UInt64, isBehind: Bool
+    /// The database has answered a request that was made at `requestedMs`.
+    mutating func recordLeaseReply(
+        to request: LeaseRequest, requestedMs: UInt64, leaseLeftMs: UInt64, isBehind: Bool
     ) {
-        leaseEndMs = leaseLeftMs > 0 ? askedMs + leaseLeftMs : 0
+        leaseEndMs = leaseLeftMs > 0 ? requestedMs + leaseLeftMs : 0
         self.isBehind = isBehind
         hasRetried = request.retries
         if request.retries { retryAtMs = nil }
@@ -76,26 +76,26 @@ struct ReaderState {
     }
 
     /// The deadline of a round that begins now; nil if too little of the lease is left.
-    func deadline(at nowMs: UInt64) -> UInt64? {
-        let deadlineMs = nowMs + timing(at: nowMs).roundMs
+    func roundDeadlineMs(at nowMs: UInt64) -> UInt64? {
+        let deadlineMs = nowMs + leaseTiming(at: nowMs).roundMs
         return deadlineMs + Self.marginMs < leaseEndMs ? deadlineMs : nil
     }
 
-    mutating func finished(_ settlement: Settlement, at nowMs: UInt64) {
-        let hasProgress = !settlement.finished.isEmpty
+    mutating func recordBatchOutcome(_ outcome: BatchOutcome, at nowMs: UInt64) {
+        let hasProgress = !outcome.finished.isEmpty
         if hasProgress { stuckSinceMs = nil }
-        if hasRetried, hasProgress || settlement.delayed.isEmpty {
+        if hasRetried, hasProgress || outcome.delayed.isEmpty {
             retryPauseMs = Self.retryMs.lowerBound
         }
-        guard !settlement.delayed.isEmpty else { return }
+        guard !outcome.delayed.isEmpty else { return }
         if retryAtMs == nil {
             retryAtMs = nowMs + retryPauseMs
             retryPauseMs = min(2 * retryPauseMs, Self.retryMs.upperBound)
         }
         guard isInCluster, !hasProgress else { return }
         stuckSinceMs = stuckSinceMs ?? nowMs
-        if nowMs >= (stuckSinceMs ?? nowMs) + Self.patienceMs {
-            restsUntilMs = nowMs + Self.restMs
+        if nowMs >= (stuckSinceMs ?? nowMs) + Self.stallTimeoutMs {
+            cooldownUntilMs = nowMs + Self.cooldownMs
             stuckSinceMs = nil
         }
     }

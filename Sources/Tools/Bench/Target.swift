@@ -40,7 +40,7 @@ struct Target {
             throw RunError("resp overwrites keys and leaves them behind: give the server's address")
         }
         let listener = try orFail { try node.listener() }
-        try orFail { try node.settings.checkListener(host: listener.host, port: listener.port) }
+        try orFail { try node.settings.verifyPortOwner(host: listener.host, port: listener.port) }
         settings.aim(at: listener)
         settings.pid = settings.pid ?? node.pid
         guard try Bench.peer(settings).isListening else {
@@ -119,7 +119,7 @@ struct Target {
                 "--backend", "--sub", "needletail-bench", "--read", keys, "--write", keys, "--for",
                 "\(2 * seconds)s",
             ]
-            let token = try orFail { try node.token(options, program: settings.needletail) }
+            let token = try orFail { try node.issueToken(options, program: settings.needletail) }
             settings.headers.append("Authorization: Bearer \(token)")
         }
         settings.headers += try Bench.authorization(settings, Bench.peer(settings))

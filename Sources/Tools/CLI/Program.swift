@@ -8,7 +8,7 @@ public enum Program {
     /// Returns the exit status.
     public static func main(_ arguments: [[UInt8]]) -> Int32 {
         let environment = { (name: String) -> String? in
-            guard let text = LocalNode.environment(name) else { return nil }
+            guard let text = LocalNode.environmentVariable(name) else { return nil }
             return text.isEmpty ? nil : text
         }
         var settings: Settings

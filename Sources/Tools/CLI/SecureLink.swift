@@ -10,7 +10,7 @@ import NodeAccess
     private let handle: OpaquePointer
 
     init(_ fd: Int32, client: TLSClient) throws(AccessFailure) {
-        unsafe handle = try client.shakeHands(on: fd)
+        unsafe handle = try client.handshake(on: fd)
         let modes = SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER | SSL_MODE_ENABLE_PARTIAL_WRITE
         unsafe SSL_ctrl(handle, SSL_CTRL_MODE, Int(modes), nil)
         _ = fcntl(fd, F_SETFL, O_NONBLOCK)

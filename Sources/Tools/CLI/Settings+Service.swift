@@ -11,7 +11,7 @@ extension Settings {
         serviceNotice = node.settings.notice
         guard node.isService else { return }
         let listener = try node.listener()
-        try node.settings.checkListener(host: listener.host, port: listener.port)
+        try node.settings.verifyPortOwner(host: listener.host, port: listener.port)
         service = Service(node: node, listener: listener)
         host = listener.host
         port = listener.port
@@ -34,14 +34,14 @@ extension Settings {
     var servicePassword: String? {
         // A session may reconnect long after its start.
         guard password == nil, user == nil, let node = currentService?.node,
-            (try? node.settings.checkListener(host: host, port: port)) != nil
+            (try? node.settings.verifyPortOwner(host: host, port: port)) != nil
         else { return nil }
         return node.adminPassword
     }
 
     /// HTTP takes no password, so the service's admin needs a token.
     func credentialForHTTP() -> String? {
-        servicePassword == nil ? password : try? currentService?.node.token(["--admin"])
+        servicePassword == nil ? password : try? currentService?.node.issueToken(["--admin"])
     }
 
     /// nil after `connect`, a redirection or a failover has led to another server, which must not

@@ -16,16 +16,16 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
             let text = Array(line.dropFirst(key.count + 2))
             demand(
                 ChannelKey(key).map { $0.bytes == key } ?? true, "another key when written again")
-            if let shared = PusherClient.translate(text, of: key) {
+            if let shared = PusherClient.translateEvent(text, of: key) {
                 run.carryOut([.send(shared.frame)])
             }
-            run.carryOut(run.client.hear(text, of: key))
+            run.carryOut(run.client.receiveEvent(text, of: key))
         } else {
             let message = Array(line).replacing(Array("AUTH".utf8), with: auth)
             run.carryOut(run.client.receive(message, at: run.nowMs))
         }
     }
-    while !run.client.subscriptions.isEmpty { run.carryOut(run.client.leave(0)) }
+    while !run.client.subscriptions.isEmpty { run.carryOut(run.client.leaveChannel(at: 0)) }
     demand(run.topics.isEmpty && run.holds.isEmpty, "a topic or a hold is left")
     demand(run.client.byteCount == 0 && run.client.rosters.all.isEmpty, "memory is left")
     return 0
@@ -61,13 +61,13 @@ struct Run {
                 }
                 demand(!topics.contains(topic), "a topic twice")
                 topics.append(topic)
-                carryOut(client.isListening(to: topic))
+                carryOut(client.didStartListening(to: topic))
             case .stopListening(let topic): topics.removeAll { $0 == topic }
             case .hold(let key, _, _):
                 holds.append(key)
-                carryOut(client.isHolding(key, isRefused: false))
+                carryOut(client.didHoldPresence(key, isRefused: false))
             case .release(let key): holds.removeAll { $0 == key }
-            case .readCache(let channel): carryOut(client.cacheIsRead(channel, record: nil))
+            case .readCache(let channel): carryOut(client.didReadCache(channel, record: nil))
             case .publish(let channel, let event):
                 demand(channel.kind == .presence, "a client event without a signature")
                 let read = JSONText(parsing: event.value).map(ChannelEvent.init)

@@ -35,9 +35,9 @@ public struct DurableBatch {
 
     /// The cursor of a live reply: the number of the present 20 seconds, counted from 9 October 2024,
     /// and always greater than the client's. So no cache answers a client twice alike (section 10.1).
-    public static func cursor(after sent: UInt64, atMs nowMs: Int64, random: UInt64) -> UInt64 {
-        let present = UInt64(max(0, nowMs - 1_728_432_000_000) / 20_000)
-        return sent < present ? present : sent + 1 + random % 180
+    public static func nextCursor(after sent: UInt64, atMs nowMs: Int64, random: UInt64) -> UInt64 {
+        let current = UInt64(max(0, nowMs - 1_728_432_000_000) / 20_000)
+        return sent < current ? current : sent + 1 + random % 180
     }
 
     // MARK: As a reply
@@ -47,62 +47,65 @@ public struct DurableBatch {
         to request: DurableRequest, identity: UInt64, isPublic: Bool, expires: Bool, cursor: UInt64
     ) -> DurableReply {
         let isPoll = request.live == .longPoll
-        var reply = DurableReply(isPoll && count == 0 ? .noContent : .ok).at(end, isClosed: isFinal)
-        if isUpToDate { reply = reply.with("Stream-Up-To-Date", "true") }
-        if isPoll, !isFinal { reply = reply.with("Stream-Cursor", "\(cursor)") }
-        if reply.status == .ok { reply = reply.with("Content-Type", type.text) }
-        guard reply.status == .ok, request.place != .now else {
-            return reply.with("Cache-Control", "no-store")
+        var reply = DurableReply(isPoll && count == 0 ? .noContent : .ok).withNextOffset(
+            end, isClosed: isFinal)
+        if isUpToDate { reply = reply.withField("Stream-Up-To-Date", "true") }
+        if isPoll, !isFinal { reply = reply.withField("Stream-Cursor", "\(cursor)") }
+        if reply.status == .ok { reply = reply.withField("Content-Type", type.text) }
+        guard reply.status == .ok, request.position != .now else {
+            return reply.withField("Cache-Control", "no-store")
         }
         let tag =
             "\"\(identity):\(start.text):\(end.text)\(isFinal ? ":c" : isUpToDate ? "" : ":m")\""
-        let held = request.ifNoneMatch?.split { $0 == "," || $0 == " " } ?? []
-        if held.contains(where: { $0 == "*" || $0.hasSuffix(tag) }) { reply.status = .notModified }
+        let clientTags = request.ifNoneMatch?.split { $0 == "," || $0 == " " } ?? []
+        if clientTags.contains(where: { $0 == "*" || $0.hasSuffix(tag) }) {
+            reply.status = .notModified
+        }
         // A cached end would hide new entries from a client that does not go on to a live read.
-        let isSettled = !expires && (isPoll || isFinal || !isUpToDate)
-        let age = isSettled ? "max-age=60, stale-while-revalidate=300" : "no-cache"
-        return reply.with("ETag", tag)
-            .with("Cache-Control", "\(isPublic ? "public" : "private"), \(age)")
-            .with("Vary", isPublic ? "Origin" : "Origin, Authorization, X-API-Key")
+        let isCacheable = !expires && (isPoll || isFinal || !isUpToDate)
+        let age = isCacheable ? "max-age=60, stale-while-revalidate=300" : "no-cache"
+        return reply.withField("ETag", tag)
+            .withField("Cache-Control", "\(isPublic ? "public" : "private"), \(age)")
+            .withField("Vary", isPublic ? "Origin" : "Origin, Authorization, X-API-Key")
     }
 
     // MARK: As events
 
     public var eventsReply: DurableReply {
-        let reply = DurableReply(.ok).with("Content-Type", "text/event-stream")
-            .with("Cache-Control", "no-cache, no-store, no-transform")
-            .with("X-Accel-Buffering", "no")
-        return type.isText ? reply : reply.with("Stream-SSE-Data-Encoding", "base64")
+        let reply = DurableReply(.ok).withField("Content-Type", "text/event-stream")
+            .withField("Cache-Control", "no-cache, no-store, no-transform")
+            .withField("X-Accel-Buffering", "no")
+        return type.isText ? reply : reply.withField("Stream-SSE-Data-Encoding", "base64")
     }
 
-    public func eventsCount(cursor: UInt64) -> Int {
+    public func eventsByteCount(cursor: UInt64) -> Int {
         var total = 0
-        events(cursor: cursor) { total += $0.count }
+        renderEvents(cursor: cursor) { total += $0.count }
         return total
     }
 
     public func writeEvents(cursor: UInt64, into writer: inout ByteWriter) {
-        events(cursor: cursor) { writer.write($0) }
+        renderEvents(cursor: cursor) { writer.write($0) }
     }
 
     /// A `data` event if there are entries, and a `control` event.
     @inline(__always)
-    private func events(cursor: UInt64, _ write: (RawSpan) -> Void) {
-        func say(_ text: String) {
+    private func renderEvents(cursor: UInt64, _ write: (RawSpan) -> Void) {
+        func emit(_ text: String) {
             text.withBytes(write)
         }
         if count > 0 {
-            say("event: data\ndata:")
+            emit("event: data\ndata:")
             let nextLine: StaticString = "\ndata:"
             var encoded: [UInt8] = []
             if !type.isText { Base64.append(bytes.bytes, .standard, to: &encoded) }
-            let shown = type.isText ? bytes : encoded
-            let text = shown.bytes
+            let payload = type.isText ? bytes : encoded
+            let text = payload.bytes
             // Every line gets its `data:`, so an entry can't pose as an event of ours.
             var at = 0
             while true {
                 // A client drops one space after the colon.
-                if at < text.count, text[at] == 0x20 { say(" ") }
+                if at < text.count, text[at] == 0x20 { emit(" ") }
                 var end = at
                 while end < text.count, text[end] != 0x0A, text[end] != 0x0D {
                     end += 1
@@ -115,10 +118,10 @@ public struct DurableBatch {
                 }
                 write(nextLine.bytes)
             }
-            say("\n\n")
+            emit("\n\n")
         }
-        say("event: control\ndata:{\"streamNextOffset\":\"\(end.text)\",")
-        say(isFinal ? "\"streamClosed\":true" : "\"streamCursor\":\"\(cursor)\"")
-        say(isUpToDate ? ",\"upToDate\":true}\n\n" : "}\n\n")
+        emit("event: control\ndata:{\"streamNextOffset\":\"\(end.text)\",")
+        emit(isFinal ? "\"streamClosed\":true" : "\"streamCursor\":\"\(cursor)\"")
+        emit(isUpToDate ? ",\"upToDate\":true}\n\n" : "}\n\n")
     }
 }

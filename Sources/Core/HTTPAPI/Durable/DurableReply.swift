@@ -27,10 +27,12 @@ public struct DurableReply: Error {
         DurableReply(status, error: message)
     }
 
-    public static func bad(_ message: ErrorText) -> DurableReply { .error(.badRequest, message) }
+    public static func badRequest(_ message: ErrorText) -> DurableReply {
+        .error(.badRequest, message)
+    }
 
-    public static func later(_ message: ErrorText) -> DurableReply {
-        .error(.serviceUnavailable, message).with("Retry-After", "1")
+    public static func retryLater(_ message: ErrorText) -> DurableReply {
+        .error(.serviceUnavailable, message).withField("Retry-After", "1")
     }
 
     public static var noLog: DurableReply {
@@ -38,10 +40,10 @@ public struct DurableReply: Error {
     }
 
     public static var incomplete: DurableReply {
-        .later("A part of the log has not reached this node yet: try again")
+        .retryLater("A part of the log has not reached this node yet: try again")
     }
 
-    public static var otherType: DurableReply {
+    public static var contentTypeMismatch: DurableReply {
         .error(.conflict, "The log has another Content-Type")
     }
 
@@ -49,22 +51,22 @@ public struct DurableReply: Error {
         .error(status, "The log is deleted, and its name is taken until its forks are deleted too")
     }
 
-    public func with(_ name: StaticString, _ value: String) -> DurableReply {
+    public func withField(_ name: StaticString, _ value: String) -> DurableReply {
         var reply = self
         reply.fields += "\r\n\(name): \(value)"
         return reply
     }
 
-    public func at(_ offset: LogOffset, isClosed: Bool) -> DurableReply {
-        let reply = with("Stream-Next-Offset", offset.text)
-        return isClosed ? reply.with("Stream-Closed", "true") : reply
+    public func withNextOffset(_ offset: LogOffset, isClosed: Bool) -> DurableReply {
+        let reply = withField("Stream-Next-Offset", offset.text)
+        return isClosed ? reply.withField("Stream-Closed", "true") : reply
     }
 
-    public func with(_ lifetime: DurableRequest.Lifetime?) -> DurableReply {
+    public func withLifetime(_ lifetime: DurableRequest.Lifetime?) -> DurableReply {
         switch lifetime {
         case nil: self
-        case .sliding(let ms): with("Stream-TTL", "\(ms / 1000)")
-        case .until(let ms): with("Stream-Expires-At", HTTPDate.rfc3339(epochMs: UInt64(ms)))
+        case .sliding(let ms): withField("Stream-TTL", "\(ms / 1000)")
+        case .until(let ms): withField("Stream-Expires-At", HTTPDate.rfc3339(epochMs: UInt64(ms)))
         }
     }
 }

@@ -5,7 +5,7 @@ import Wire
 /// What the fields and the query of a Durable Streams request ask for. Section numbers are those
 /// of the protocol, version 1.0. It demands that unknown parameters are ignored.
 public struct DurableRequest {
-    public enum Place: Equatable {
+    public enum Position: Equatable {
         case start, now
         case after(LogOffset)
     }
@@ -23,7 +23,7 @@ public struct DurableRequest {
     /// About 300 years.
     private static let ttlSMax: UInt64 = 9_999_999_999
 
-    public var place = Place.start
+    public var position = Position.start
     public var live = Live.no
     /// The last cursor that the client has received; 0: none.
     public var cursor: UInt64 = 0
@@ -49,7 +49,7 @@ public struct DurableRequest {
             let value = String(decoding: request.slice(line.value))
             guard fields.updateValue(value, forKey: String(decoding: name).lowercased()) == nil
             else {
-                throw .bad("The request has a Stream- or Producer- header twice")
+                throw .badRequest("The request has a Stream- or Producer- header twice")
             }
         }
         switch request.method {
@@ -57,18 +57,18 @@ public struct DurableRequest {
             try readQuery(request)
             if let tags = request.value(of: .ifNoneMatch) { ifNoneMatch = String(decoding: tags) }
         case .put:
-            try readContent(request, fields)
-            lifetime = try Self.lifetime(fields)
+            try readContentFields(request, fields: fields)
+            lifetime = try Self.parseLifetime(fields)
             fork = try ForkPoint(fields, table: table)
         case .post:
-            try readContent(request, fields)
+            try readContentFields(request, fields: fields)
             producer = try Producer(fields)
-            sequence = try fields["stream-seq"].map(Self.short)
+            sequence = try fields["stream-seq"].map(Self.checkedShortText)
             guard closes || !request.bodySpan.isEmpty else {
-                throw .bad("An append needs a body, or Stream-Closed: true")
+                throw .badRequest("An append needs a body, or Stream-Closed: true")
             }
             guard contentType != nil || request.bodySpan.isEmpty else {
-                throw .bad("An append needs the log's Content-Type")
+                throw .badRequest("An append needs the log's Content-Type")
             }
         case .delete: try Self.refuseEntryParameters(of: request)
         default: break
@@ -81,17 +81,18 @@ public struct DurableRequest {
         while let item = items.next(in: request.span) {
             let names: [StaticString] = ["offset", "before", "limit"]
             for name in names where QueryName.isNamed(request.slice(item.name), name) {
-                throw .bad("DELETE removes the whole log, so it takes no offset, before or limit")
+                throw .badRequest(
+                    "DELETE removes the whole log, so it takes no offset, before or limit")
             }
         }
     }
 
-    private mutating func readContent(
-        _ request: borrowing Request, _ fields: [String: String]
+    private mutating func readContentFields(
+        _ request: borrowing Request, fields: [String: String]
     ) throws(DurableReply) {
         closes = fields["stream-closed"]?.lowercased() == "true"
         guard let type = request.value(of: .contentType), !type.isEmpty else { return }
-        contentType = MediaType(try Self.short(String(decoding: type)))
+        contentType = MediaType(try Self.checkedShortText(String(decoding: type)))
     }
 
     private mutating func readQuery(_ request: borrowing Request) throws(DurableReply) {
@@ -102,61 +103,63 @@ public struct DurableRequest {
             let value = String(decoding: request.slice(item.value))
             switch String(decoding: request.slice(item.name)) {
             case "offset":
-                guard !hasOffset else { throw .bad("The query has offset twice") }
+                guard !hasOffset else { throw .badRequest("The query has offset twice") }
                 hasOffset = true
                 switch value {
-                case "-1": place = .start
-                case "now": place = .now
-                default: place = .after(try Self.offset(value))
+                case "-1": position = .start
+                case "now": position = .now
+                default: position = .after(try Self.parseOffset(value))
                 }
             case "live":
                 guard value == "sse" || value == "long-poll" else {
-                    throw .bad("live must be sse or long-poll")
+                    throw .badRequest("live must be sse or long-poll")
                 }
                 live = value == "sse" ? .events : .longPoll
-            case "cursor": cursor = Self.number(value) ?? 0
+            case "cursor": cursor = Self.parseNumber(value) ?? 0
             default: break
             }
         }
         guard hasOffset || live == .no else {
-            throw .bad("A live read needs an offset: use -1 for the start, or now for the end")
+            throw .badRequest(
+                "A live read needs an offset: use -1 for the start, or now for the end")
         }
     }
 
-    private static func lifetime(_ fields: [String: String]) throws(DurableReply) -> Lifetime? {
+    private static func parseLifetime(_ fields: [String: String]) throws(DurableReply) -> Lifetime?
+    {
         switch (fields["stream-ttl"], fields["stream-expires-at"]) {
         case (nil, nil): return nil
         case (let text?, nil):
-            guard let seconds = number(text), seconds <= ttlSMax else {
-                throw .bad("Stream-TTL must be a whole number of seconds, such as 3600")
+            guard let seconds = parseNumber(text), seconds <= ttlSMax else {
+                throw .badRequest("Stream-TTL must be a whole number of seconds, such as 3600")
             }
             return .sliding(ms: max(1, Int64(seconds) * 1000))
         case (nil, let text?):
             guard let ms = epochMs(rfc3339: text) else {
-                throw .bad("Stream-Expires-At must be a time such as 2030-01-31T12:00:00Z")
+                throw .badRequest("Stream-Expires-At must be a time such as 2030-01-31T12:00:00Z")
             }
             return .until(ms: ms)
-        default: throw .bad("Give Stream-TTL or Stream-Expires-At, not both")
+        default: throw .badRequest("Give Stream-TTL or Stream-Expires-At, not both")
         }
     }
 
     // MARK: Values
 
-    static func short(_ text: String) throws(DurableReply) -> [UInt8] {
+    static func checkedShortText(_ text: String) throws(DurableReply) -> [UInt8] {
         guard text.utf8.count <= textBytesMax else {
-            throw .bad("Content-Type, Producer-Id and Stream-Seq must be at most 256 bytes")
+            throw .badRequest("Content-Type, Producer-Id and Stream-Seq must be at most 256 bytes")
         }
         return Array(text.utf8)
     }
 
     /// Digits without a sign or leading zeros, as far as JavaScript counts exactly.
-    static func number(_ text: some StringProtocol) -> UInt64? {
+    static func parseNumber(_ text: some StringProtocol) -> UInt64? {
         UInt64(text).flatMap { $0 < 1 << 53 && String($0) == text ? $0 : nil }
     }
 
-    static func offset(_ text: String) throws(DurableReply) -> LogOffset {
+    static func parseOffset(_ text: String) throws(DurableReply) -> LogOffset {
         guard let offset = text.withBytes({ LogOffset($0) }) else {
-            throw .bad("The offset must be a value from Stream-Next-Offset")
+            throw .badRequest("The offset must be a value from Stream-Next-Offset")
         }
         return offset
     }
@@ -167,20 +170,22 @@ public struct DurableRequest {
         func skip(_ mark: Unicode.Scalar) -> Bool {
             rest.first == UInt8(ascii: mark) && rest.popFirst() != nil
         }
-        func take(_ count: Int, _ range: ClosedRange<Int64>) -> Int64? {
+        func readDigits(_ count: Int, in range: ClosedRange<Int64>) -> Int64? {
             let digits = rest.prefix(count)
             rest = rest.dropFirst(count)
             guard digits.count == count, digits.allSatisfy({ $0 &- 0x30 < 10 }) else { return nil }
             let value = digits.reduce(Int64(0)) { $0 * 10 + Int64($1 - 0x30) }
             return range.contains(value) ? value : nil
         }
-        guard let year = take(4, 1...9999), skip("-"), let month = take(2, 1...12), skip("-")
+        guard let year = readDigits(4, in: 1...9999), skip("-"),
+            let month = readDigits(2, in: 1...12), skip("-")
         else { return nil }
         let isLeap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)
         let months: [Int64] = [31, isLeap ? 29 : 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]
-        guard let day = take(2, 1...months[Int(month) - 1]), skip("T"),
-            let hour = take(2, 0...23), skip(":"), let minute = take(2, 0...59), skip(":"),
-            let second = take(2, 0...60)
+        guard let day = readDigits(2, in: 1...months[Int(month) - 1]), skip("T"),
+            let hour = readDigits(2, in: 0...23), skip(":"), let minute = readDigits(2, in: 0...59),
+            skip(":"),
+            let second = readDigits(2, in: 0...60)
         else { return nil }
         var ms: Int64 = ((hour * 60 + minute) * 60 + second) * 1000
         if skip(".") {
@@ -193,7 +198,8 @@ public struct DurableRequest {
         }
         if !skip("Z") {
             let sign: Int64 = skip("+") ? 1 : skip("-") ? -1 : 0
-            guard sign != 0, let hours = take(2, 0...23), skip(":"), let minutes = take(2, 0...59)
+            guard sign != 0, let hours = readDigits(2, in: 0...23), skip(":"),
+                let minutes = readDigits(2, in: 0...59)
             else { return nil }
             ms -= sign * (hours * 60 + minutes) * 60_000
         }

@@ -23,13 +23,13 @@ public struct LogName: Equatable, Sendable {
     /// `/TABLE/log/KEY`, or else `/KEY` in `table`: some clients count paths from their base URL.
     init?(path: String, table: [UInt8]) {
         guard path.hasPrefix("/"),
-            let name = Self.name(at: Array(path.utf8))
-                ?? Self.name(at: Array("/".utf8) + table + Array("/log\(path)".utf8))
+            let name = Self.parse(path: Array(path.utf8))
+                ?? Self.parse(path: Array("/".utf8) + table + Array("/log\(path)".utf8))
         else { return nil }
         self = name
     }
 
-    private static func name(at path: [UInt8]) -> LogName? {
+    private static func parse(path: [UInt8]) -> LogName? {
         ByteWriter.withScratch(capacity: TablePath.scratchBytesMin) { scratch in
             let parsed = TablePath.parse(path.bytes, scratch: scratch)
             guard parsed.kind == .log else { return nil }
@@ -38,7 +38,7 @@ public struct LogName: Equatable, Sendable {
     }
 }
 
-/// Where a fork leaves its source, as the request said it (section 4.2).
+/// Where a fork leaves its source, as the request gave it (section 4.2).
 public struct ForkPoint: Equatable, Sendable {
     public let source: LogName
     /// Nil: the source's end.
@@ -51,15 +51,15 @@ public struct ForkPoint: Equatable, Sendable {
         let extra = fields["stream-fork-sub-offset"]
         guard let path = fields["stream-forked-from"] else {
             if offset == nil, extra == nil { return nil }
-            throw .bad("The offsets of a fork need Stream-Forked-From")
+            throw .badRequest("The offsets of a fork need Stream-Forked-From")
         }
         guard let source = LogName(path: path, table: table) else {
-            throw .bad("Stream-Forked-From must be the path of a log, as in /TABLE/log/KEY")
+            throw .badRequest("Stream-Forked-From must be the path of a log, as in /TABLE/log/KEY")
         }
-        guard let count = DurableRequest.number(extra ?? "0") else {
-            throw .bad("Stream-Fork-Sub-Offset must be a whole number")
+        guard let count = DurableRequest.parseNumber(extra ?? "0") else {
+            throw .badRequest("Stream-Fork-Sub-Offset must be a whole number")
         }
-        self.offset = offset == "-1" ? .zero : try offset.map(DurableRequest.offset)
+        self.offset = offset == "-1" ? .zero : try offset.map(DurableRequest.parseOffset)
         self.source = source
         self.extra = Int(count)
     }

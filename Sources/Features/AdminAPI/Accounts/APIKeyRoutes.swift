@@ -14,7 +14,7 @@ enum APIKeyRoutes {
     private static let bodyBytesMax = 64 * 1024
     /// `GET /apikeys` and `POST /apikeys`
     static func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
@@ -34,7 +34,8 @@ enum APIKeyRoutes {
         do throws(KeyRequest.Fault) {
             asked = try KeyRequest(body)
         } catch {
-            return connection.replyError(shape, .badRequest, AccountBody.message(error), on: &shard)
+            return connection.replyError(
+                shape, .badRequest, AccountBody.errorText(for: error), on: &shard)
         }
         if !asked.scopes.isDisjoint(with: [.admin, .backend]), !principal.scopes.contains(.admin) {
             return connection.replyError(
@@ -69,7 +70,7 @@ enum APIKeyRoutes {
 
     /// `DELETE /apikeys/{id}`: revokes the key at once, also for open streams.
     static func delete(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
@@ -92,7 +93,7 @@ enum APIKeyRoutes {
     }
 
     private static func listKeys(
-        _ connection: Connection, _ shape: ReplyShape, of user: Identifier, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, of user: Identifier, on shard: inout Shard
     ) {
         let keys = shard.accounts.keyRing.keys(of: user).map {
             JSONText(unchecked: $0.publicJSON())
@@ -105,7 +106,7 @@ enum APIKeyRoutes {
 
     /// `secret` is the key itself, which is shown once.
     private static func store(
-        _ key: StoredKey, secret: [UInt8], _ connection: Connection, _ shape: ReplyShape,
+        _ key: StoredKey, secret: [UInt8], _ connection: Connection, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
@@ -125,7 +126,7 @@ enum APIKeyRoutes {
     }
 
     private static func delete(
-        _ key: StoredKey, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ key: StoredKey, _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         shard.remove(Array(key.id.text.utf8), from: ReservedTable.apiKeys) { shard, answer in

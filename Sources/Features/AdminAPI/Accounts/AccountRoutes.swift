@@ -19,7 +19,7 @@ enum AccountRoutes {
 
     /// `POST /auth/{user}`
     static func logIn(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
@@ -29,8 +29,8 @@ enum AccountRoutes {
         let name: UnsafeRawBufferPointer
         let secret: UnsafeRawBufferPointer
         do throws(RequestRefusal) {
-            unsafe (name, secret) = try AccountBody.login(
-                request, shard.requestScratchMemory, Shard.requestScratchBytes)
+            unsafe (name, secret) = try AccountBody.parseLogin(
+                request, scratch: shard.requestScratchMemory, capacity: Shard.requestScratchBytes)
         } catch {
             return connection.replyError(shape, error.status, error.message, on: &shard)
         }
@@ -93,7 +93,7 @@ enum AccountRoutes {
     /// `POST /auth/admin` without a secret. The OS user who runs the node can read its signing key
     /// anyway. A web page in that user's browser cannot, so only the node's own pages get a token.
     static func logInLocalAdmin(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         guard Authorization.isLocal(connection, request, on: &shard),
@@ -114,7 +114,7 @@ enum AccountRoutes {
     /// the application's tokens may neither end logins nor change secrets, so a leaked one cannot
     /// take over the account.
     static func person(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Identity.Principal? {
         guard case .user(let principal) = Authorization.authenticate(of: request, on: &shard) else {
@@ -139,7 +139,7 @@ enum AccountRoutes {
 
     /// `POST /logout`: this login ends, or with `{"all":true}` every login of the user.
     static func logOut(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         let endsSeen = shard.accounts.authenticator.revocationCount
@@ -147,7 +147,7 @@ enum AccountRoutes {
         var everywhere = false
         // Clients that always send JSON send an empty object.
         if request.bodySpan.count > 0, !request.bodySpan.equals("{}") {
-            switch AccountBody.flag("all", in: request.bodySpan) {
+            switch AccountBody.parseFlag(named: "all", in: request.bodySpan) {
             case .some(let value): everywhere = value
             case .none:
                 return connection.replyError(
@@ -167,7 +167,7 @@ enum AccountRoutes {
     /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all
     /// earlier ones.
     static func changePassword(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         guard let principal = person(connection, request, shape, on: &shard) else { return }
@@ -180,7 +180,9 @@ enum AccountRoutes {
         let room = unsafe UnsafeMutableRawBufferPointer(
             start: shard.requestScratchMemory, count: Shard.requestScratchBytes)
         defer { unsafe wipe(shard.requestScratchMemory, count: Shard.requestScratchBytes) }
-        guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.bodySpan, room)
+        guard
+            let (secret, newSecret) = unsafe AccountBody.parseSecrets(
+                in: request.bodySpan, into: room)
         else {
             return connection.replyError(
                 shape, .badRequest,
@@ -198,7 +200,7 @@ enum AccountRoutes {
 
     /// `GET /usage` and `GET /usage/stats`
     static func showUsage(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ asked: TableWork.Form, on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
@@ -233,7 +235,7 @@ enum AccountRoutes {
     // MARK: The admin's
 
     static func listUsers(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         var place = 0
@@ -252,12 +254,13 @@ enum AccountRoutes {
     }
 
     static func changeUser(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         var state = Account.State.deleted
         if request.method == .patch {
-            guard let isActive = AccountBody.flag("is_active", in: request.bodySpan) else {
+            guard let isActive = AccountBody.parseFlag(named: "is_active", in: request.bodySpan)
+            else {
                 return connection.replyError(
                     shape, .badRequest, "The body must look like {\"is_active\":false}", on: &shard)
             }

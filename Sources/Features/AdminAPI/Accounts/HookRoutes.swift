@@ -19,11 +19,12 @@ enum HookRoutes {
     private static let webhookSecretBytes = 32
 
     static func serve(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ route: Route, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
-        let order: HookOrder
+        let order: HookOperation
         do throws(RequestRefusal) {
             guard let read = try hookOrder(route, connection, request, shape, on: &shard) else {
                 return
@@ -49,15 +50,16 @@ enum HookRoutes {
 
     /// nil: the request has been answered.
     private static func hookOrder(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ route: Route, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyFormat,
         on shard: inout Shard
-    ) throws(RequestRefusal) -> HookOrder? {
+    ) throws(RequestRefusal) -> HookOperation? {
         let pushIsOff = RequestRefusal(
             status: .notImplemented, message: "Web Push is off: start the node with --push-contact"
         )
         if route == .pushKey {
             guard shard.hooks.pushContact != nil else { throw pushIsOff }
-            return HookOrder(verb: .pushKey, id: [], caller: .nobody, isOfAll: false)
+            return HookOperation(verb: .pushKey, id: [], caller: .nobody, isOfAll: false)
         }
         let authentication = Authorization.authenticate(of: request, on: &shard)
         guard case .user(let principal) = authentication else {
@@ -70,11 +72,11 @@ enum HookRoutes {
         let name = Array(request.path.extracting(droppingFirst: start))
         let isList = route == .hooks || route == .allHooks
         let hookName = isList ? [] : name
-        var order = HookOrder(
+        var order = HookOperation(
             verb: .get,
             id: isOfAll ? hookName : HookRecord.id(user: principal.user, name: hookName),
             caller: caller, isOfAll: isOfAll)
-        guard isList || isOfAll || HookBody.isName(name) else {
+        guard isList || isOfAll || HookBody.isValidName(name) else {
             throw RequestRefusal(
                 status: .badRequest, message: "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
         }
@@ -90,7 +92,7 @@ enum HookRoutes {
         // For an API key, the login's identifier is the key's own.
         let isKey = principal.login == principal.credential && principal.login != principal.user
         let session = principal.credential == principal.user ? principal.login : principal.user
-        var maker = Hook.Maker(
+        var maker = Hook.Creator(
             user: principal.user, apiKey: isKey ? principal.credential : nil,
             rights: caller.rights.rawValue, grants: shard.store.topicLists(of: caller),
             era: shard.hooks.credentials.revocations.currentEra(
@@ -105,15 +107,15 @@ enum HookRoutes {
         }
         do throws(HookFault) {
             guard request.method == .put else {
-                let (log, offset) = try HookBody.seen(body)
-                order.verb = .see(log, offset)
+                let (log, offset) = try HookBody.parseSeenRequest(body)
+                order.verb = .markSeen(log, offset)
                 return order
             }
-            let hook = try HookBody.hook(
+            let hook = try HookBody.parseHook(
                 body, by: maker, secret: Randomness.bytes(webhookSecretBytes))
             order.verb = .put(hook)
             if !hook.isPush || shard.hooks.pushContact != nil {
-                try shard.hooks.rules.check(hook)
+                try shard.hooks.rules.validate(hook)
                 return order
             }
         } catch {
@@ -123,7 +125,7 @@ enum HookRoutes {
     }
 
     private static func hookListing(_ request: borrowing Request, on shard: inout Shard)
-        throws(RequestRefusal) -> HookOrder.Verb
+        throws(RequestRefusal) -> HookOperation.Verb
     {
         var (after, limit): ([UInt8], Int?) = ([], hooksListed)
         var owner: [UInt8]?
@@ -152,7 +154,7 @@ enum HookRoutes {
     }
 
     private static func replyHooks(
-        _ answer: HookOrder.HTTPReply, ticket: UInt64, on shard: inout Shard
+        _ answer: HookOperation.HTTPReply, ticket: UInt64, on shard: inout Shard
     ) {
         shard.deliverInOrder(ticket) { shard, connection, shape in
             guard answer.status == .noContent else {
@@ -169,23 +171,24 @@ enum HookRoutes {
 
     /// Calls `then` once what the answer reveals is safe, and the other nodes have it.
     private static func carryOut(
-        _ order: HookOrder, on shard: inout Shard,
-        _ then: @escaping (inout Shard, HookOrder.HTTPReply) -> Void
+        _ order: HookOperation, on shard: inout Shard,
+        _ then: @escaping (inout Shard, HookOperation.HTTPReply) -> Void
     ) {
         if shard.isLoading {
-            return then(&shard, HookOrder.error(.serviceUnavailable, "The node is still loading"))
+            return then(
+                &shard, HookOperation.errorReply(.serviceUnavailable, "The node is still loading"))
         }
-        if order.lacksPushKey(&shard.store) {
+        if order.needsMissingPushKey(in: &shard.store) {
             return makePushKey(on: &shard) { shard, refusal in
                 guard let refusal else { return carryOut(order, on: &shard, then) }
-                then(&shard, HookOrder.error(.serviceUnavailable, refusal))
+                then(&shard, HookOperation.errorReply(.serviceUnavailable, refusal))
             }
         }
-        guard order.prepare(shard.hooks.service, &shard.store) else {
+        guard order.continuePreparing(with: shard.hooks.service, in: &shard.store) else {
             return shard.runLater(on: 0) { carryOut(order, on: &$0, then) }
         }
-        let answer = order.run(shard.hooks.service, &shard.store)
-        if order.writes { shard.hooks.call() }
+        let answer = order.run(with: shard.hooks.service, in: &shard.store)
+        if order.writes { shard.hooks.wakeService() }
         let wroteMs = shard.turn.wallMs
         func finish(_ shard: inout Shard) {
             // A new hook begins with the next millisecond, and the client's next write belongs to it.
@@ -197,7 +200,9 @@ enum HookRoutes {
         }
         shard.whenCommitted { shard, isCommitted in
             if isCommitted || !order.writes { return finish(&shard) }
-            then(&shard, HookOrder.error(.serviceUnavailable, "The disk has failed: see /ready"))
+            then(
+                &shard,
+                HookOperation.errorReply(.serviceUnavailable, "The disk has failed: see /ready"))
         }
     }
 
@@ -208,7 +213,7 @@ enum HookRoutes {
     ) {
         shard.withMajority { shard, hasMajority in
             guard hasMajority else { return then(&shard, Shard.noMajority) }
-            guard shard.store.makePushKey() else {
+            guard shard.store.createPushKeyIfMissing() else {
                 return then(&shard, "The key for Web Push could not be stored: see /ready")
             }
             shard.store.holdRepliesUntilSynced()

@@ -13,7 +13,7 @@ import Wire
 /// `POST /token/revoke`. A revocation is stored and spread as a logout is.
 enum RevocationRoute {
     static func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
@@ -50,7 +50,7 @@ enum RevocationRoute {
         // The signer of the next token has the machine's clock, not the cluster's.
         let nowS = Clock.wallMs() / 1000
         do throws(RequestRefusal) {
-            var revocation = try AccountBody.revocation(body, nowS: nowS)
+            var revocation = try AccountBody.parseRevocation(body, nowS: nowS)
             revocation.sparesPrivileged = !caller.mayAdminister
             let owners = shard.store.owners
             shard.log.info(
@@ -65,7 +65,7 @@ enum RevocationRoute {
     }
 
     private static func revoke(
-        _ asked: Revocation, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ asked: Revocation, _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         let nowS = asked.issuedUpToS
         let revocation = shard.accounts.authenticator.mergedWithExisting(asked)
@@ -89,7 +89,7 @@ enum RevocationRoute {
                 return TableRoutes.deliverStoreBusy(ticket, on: &shard)
             }
             shard.run(on: 0) { shard in
-                shard.hooks.service.deleteEnded(of: revocation.user, &shard.store)
+                shard.hooks.service.deleteRevokedHooks(of: revocation.user, in: &shard.store)
                 shard.afterReceipts { shard, receipts in
                     shard.run(on: home) { shard in
                         guard receipts.isMajority else {

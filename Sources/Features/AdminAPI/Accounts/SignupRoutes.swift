@@ -15,7 +15,7 @@ enum SignupRoutes {
     /// A copy of the body. nil: the body is not JSON or is too long, and the error reply has been
     /// sent.
     static func accountBody(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape, bytesMax: Int,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat, bytesMax: Int,
         on shard: inout Shard
     ) -> [UInt8]? {
         if shard.isLoading {
@@ -35,7 +35,7 @@ enum SignupRoutes {
     }
 
     static func signUp(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         guard AccountRoutes.maySignUp(connection, request, on: &shard) else {
@@ -50,7 +50,7 @@ enum SignupRoutes {
     }
 
     static func openSession(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         logIn(connection, request, shape, .session, on: &shard) {
@@ -60,7 +60,7 @@ enum SignupRoutes {
     }
 
     private static func logIn(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ form: LoginRoute, on shard: inout Shard,
         _ read: ([UInt8]) throws(SignupRequest.Fault) -> SignupRequest
     ) {
@@ -77,7 +77,7 @@ enum SignupRoutes {
             asked = try read(body)
         } catch {
             return connection.replyError(
-                shape, .badRequest, AccountBody.message(error, isSignup: form == .signup),
+                shape, .badRequest, AccountBody.errorText(for: error, isSignup: form == .signup),
                 on: &shard)
         }
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
@@ -101,7 +101,7 @@ enum SignupRoutes {
 
     /// `POST /token/refresh` `{"refresh_token":…}`: the next tokens of the same login.
     static func renew(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         guard let body = accountBody(connection, request, shape, bytesMax: bodyBytesMax, on: &shard)

@@ -14,11 +14,11 @@ final class BackupResponse: ResponseProducer {
     /// Set under a map.
     let gathered: GatheredBackup?
     /// Set until the reply has begun.
-    private var owedHead: ReplyShape?
+    private var owedHead: ReplyFormat?
     private let didEnd: () -> Void
 
     init(
-        _ backup: LiveBackup, gathered: GatheredBackup?, shape: ReplyShape,
+        _ backup: LiveBackup, gathered: GatheredBackup?, shape: ReplyFormat,
         didEnd: @escaping () -> Void
     ) {
         self.backup = backup
@@ -81,7 +81,8 @@ final class BackupResponse: ResponseProducer {
     }
 
     static func writeHead(
-        _ connection: Connection, _ shape: ReplyShape, bytes: Int?, lost: Int, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, bytes: Int?, lost: Int,
+        on shard: inout Shard
     ) {
         var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", "application/octet-stream", into: &writer)

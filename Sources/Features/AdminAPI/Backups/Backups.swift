@@ -19,7 +19,7 @@ final class Backups {
     /// `GET /admin/backup`. The reply begins when the backup's snapshot has ended, and is produced
     /// while the client reads it.
     func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         guard BackupResponse.isPrivate(connection, request, on: &shard) else {
@@ -73,7 +73,7 @@ final class Backups {
     }
 
     private static func takeSnapshot(for backup: LiveBackup, on shard: inout Shard) {
-        backup.heldFiles = shard.fileStore.holdAll(
+        backup.heldFiles = shard.fileStore.holdAllVersions(
             then: shard.inbox.later { shard, lost in
                 if lost > 0 {
                     shard.log.warn("backup lacks files that no living node has", ("files", lost))
@@ -138,7 +138,7 @@ final class Backups {
         servedParts.append(part)
         watch(on: &shard)
         // The first part may name files that are deleted before this one begins.
-        let held = shard.fileStore.holdAll { _ in }
+        let held = shard.fileStore.holdAllVersions { _ in }
         flow.handler = { shard, _, event in
             defer { withExtendedLifetime(held) {} }
             switch event {

@@ -12,7 +12,7 @@ import Wire
 enum RestoreRoute {
     /// `POST /admin/restore`, which `needletail restore SRC URL` calls.
     static func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
@@ -35,7 +35,7 @@ enum RestoreRoute {
 
     /// Answers with the options that the backup must have, if the cluster is empty.
     private static func admitRestore(
-        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         guard shard.clusterNodes.allSatisfy(\.isAlive) else {
             return connection.replyError(

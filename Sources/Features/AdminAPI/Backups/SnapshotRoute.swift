@@ -8,7 +8,7 @@ import Wire
 
 /// `POST /admin/snapshot`: takes a snapshot, and replies when it has ended or waits for space.
 enum SnapshotRoute {
-    static func serve(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
+    static func serve(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard) {
         guard let snapshotter = shard.store.durability.snapshotter else {
             return connection.replyLoading(shape, on: &shard)
         }

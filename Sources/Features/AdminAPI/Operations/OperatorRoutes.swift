@@ -24,14 +24,14 @@ extension ClientSearch {
 /// show the metrics that the shards published last.
 enum OperatorRoutes {
     /// `GET /stats`
-    static func replyStats(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
+    static func replyStats(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard) {
         replyText(
             connection, shape, "application/json", OperationsJSON(shard.snapshot()).stats,
             on: &shard)
     }
 
     static func replyMembership(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         let answer = OperationsJSON(shard.snapshot())
@@ -42,14 +42,14 @@ enum OperatorRoutes {
     }
 
     static func replyMetrics(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if asks(request, for: "history") {
             let history = shard.metricsHistory
             return replyText(connection, shape, "application/json", history.json, on: &shard)
         }
-        let form = MetricsForm(accept: request.copiedValue(of: .accept))
+        let form = MetricsFormat(accept: request.copiedValue(of: .accept))
         var snapshot = shard.snapshot()
         snapshot.problems = shard.currentProblems
         let text =
@@ -63,7 +63,7 @@ enum OperatorRoutes {
 
     /// Sends a complete reply of any length, which caches must not store.
     private static func replyText(
-        _ connection: Connection, _ shape: ReplyShape, _ contentType: StaticString, _ text: String,
+        _ connection: Connection, _ shape: ReplyFormat, _ contentType: StaticString, _ text: String,
         varies: Bool = false, on shard: inout Shard
     ) {
         var text = text
@@ -92,7 +92,7 @@ enum OperatorRoutes {
     }
 
     /// `GET /admin/problems`
-    static func replyProblems(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard)
+    static func replyProblems(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard)
     {
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         let others = shard.clusterNodes.filter { !$0.isMe }
@@ -112,7 +112,7 @@ enum OperatorRoutes {
 
     /// `GET /admin/connections` and `DELETE /admin/connections/{address}`
     static func serveConnections(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         let scratch = shard.requestScratch
@@ -164,7 +164,7 @@ enum OperatorRoutes {
 
     /// `GET /admin/activity`
     static func replyActivity(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         let scratch = shard.requestScratch
@@ -176,7 +176,7 @@ enum OperatorRoutes {
         let question = AdminQuestion.activity(ClientSearch(request, scratch: scratch), limit: limit)
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         reply(to: question, ofAll: true, ticket: ticket, on: &shard) { rows in
-            JSONText(["events": array(of: Activity.merge(rows.text, limit: limit)[...])])
+            JSONText(["events": array(of: Activity.mergeLines(rows.text, limit: limit)[...])])
         }
     }
 

@@ -21,9 +21,9 @@ extension Store {
             let name = unsafe String(decoding: tableName(table), as: UTF8.self)
             let text = JSONText([
                 "name": name, "keys": keys, "bytes": size?.bytes ?? 0,
-                "listeners": listeners[table] ?? 0, "read": info.rules.shownRead.word,
-                "write": info.rules.write.word,
-                "consistency": TableSettingsBody.word(consistency(of: table)),
+                "listeners": listeners[table] ?? 0, "read": info.rules.shownRead.keyword,
+                "write": info.rules.write.keyword,
+                "consistency": TableSettingsBody.keyword(for: consistency(of: table)),
             ])
             rows.append((name, text))
         }
@@ -34,7 +34,7 @@ extension Store {
 
 /// `GET /admin/tables`: the tables of the shared space that have records or settings.
 enum TableListRoute {
-    static func serve(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
+    static func serve(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         shard.runOnAllShards(SingleStep { StreamTopics.countSubscribersByTable(on: &$0) }) {

@@ -29,7 +29,7 @@ extension FTPSession {
             return reply(501, "Not an address and a port", on: &shard)
         }
         guard address == peer, port >= Self.activePortMin else {
-            shard.counters.ftpStrangers &+= 1
+            shard.counters.ftpAddressMismatches &+= 1
             return reply(
                 504, "Active mode connects only to your own address, on port 1024 or higher",
                 on: &shard)
@@ -90,7 +90,7 @@ extension FTPSession {
                 break
             }
             guard PeerAddress.read(ofSocket: fd) == peer else {
-                shard.counters.ftpStrangers &+= 1
+                shard.counters.ftpAddressMismatches &+= 1
                 Glibc.close(fd)
                 continue
             }

@@ -137,7 +137,7 @@ extension FTPReply {
             switch failure {
             case .unavailable: 450
             case .signedOut: 530
-            case .tooLarge, .overQuota, .diskFull, .noRoom: 552
+            case .tooLarge, .overQuota, .diskFull, .noCapacity: 552
             case .badPath: 553
             case .badOffset: 554
             default: 550

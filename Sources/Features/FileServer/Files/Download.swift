@@ -81,7 +81,7 @@ final class Download {
             }
             then(&shard, download.mapError { $0 == .changed ? replaced : $0 })
         }
-        shard.fileStore.hold(entry, then: held)
+        shard.fileStore.holdVersion(of: entry, then: held)
     }
 
     /// A login may end, or a rule change, during a download. A public file needs no login.
@@ -114,7 +114,7 @@ final class Download {
             self.ready = LongPart(piece, 0..<count)
             self.onReady?(&shard)
         }
-        version.onReader { [version = version] in
+        version.runOnReaderThread { [version = version] in
             let room = unsafe UnsafeMutableRawBufferPointer(
                 mutating: UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]))
             done(unsafe (try? version.read(at: offset, into: room)) != nil)

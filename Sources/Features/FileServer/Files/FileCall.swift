@@ -179,7 +179,7 @@ extension FileCall {
         case .notFound: .notFound
         case .preconditionFailed, .badRequest: .changed
         case .unauthorized, .forbidden: .forbidden(message)
-        case .insufficientStorage: .noRoom(message)
+        case .insufficientStorage: .noCapacity(message)
         default: .unavailable(message)
         }
     }

@@ -23,7 +23,7 @@ enum FileTable {
     }
 
     private static func reportMap(of mapView: MapView?, on shard: inout Shard) {
-        shard.fileStore.place(
+        shard.fileStore.applyPlacement(
             map: mapView?.map.number, keeping: (mapView?.kept ?? .all).rawValue,
             replicas: mapView?.map.groups.map {
                 Array($0.roles.filter { $0.value != .leaves }.keys)
@@ -43,7 +43,9 @@ enum FileTable {
             source: Members(port: shard.filePort), isInCluster: shard.store.isInCluster, sync: sync)
         {
             reportMap(of: shard.store.mapView, on: &shard)
-            shard.runOnAllShards(FileScan(walk: PrefixWalk(table))) { _, _ in files.open() }
+            shard.runOnAllShards(FileScan(walk: PrefixWalk(table))) { _, _ in
+                files.markRecordsLoaded()
+            }
         }
         return table
     }
@@ -56,17 +58,17 @@ private struct Members: FileSource {
     var isCaughtUp: Bool { port.isCaughtUp }
     var isReturning: Bool { port.isReturning }
 
-    func report(_ lack: Shortfall) {
+    func report(_ lack: MissingFiles) {
         let counts = FileCounts(
-            reachable: lack.heard, whole: GroupSet(rawValue: lack.whole), old: lack.old,
-            late: lack.late
+            reachable: lack.livingNodes, whole: GroupSet(rawValue: lack.completeGroups),
+            old: lack.old, late: lack.late
         )
         port.report(
-            counts, totals: lack.totals, lacksSpace: lack.withoutRoom > 0,
+            counts, totals: lack.totals, lacksSpace: lack.withoutSpace > 0,
             fetchedPieces: lack.fetchedPieces)
     }
 
-    func piece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]? {
+    func fetchPiece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]? {
         port.request("\(id) \(offset)", from: node)
     }
 }
@@ -79,7 +81,7 @@ private struct FileScan: ShardJob {
         guard !shard.isLoading else { return .waits }
         let files = shard.fileStore
         let note = { (record: Record, isThere: Bool) in
-            unsafe files.note(
+            unsafe files.applyRecordChange(
                 key: Array(record.key),
                 value: isThere && record.kind == .json ? Array(record.value) : nil,
                 origin: record.stamp.origin)

@@ -141,13 +141,13 @@ enum FileTree {
         call.lookUp(path, on: &shard) { shard, place in
             guard place.file != nil else {
                 let failure: FileFailure = place.isFolder ? .isFolder : .notFound
-                return files.dropPartial(target) { [reply = call.reply] in
+                return files.dropPartialUpload(target) { [reply = call.reply] in
                     reply($0 ? .success(()) : .failure(failure))
                 }
             }
             let change = FileChange(key: path.bytes, ifMatch: ifMatch, ifNoneMatch: ifNoneMatch)
             call.apply(change, on: &shard) { _, result in
-                if case .success = result { files.dropPartial(target) { _ in } }
+                if case .success = result { files.dropPartialUpload(target) { _ in } }
                 call.reply(result.map { _ in })
             }
         }
@@ -208,7 +208,7 @@ enum FileTree {
                     let files = shard.fileStore
                     let partial = Upload.target(to, who, on: &shard)
                     return move(file, to: to, call, on: &shard) { _, result in
-                        if case .success = result { files.dropPartial(partial) { _ in } }
+                        if case .success = result { files.dropPartialUpload(partial) { _ in } }
                         call.reply(result)
                     }
                 }

@@ -86,11 +86,11 @@ final class Upload {
             if tasks == 1 { spare = piece }
             finishTask(failure, on: &shard)
         }
-        files.onWorker {
-            file.hash(piece.span.extracting(0..<count))
+        files.runOnWorker {
+            file.addToChecksum(piece.span.extracting(0..<count))
             done(nil)
         }
-        files.onWorker {
+        files.runOnWorker {
             do throws(FileFailure) {
                 try file.write(piece.span.extracting(0..<count))
                 done(nil)
@@ -121,7 +121,7 @@ final class Upload {
     ) {
         guard let call = FileCall.begin(as: who, then, on: &shard) else { return }
         guard call.admits(.write, path.bytes, on: &shard) else { return call.reply(.success(nil)) }
-        shard.fileStore.partialSize(target(path, who, on: &shard), then: call.reply)
+        shard.fileStore.queryPartialUploadSize(target(path, who, on: &shard), then: call.reply)
     }
 
     /// The caller must end the upload with `finish` or `abort`.
@@ -159,14 +159,14 @@ final class Upload {
             else { return call.fail(.changed) }
             presentTag = place.file?.tag
             shard.fileStore.beginUpload(
-                target(path, who, on: &shard), options, present: place.file?.entry,
+                to: target(path, who, on: &shard), options: options, present: place.file?.entry,
                 hasQuota: !call.caller.isPrivileged, then: call.reply)
         }
     }
 
     /// Keeps what has arrived, so that the client can resume.
     func abort() {
-        file.beginEnding()
+        file.markAsEnding()
         flush { _ in self.endUnfinished() }
     }
 
@@ -185,7 +185,7 @@ final class Upload {
                 self.endUnfinished()
                 return call.fail(failure)
             }
-            self.file.publish(then: shard.inbox.later { self.writeRecord($1, call, on: &$0) })
+            self.file.commitVersion(then: shard.inbox.later { self.writeRecord($1, call, on: &$0) })
         }
     }
 
@@ -200,7 +200,7 @@ final class Upload {
         var record = FileRecord(key: path.bytes, bytes)
         record.entry.name = path.name
         record.entry.timeMs = shard.turn.wallMs
-        record.entry.type = MediaType.of(path.name, given: options.type)
+        record.entry.type = MediaType.detect(forName: path.name, given: options.type)
         let ttlMs = options.ttlMs > 0 ? options.ttlMs : Int64(shard.configuration.fileTTLMs)
         let change = FileChange(
             key: record.key, entry: record.entry,
@@ -208,7 +208,7 @@ final class Upload {
             ifMatch: options.ifMatch, ifNoneMatch: options.ifNoneMatch)
         call.apply(change, on: &shard) { shard, result in
             if case .failure(.unavailable) = result, shard.store.isStrong(call.table) {
-                held.linger()
+                held.keepAfterRelease()
             }
             var isStored = false
             if case .success = result { isStored = true }

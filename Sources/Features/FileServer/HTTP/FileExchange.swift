@@ -13,7 +13,7 @@ import Wire
 /// that sends faster than the disk writes is not read from.
 final class FileExchange: UploadReceiver {
     private let connection: UInt32
-    private(set) var shape: ReplyShape
+    private(set) var shape: ReplyFormat
     /// The reply has been written, or the connection is closed.
     private(set) var isOver = false
     var tokenRefusal: ErrorText?
@@ -37,7 +37,7 @@ final class FileExchange: UploadReceiver {
 
     var hasWholeBody: Bool { remaining == 0 && chunks == nil }
 
-    init(_ connection: Connection, _ shape: ReplyShape) {
+    init(_ connection: Connection, _ shape: ReplyFormat) {
         self.connection = connection.number
         self.shape = shape
     }
@@ -192,7 +192,7 @@ final class FileExchange: UploadReceiver {
             case .badPath: .badRequest
             case .signedOut: .unauthorized
             case .forbidden: .forbidden
-            case .tooLarge, .overQuota, .diskFull, .noRoom: .insufficientStorage
+            case .tooLarge, .overQuota, .diskFull, .noCapacity: .insufficientStorage
             case .unavailable: .serviceUnavailable
             }
         let writer = unsafe startHead(

@@ -16,7 +16,7 @@ enum FileRoutes {
     private static var entriesMax: Int { 1000 }
 
     static func serveFile(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         guard !shard.isLoading else { return connection.replyLoading(shape, on: &shard) }
@@ -138,21 +138,21 @@ enum FileRoutes {
     ) {
         let entry = file.entry
         let tag = String(decoding: file.tag, as: UTF8.self)
-        let verdict = target.verdict(
+        let verdict = target.evaluateConditions(
             size: entry.size, timeMs: entry.timeMs, version: file.version, stamp: file.stamp)
         let (status, range): (HTTPStatus, Range<Int>)
         // The bytes come from the console's origin, so no browser may run them or guess their type.
         var fields: [(StaticString, String)] = [
-            ("ETag", tag), ("Last-Modified", FileTarget.date(entry.timeMs)),
+            ("ETag", tag), ("Last-Modified", FileTarget.httpDate(epochMs: entry.timeMs)),
             ("Cache-Control", "private, no-cache"), ("X-Content-Type-Options", "nosniff"),
             ("Content-Security-Policy", "sandbox; default-src 'none'"), ("Accept-Ranges", "bytes"),
         ]
         switch verdict {
-        case .failed: return exchange.refuse(connection, .changed, on: &shard)
+        case .preconditionFailed: return exchange.refuse(connection, .changed, on: &shard)
         case .notModified:
             exchange.beginHead(connection, .notModified, fields, length: nil, on: &shard)
             return exchange.end(connection, on: &shard)
-        case .beyondEnd:
+        case .rangeNotSatisfiable:
             exchange.fields.append(("Content-Range", "bytes */\(entry.size)"))
             return exchange.refuse(connection, .badOffset, on: &shard)
         case .whole:
@@ -217,7 +217,7 @@ enum FileRoutes {
 
     /// `POST /cluster/file`: another member asks for a piece.
     static func servePiece(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         let port = shard.filePort
@@ -244,8 +244,8 @@ enum FileRoutes {
             exchange.replying { (shard, connection, sealed: [UInt8]) in
                 exchange.end(connection, .ok, sealed, type: "application/octet-stream", on: &shard)
             })
-        files.onWorker {
-            let piece = files.piece(of: id, at: offset)
+        files.runOnWorker {
+            let piece = files.readPieceForPeer(of: id, at: offset)
             reply(
                 piece.map { .success(port.encryptReply($0, to: question)) } ?? .failure(.notFound))
             memory.release(FileStore.pieceBytes, from: .backend)

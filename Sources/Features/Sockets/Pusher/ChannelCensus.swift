@@ -22,13 +22,13 @@ struct ChannelCensus: ShardJob {
     }
 
     mutating func step(on shard: inout Shard) -> JobStep<Census> {
-        if census.isCut { return .done(census) }
+        if census.isTruncated { return .done(census) }
         if var walk = walks.popLast() {
             // The records of a group that has left are no longer kept up to date.
             let groups = shard.store.isSpread(walk.table) ? shard.store.mapView?.served : nil
             let isServed = unsafe shard.store.filter(groups, in: walk.table)
             unsafe walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if unsafe isServed($0) { census.add(unsafe ChannelKey(Array($0.key))) }
+                if unsafe isServed($0) { census.addMember(unsafe ChannelKey(Array($0.key))) }
             }
             if !walk.isAtEnd { walks.append(walk) }
             return .more
@@ -42,7 +42,7 @@ struct ChannelCensus: ShardJob {
             let session = shard.handler(of: connection) as? WebSocketSession
             for channel in session?.pusher?.channels ?? []
             where query.covers(channel) {
-                census.add(1, to: channel)
+                census.addSubscriptions(1, to: channel)
             }
         }
         return .more

@@ -17,7 +17,7 @@ struct PusherCall {
     /// `/apps/ID/…`
     static func serve(
         for app: PusherApp, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyShape, on shard: inout Shard
+        _ shape: ReplyFormat, on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         let target = Array(request.rawTarget)
@@ -34,7 +34,7 @@ struct PusherCall {
     /// `GET /admin/channels`
     static func serveChannels(
         of app: PusherApp?, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyShape, on shard: inout Shard
+        _ shape: ReplyFormat, on shard: inout Shard
     ) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         let scratch = shard.requestScratch
@@ -43,7 +43,7 @@ struct PusherCall {
     }
 
     private static func begin(
-        _ call: APICall, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+        _ call: APICall, _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         if let why = shard.unfitness, why == .wrongData || !call.messages.isEmpty {
             return UnfitNode.replyUnfit(why, connection, shape, on: &shard)
@@ -62,7 +62,7 @@ struct PusherCall {
 
     private func finish(_ call: APICall, _ census: Census, on shard: inout Shard) {
         do throws(APIRefusal) {
-            let reply = try call.reply(census)
+            let reply = try call.replyBody(with: census)
             submitAll(.put, call.records, on: &shard) { shard in
                 submitAll(.publish, call.messages, on: &shard) {
                     $0.sendAnswer(.ok, .uncached, .json(reply), ticket: ticket)

@@ -74,27 +74,27 @@ final class PusherConnection: StreamTranslator {
 
     // MARK: Events
 
-    var sharingID: UInt64? { client.isSettled && !isClosing ? client.socket.rawValue : nil }
+    var sharingID: UInt64? { client.hasJoinedAll && !isClosing ? client.socket.rawValue : nil }
 
     func translate(_ text: [UInt8], of key: [UInt8]) -> (text: [UInt8], except: UInt64)? {
-        PusherClient.translate(text, of: key).map { ($0.frame, $0.except?.rawValue ?? 0) }
+        PusherClient.translateEvent(text, of: key).map { ($0.frame, $0.except?.rawValue ?? 0) }
     }
 
     func hear(_ text: [UInt8], of key: [UInt8], in shard: inout Shard) {
-        step(on: &shard) { $0.hear(text, of: key) }
+        step(on: &shard) { $0.receiveEvent(text, of: key) }
     }
 
     func isListening(to topic: [UInt8], isKey: Bool, in shard: inout Shard) {
         guard let key = ChannelKey(topic) else { return }
         step(on: &shard) { client in
             guard case .member(let channel, _) = key else {
-                return client.isListening(to: .messages(key))
+                return client.didStartListening(to: .messages(key))
             }
-            return client.isListening(to: .members(channel))
+            return client.didStartListening(to: .members(channel))
         }
     }
 
-    func beginListing() { client.beginListing() }
+    func beginListing() { client.beginMemberResync() }
 
     func miss(in shard: inout Shard) { step(on: &shard) { _ in [.close(.missedEvents)] } }
 
@@ -104,11 +104,11 @@ final class PusherConnection: StreamTranslator {
     private func step(on shard: inout Shard, _ input: (inout PusherClient) -> [PusherClient.Action])
     {
         guard let stream else { return }
-        let payer = client.payer
+        let payer = client.tenant
         let actions = input(&client)
         // The client has shown a signature.
-        if client.payer != payer {
-            shard.setPayer(client.payer, of: connection)
+        if client.tenant != payer {
+            shard.setPayer(client.tenant, of: connection)
             held = nil
             StreamMemory.moveTopicMemory(of: stream, on: &shard)
         }
@@ -165,7 +165,7 @@ final class PusherConnection: StreamTranslator {
                 terms: .init(principal: .pusher, reach: .all, lingerMs: lingerMs, value: value))
             PresentClients.beginPresence(stream, presence, on: &shard) { shard, refusal, isWanted in
                 guard isWanted else { return }
-                self.step(on: &shard) { $0.isHolding(key, isRefused: refusal != nil) }
+                self.step(on: &shard) { $0.didHoldPresence(key, isRefused: refusal != nil) }
             }
         case .release(let key):
             let name = RecordName(table: table, key: key.bytes)
@@ -177,7 +177,7 @@ final class PusherConnection: StreamTranslator {
                         return [.close(.overCapacity)]
                     }
                     let record = answer.status == .ok ? unsafe Array(answer.body) : nil
-                    return client.cacheIsRead(channel, record: record)
+                    return client.didReadCache(channel, record: record)
                 }
             }
         case .publish(let channel, let event):
@@ -185,13 +185,15 @@ final class PusherConnection: StreamTranslator {
                 .publish, .events(channel), value: event.value, as: .pusherClient, on: &shard
             ) { shard, answer in
                 guard answer?.status == .accepted else {
-                    return self.step(on: &shard) { [$0.refusalOfEvent] }
+                    return self.step(on: &shard) { [$0.eventRefusal] }
                 }
-                shard.hooks.post(.clientEvent(channel, event), for: self.client.payer)
+                shard.hooks.postPusherWebhook(.clientEvent(channel, event), for: self.client.tenant)
             }
-        case .notify(let event): shard.hooks.post(event, for: client.payer)
+        case .notify(let event): shard.hooks.postPusherWebhook(event, for: client.tenant)
         case .recordRefusal(let channel, let reason, let status):
-            let topic = channel.map { TopicText.of(table: ChannelKey.table, key: $0, isKey: true) }
+            let topic = channel.map {
+                TopicText.make(table: ChannelKey.table, key: $0, isKey: true)
+            }
             shard.recordRefusal(connection, of: topic, status: status, because: reason)
         case .close(let why): close(why, stream, on: &shard)
         }
@@ -224,7 +226,7 @@ extension Streams.Wanted {
         switch topic {
         case .messages(let key): self.init(table: table, isKey: true, key: key.bytes)
         case .members(let channel):
-            self.init(table: table, isKey: false, key: ChannelKey.members(of: channel))
+            self.init(table: table, isKey: false, key: ChannelKey.memberKeyPrefix(of: channel))
         }
     }
 }

@@ -25,7 +25,7 @@ final class PusherPaths: PathHandler {
     }
 
     func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         if isAPI(request.path) {
@@ -35,7 +35,7 @@ final class PusherPaths: PathHandler {
         guard request.path.begins(with: "/app/"), !connection.isOfOperators else { return false }
         let isKnown = Array(request.path).dropFirst("/app/".utf8.count).elementsEqual(app.key)
         // With another key, only a WebSocket learns why it is refused.
-        switch request.opening {
+        switch request.webSocketHandshake {
         case .open: break
         case .none, .refused: guard isKnown else { return false }
         }
@@ -58,7 +58,7 @@ final class PusherPaths: PathHandler {
     }
 
     private func isAPI(_ path: RawSpan) -> Bool {
-        path.begins(with: "/apps/") && APIRequest.isBelowApp(Array(path), of: app)
+        path.begins(with: "/apps/") && APIRequest.isAppPath(Array(path), of: app)
     }
 
     private func speaksVersion(of request: borrowing Request) -> Bool {
@@ -66,7 +66,7 @@ final class PusherPaths: PathHandler {
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard QueryName.isNamed(all.slice(item.name), "protocol") else { continue }
-            return PusherClient.speaks(Array(all.slice(item.value)))
+            return PusherClient.supportsVersion(Array(all.slice(item.value)))
         }
         return true
     }

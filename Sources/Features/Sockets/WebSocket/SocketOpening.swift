@@ -13,28 +13,28 @@ import Wire
 enum SocketOpening {
     /// For a path that supports only WebSocket.
     static func open(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         for purpose: WebSocketSession.Purpose, on shard: inout Shard
     ) {
-        if case .open = request.opening {
+        if case .open = request.webSocketHandshake {
             let token = request.parameter("access_token", scratch: shard.requestScratch)
             let credential = Authorization.credential(
                 connection, request, accessToken: token.map { Array($0.utf8) }, on: &shard)
             // The socket opens for an anonymous client, and later errors no longer know the token.
-            if !credential.hasSignedIn, let place = request.tokenPlace {
+            if !credential.hasSignedIn, let place = request.tokenRange {
                 let reason = Authorization.tokenRefusal(
                     request, Array(request.span.extracting(place)), on: &shard)
                 shard.recordRefusal(connection, .unauthorized, reason)
             }
             _ = upgrade(connection, request, shape, for: purpose, as: credential, on: &shard)
         } else {
-            refuse(request.opening, connection, shape, on: &shard)
+            refuse(request.webSocketHandshake, connection, shape, on: &shard)
         }
     }
 
     /// For a subscribe URL. `topics` is nil if the node has too many tables.
     static func openEvents(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         topics: [Streams.Wanted]?, listener: Streams.Listener, on shard: inout Shard
     ) {
         guard
@@ -57,11 +57,11 @@ enum SocketOpening {
     /// Replies 101. From the next byte on, the connection speaks WebSocket. nil: it was refused, or
     /// is ending already.
     static func upgrade(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         for purpose: WebSocketSession.Purpose, as credential: Credential, on shard: inout Shard
     ) -> WebSocketSession? {
-        guard case .open(let key) = request.opening else {
-            refuse(request.opening, connection, shape, on: &shard)
+        guard case .open(let key) = request.webSocketHandshake else {
+            refuse(request.webSocketHandshake, connection, shape, on: &shard)
             return nil
         }
         // Browsers apply no CORS rule to WebSockets, so `--cors-origin` is enforced here.
@@ -78,7 +78,7 @@ enum SocketOpening {
             return nil
         }
         var writer = unsafe shard.writer(connection)
-        shard.counters.countAnswer(.switchingProtocols)
+        shard.counters.countReply(.switchingProtocols)
         HTTPReplyHead.writeStatusAndCommonFields(
             .switchingProtocols, keepAlive: true, date: shard.turn.date, into: &writer)
         WebSocketHandshake.writeAcceptFields(key: request.span.slice(key), into: &writer)
@@ -96,7 +96,7 @@ enum SocketOpening {
     }
 
     private static func refuse(
-        _ opening: WebSocketHandshake.Verdict, _ connection: Connection, _ shape: ReplyShape,
+        _ opening: WebSocketHandshake.Verdict, _ connection: Connection, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         var status = HTTPStatus.upgradeRequired

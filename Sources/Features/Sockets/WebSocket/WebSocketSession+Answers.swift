@@ -11,7 +11,7 @@ import Wire
 extension WebSocketSession {
     /// `long` contains the answer's body, if that is sent from shared memory.
     func send(
-        _ answer: SocketAnswer, error: @autoclosure () -> ErrorText?, long: SharedBytes? = nil,
+        _ answer: SocketReply, error: @autoclosure () -> ErrorText?, long: SharedBytes? = nil,
         on shard: inout Shard
     ) {
         if answer.status.isTrouble { shard.recordRefusal(connection, answer.status, error()) }
@@ -24,11 +24,11 @@ extension WebSocketSession {
         let rest = answer.rest
         if writer.hasCapacity(rest.count + 1) {
             writer.write(rest)
-            writer.write(SocketAnswer.tail)
+            writer.write(SocketReply.tail)
             return shard.commit(connection, writer)
         }
         shard.commit(connection, writer)
-        let tail = SocketAnswer.tail
+        let tail = SocketReply.tail
         let isSent: Bool
         if let long, !rest.isEmpty, let place = long.span.byteOffsets(of: rest) {
             isSent = shard.append(connection, LongPart(long, place))
@@ -40,23 +40,23 @@ extension WebSocketSession {
     }
 
     func sendOK(id: RawSpan, on shard: inout Shard) {
-        send(SocketAnswer(id: id, status: .ok, body: RawSpan()), error: nil, on: &shard)
+        send(SocketReply(id: id, status: .ok, body: RawSpan()), error: nil, on: &shard)
     }
 
     @unsafe func send(_ outcome: Outcome, id: RawSpan, on shard: inout Shard) {
         // The request's decoded text is no longer needed, so the scratch memory can be reused.
         unsafe shard.withBody(of: outcome) { shard, body, long in
-            let answer = SocketAnswer(
+            let answer = SocketReply(
                 id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
             unsafe send(answer, error: outcome.error, long: long, on: &shard)
         }
     }
 
     func sendError(id: RawSpan, _ status: HTTPStatus, _ message: ErrorText, on shard: inout Shard) {
-        ByteWriter.withScratch(capacity: message.bodyCount) { writer in
+        ByteWriter.withScratch(capacity: message.bodyByteCount) { writer in
             message.write(into: &writer)
             let body = writer.bytes()
-            send(SocketAnswer(id: id, status: status, body: body), error: message, on: &shard)
+            send(SocketReply(id: id, status: status, body: body), error: message, on: &shard)
         }
     }
 
@@ -91,7 +91,7 @@ extension WebSocketSession {
             Cursor.write(last.bytes, into: &writer)
             writer.write(byte: UInt8(ascii: "\""))
         }
-        writer.write(SocketAnswer.tail)
+        writer.write(SocketReply.tail)
         shard.commit(connection, writer)
     }
 }

@@ -97,7 +97,7 @@ extension WebSocketSession {
         if isMessage { work.kind = .publish }
         let submitted =
             unsafe work.kind == .append
-            ? work.with(request.appending) { work in
+            ? work.with(request.appendOptions) { work in
                 unsafe shard.submitOperation(work, from: connection) {
                     ticket(for: id, in: $1, on: &$0)
                 }
@@ -239,7 +239,7 @@ extension WebSocketSession {
         pendingCount -= 1
         guard isActive else { return }
         takeNextPayer(on: &shard)
-        let shown = unsafe SocketAnswer(
+        let shown = unsafe SocketReply(
             id: id.bytes, status: answer.status, body: answer.body.bytes,
             isRecord: answer.tag != nil)
         unsafe send(shown, error: answer.error, long: long, on: &shard)
@@ -253,11 +253,11 @@ extension WebSocketSession {
     private func note(
         _ request: SocketRequest?, id: RawSpan, by caller: Caller, on shard: inout Shard
     ) {
-        var note = RequestNote(method: "ws", id: Array(id))
+        var note = LoggedRequest(method: "ws", id: Array(id))
         if let request { note.method = "ws:\(request.operation.name)" }
         if let request, request.operation != .auth, request.operation != .ping {
             let parts = [Array(request.table), Array(request.key)].filter { !$0.isEmpty }
-            note.path = RequestNote.shown(Array(parts.joined(separator: "/".utf8)))
+            note.path = LoggedRequest.printable(Array(parts.joined(separator: "/".utf8)))
         }
         shard.noteOperation(note, by: caller, on: connection, isAlone: pendingCount == 0)
     }
@@ -277,9 +277,9 @@ extension WebSocketSession {
         case .auth: shard.identify(refusedToken: request.token, in: &event)
         case .subscribe:
             event.topics = request.topics(in: 0).prefix(ActivityEvent.topicsMax).map {
-                TopicText.of(table: table, key: $0.key, isKey: $0.isKey)
+                TopicText.make(table: table, key: $0.key, isKey: $0.isKey)
             }
-        default: event.topics = [TopicText.of(table: table, key: key, isKey: !key.isEmpty)]
+        default: event.topics = [TopicText.make(table: table, key: key, isKey: !key.isEmpty)]
         }
     }
 }

@@ -10,7 +10,7 @@ import Wire
 enum AppendRoute {
     @inline(never)
     static func routeAppend(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
         if shard.seemsUnfit, shard.unfitness == .cutOff {
@@ -46,7 +46,7 @@ enum AppendRoute {
     private static func prepareAppend(
         _ work: inout TableWork, _ request: borrowing Request, on shard: inout Shard
     ) throws(RequestRefusal) -> AppendOptions {
-        guard let consistency = request.consistency else { throw .bad(.badConsistency) }
+        guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
         work.consistency = consistency
         work.needsSync = consistency == .strong
         if let refusal = unsafe KeyRoute.prepareWrite(&work, request, on: &shard) {
@@ -67,7 +67,7 @@ enum AppendRoute {
         status: HTTPStatus, message: ErrorText
     )? {
         do throws(RequestRefusal) {
-            guard let text = try LogFrom.text(in: request.queryItems, request.span) else {
+            guard let text = try LogStart.rawParameter(in: request.queryItems, request.span) else {
                 return nil
             }
             work.form = .place

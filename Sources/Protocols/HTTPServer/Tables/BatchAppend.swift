@@ -68,14 +68,15 @@ final class BatchAppend {
                 throw RequestRefusal(status: .unsupportedMediaType, message: .notSentAsJSON)
             }
             guard request.value(of: .ifMatch) == nil else {
-                throw .bad("If-Match names the version of one log, so a batch does not take it")
+                throw .badRequest(
+                    "If-Match names the version of one log, so a batch does not take it")
             }
-            guard let consistency = request.consistency else { throw .bad(.badConsistency) }
+            guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
             self.consistency = consistency
             switch TTL.find(in: request.queryItems, request.span) {
             case .absent: ttlMs = 0
-            case .lasts(let milliseconds): ttlMs = milliseconds
-            case .malformed: throw .bad(.badTTL)
+            case .duration(let milliseconds): ttlMs = milliseconds
+            case .malformed: throw .badRequest(.badTTL)
             }
             options = try AppendOptions(request)
             idempotencyKey = try request.idempotencyKey()
@@ -84,7 +85,7 @@ final class BatchAppend {
 
     @inline(never)
     static func serve(
-        _ request: borrowing Request, table: RawSpan, to connection: Connection, shape: ReplyShape,
+        _ request: borrowing Request, table: RawSpan, to connection: Connection, shape: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.seemsUnfit, shard.unfitness == .cutOff {
@@ -101,7 +102,7 @@ final class BatchAppend {
 
     private init(
         _ request: borrowing Request, table name: RawSpan, to connection: Connection,
-        shape: ReplyShape, on shard: inout Shard
+        shape: ReplyFormat, on shard: inout Shard
     ) throws(RequestRefusal) {
         guard var caller = KeyRoute.identify(request, on: &shard) else {
             throw RequestRefusal(
@@ -117,7 +118,7 @@ final class BatchAppend {
         }
         guard let table = shard.store.resolveTable(name, for: caller, writes: true) else {
             let outcome = shard.store.tableRefusal(name, caller)
-            let topic = TopicText.of(table: Array(name), key: [], isKey: false)
+            let topic = TopicText.make(table: Array(name), key: [], isKey: false)
             let message = unsafe outcome.error ?? ""
             throw RequestRefusal(status: outcome.status, message: message.naming(topic))
         }
@@ -131,7 +132,7 @@ final class BatchAppend {
         if shard.store.hasStrongLogs(table)
             || shard.needsAgreement(table, parameters.consistency, isRead: false)
         {
-            shape.insert(.agreed)
+            shape.insert(.committed)
         }
         Authorization.addLocalRights(to: &caller, connection, request, on: &shard)
         self.table = table
@@ -175,12 +176,12 @@ final class BatchAppend {
             hashing: shard.store.keyspace.hasher, scratch: shard.requestScratch)
         if let fault {
             let text = items.body
-            throw .bad(fault.message(in: text.bytes))
+            throw .badRequest(fault.errorText(in: text.bytes))
         }
         try body.checkSize(keyCount: items.count)
         try Self.grow(held, to: items.body.count + items.checkBytes, on: &shard)
         guard items.isChecked else { return }
-        if items.hasRepeatedKey { throw .bad("A key is named more than once") }
+        if items.hasRepeatedKey { throw .badRequest("A key is named more than once") }
         // The reply repeats each key, and can't be refused once the entries are stored.
         let keyBytes = items.body.count - body.value.count
         let replyBytes = keyBytes + items.count * LogOffset.quotedBytes

@@ -10,7 +10,7 @@ enum EntryRoute {
     @inline(never)
     static func serve(
         _ request: borrowing Request, at path: TablePath, to connection: Connection,
-        shape: ReplyShape, on shard: inout Shard
+        shape: ReplyFormat, on shard: inout Shard
     ) {
         do {
             try submit(request, at: path, to: connection, shape: shape, on: &shard)
@@ -21,7 +21,7 @@ enum EntryRoute {
 
     private static func submit(
         _ request: borrowing Request, at path: TablePath, to connection: Connection,
-        shape: ReplyShape, on shard: inout Shard
+        shape: ReplyFormat, on shard: inout Shard
     ) throws(RequestRefusal) {
         let deletes = request.method == .delete
         let caller = KeyRoute.identify(request, on: &shard)
@@ -36,11 +36,11 @@ enum EntryRoute {
                     status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
             }
         }
-        guard let consistency = request.consistency else { throw .bad(.badConsistency) }
+        guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
         let query =
             try deletes
-            ? EntryQuery.deletion(request.queryItems, in: request.span)
-            : EntryQuery.page(request.queryItems, in: request.span)
+            ? EntryQuery.parseDeletion(request.queryItems, in: request.span)
+            : EntryQuery.parsePage(request.queryItems, in: request.span)
         let shape = deletes && shard.store.isInCluster ? shape.union(.withToken) : shape
 
         var work = unsafe TableWork(

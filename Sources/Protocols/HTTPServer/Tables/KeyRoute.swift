@@ -16,10 +16,10 @@ public enum KeyRoute {
 
     /// Answers a request for one key, or forwards it to the key's shard.
     static func routeKey(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
-        var shape = request.shapeOfLongReply(shape)
+        var shape = request.addingCompression(to: shape)
         var work = unsafe TableWork(kind: .get, key: path.key.unsafeBuffer)
         switch request.method {
         case .get, .head: work.kind = .get
@@ -64,8 +64,8 @@ public enum KeyRoute {
         }
         // The fast path does not count requests, so it is off when `--rate` applies to all of them.
         if !shard.accounts.rates.countsAll {
-            unsafe shard[.http].plainTable.remember(
-                request.rawPath, key: path.key.unsafeBuffer, table)
+            unsafe shard[.http].plainTable.store(
+                path: request.rawPath, key: path.key.unsafeBuffer, table: table)
         }
         // On one node 'strong' means that the write is on the disk.
         work.needsSync = consistency == .strong
@@ -92,7 +92,7 @@ public enum KeyRoute {
     @inline(never)
     static func serve(
         _ work: TableWork, inUnknown table: RawSpan, _ connection: Connection,
-        _ request: borrowing Request, _ shape: ReplyShape, on shard: inout Shard
+        _ request: borrowing Request, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         if unsafe pass(work, inUnknown: table, connection, request, shape, on: &shard) { return }
         guard shard.needsAgreement(nil, work.consistency, isRead: work.kind == .get) else {
@@ -107,7 +107,7 @@ public enum KeyRoute {
     @inline(never)
     private static func pass(
         _ work: TableWork, inUnknown table: RawSpan, _ connection: Connection,
-        _ request: borrowing Request, _ shape: ReplyShape, on shard: inout Shard
+        _ request: borrowing Request, _ shape: ReplyFormat, on shard: inout Shard
     ) -> Bool {
         guard shard.store.mapView != nil else { return false }
         let name = Array(table)
@@ -171,17 +171,17 @@ public enum KeyRoute {
         }
         switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
-        case .lasts(let milliseconds): work.ttlMs = milliseconds
+        case .duration(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return (.badRequest, .badTTL)
         }
         if work.kind == .patch {
             unsafe work.value = request.body
         } else {
-            switch BodyMember.value.find(in: request.bodySpan) {
+            switch BodyField.value.find(in: request.bodySpan) {
             case .found(let place):
                 unsafe work.value = request.bodySpan.extracting(place).unsafeBuffer
             case .refused(let fault):
-                return (.badRequest, BodyMember.value.message(fault, in: request.bodySpan))
+                return (.badRequest, BodyField.value.errorText(for: fault, in: request.bodySpan))
             }
         }
         let count = work.valueCount
@@ -195,7 +195,8 @@ public enum KeyRoute {
 
     @unsafe @inline(always)
     static func replyUnlessPending(
-        _ connection: Connection, _ shape: ReplyShape, _ submitted: Submitted, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, _ submitted: Submitted,
+        on shard: inout Shard
     ) {
         switch submitted {
         case .done(let outcome): unsafe connection.replyOutcome(shape, outcome, on: &shard)
@@ -207,7 +208,7 @@ public enum KeyRoute {
     /// Carries out work of the node's own, and sends its outcome as the reply to an HTTP request.
     /// It waits for no lease and no majority, so a client's key needs `submitOperation`.
     public static func submit(
-        _ work: TableWork, replyingTo connection: Connection, _ shape: ReplyShape,
+        _ work: TableWork, replyingTo connection: Connection, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         let submitted = unsafe shard.submit(
@@ -220,17 +221,17 @@ public enum KeyRoute {
     /// 0.
     @inline(never)
     public static func writeToken(
-        _ shape: ReplyShape, into writer: inout ByteWriter, on shard: inout Shard
+        _ shape: ReplyFormat, into writer: inout ByteWriter, on shard: inout Shard
     ) {
         let stamp =
             shard.peers.passing.replyToken
-            ?? shard.newestWriteStamp(isAgreed: shape.contains(.agreed))
+            ?? shard.newestWriteStamp(isAgreed: shape.contains(.committed))
         HTTPReplyHead.writeField("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
     }
 
     /// Adds a long body, compressed if `beginAnswer` has said so.
     static func append(
-        _ connection: Connection, _ long: SharedBytes, _ shape: ReplyShape, _ extras: AnswerExtras,
+        _ connection: Connection, _ long: SharedBytes, _ shape: ReplyFormat, _ extras: AnswerExtras,
         on shard: inout Shard
     ) -> Bool {
         guard extras.isCompressible, shape.coding != .identity else {
@@ -242,7 +243,7 @@ public enum KeyRoute {
 
     @unsafe @_lifetime(immortal)
     static func beginAnswer(
-        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus,
+        _ connection: Connection, _ shape: ReplyFormat, _ status: HTTPStatus,
         tag: (version: UInt64, stamp: Stamp)?, _ extras: AnswerExtras, count: Int,
         on shard: inout Shard
     ) -> ByteWriter {
@@ -259,7 +260,7 @@ public enum KeyRoute {
             shape.isDisjoint(with: [.closes, .version10, .crossOrigin])
         {
             writer = unsafe shard.writer(connection)
-            shard.metrics.counters.answers2xx &+= 1
+            shard.metrics.counters.replies2xx &+= 1
             if status == .ok {
                 shard[.http].okHead.write(contentLength: count, into: &writer)
             } else {
@@ -290,7 +291,7 @@ public enum KeyRoute {
                 "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
         }
         if shape.contains(.withToken) {
-            writeToken(extras.isAgreed ? shape.union(.agreed) : shape, into: &writer, on: &shard)
+            writeToken(extras.isAgreed ? shape.union(.committed) : shape, into: &writer, on: &shard)
         }
         if extras.quotaOwner != 0 {
             QuotaFields.writeQuota(of: extras.quotaOwner, into: &writer, on: &shard)

@@ -22,7 +22,7 @@ final class Listing {
     var isConfigured = false
     /// The listing is aborted if this login is revoked.
     let credential: Credential
-    let shape: ReplyShape
+    let shape: ReplyFormat
     let serial: UInt32
     /// The request's path, for the link to the next page.
     let path: [UInt8]
@@ -51,7 +51,7 @@ final class Listing {
 
     init(
         serial: UInt32, path: [UInt8], _ query: ListQuery, withRecords: Bool,
-        _ credential: Credential, _ shape: ReplyShape
+        _ credential: Credential, _ shape: ReplyFormat
     ) {
         self.serial = serial
         self.path = path

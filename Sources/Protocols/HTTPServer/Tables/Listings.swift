@@ -16,7 +16,7 @@ import Wire
 public enum Listings {
     /// `name` is that of a shared table which this node does not know.
     static func beginListing(
-        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber?, path: [UInt8],
+        _ connection: Connection, _ shape: ReplyFormat, _ table: TableNumber?, path: [UInt8],
         withRecords: Bool, _ credential: Credential, _ query: ListQuery,
         for receiver: KeyPage.Receiver? = nil, exists: Bool = false,
         consistency: TableConsistency = .inherited, hasToken: Bool = false, name: [UInt8]? = nil,

@@ -10,21 +10,21 @@ final class ManyKeysItems {
     typealias Item = (key: [UInt8], value: Range<Int>)
 
     let body: [UInt8]
-    private let start: ManyBody
-    private var walk: ManyBody
+    private let start: ManyKeysParser
+    private var walk: ManyKeysParser
     /// Nil once the whole body has been checked.
-    private var check: ManyBodyCheck?
+    private var check: ManyKeysValidator?
     private var isOverridden: [Bool] = []
     private var returned: Item? = nil
-    /// The `ManyBody.work` since the last pause.
+    /// The `ManyKeysParser.work` since the last pause.
     private var stepWork: Int
     private(set) var isAtEnd = false
 
-    init(_ start: ManyBody, copying body: RawSpan) {
+    init(_ start: ManyKeysParser, copying body: RawSpan) {
         self.body = Array(body)
         self.start = start
         walk = start
-        check = ManyBodyCheck(start)
+        check = ManyKeysValidator(start)
         // The body was copied, and `keys` may have parsed it.
         stepWork = body.count
     }
@@ -32,7 +32,7 @@ final class ManyKeysItems {
     var isChecked: Bool { check == nil }
 
     /// How many items the check has read, repeated ones included.
-    var count: Int { check?.walk.count ?? isOverridden.count }
+    var count: Int { check?.parser.count ?? isOverridden.count }
 
     /// Known once the body is checked.
     var hasRepeatedKey: Bool { isOverridden.contains(true) }
@@ -41,20 +41,20 @@ final class ManyKeysItems {
     var checkBytes: Int { check?.memoryBytes ?? 0 }
 
     /// Whether this step has read enough. Nothing more is read until `beginStep`.
-    var mustPause: Bool { stepWork >= ManyBody.stepWork }
+    var mustPause: Bool { stepWork >= ManyKeysParser.stepWork }
 
     func beginStep() { stepWork = 0 }
 
     /// Goes on reading the whole body, and finds the repeated keys. Call it until `isChecked`,
     /// before `next`.
-    func continueCheck(hashing: KeyHash, scratch: ByteWriter) -> ManyBody.Refusal? {
+    func continueCheck(hashing: KeyHash, scratch: ByteWriter) -> ManyKeysParser.Refusal? {
         // While it is taken out, its arrays have one owner and are not copied.
         guard var check = self.check.take() else { return nil }
         let body = body
         while !mustPause {
-            let workBefore = check.walk.work
+            let workBefore = check.parser.work
             switch check.next(in: body.bytes, hashing: hashing, scratch: scratch) {
-            case .item: stepWork += check.walk.work - workBefore
+            case .item: stepWork += check.parser.work - workBefore
             case .refused(let refusal): return refusal
             case .end:
                 isOverridden = check.isOverridden
@@ -68,7 +68,9 @@ final class ManyKeysItems {
     /// Nil at the end, and while `mustPause`.
     func next() -> Item? {
         if let item = returned.take() { return item }
-        return ByteWriter.withScratch(capacity: ManyBody.scratchBytesMin) { readItem(scratch: $0) }
+        return ByteWriter.withScratch(capacity: ManyKeysParser.scratchBytesMin) {
+            readItem(scratch: $0)
+        }
     }
 
     private func readItem(scratch: ByteWriter) -> Item? {

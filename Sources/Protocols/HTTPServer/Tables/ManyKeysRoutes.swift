@@ -60,7 +60,7 @@ import Wire
 /// `POST /{t}/keys`, `POST /{t}/store` and `POST /`.
 enum ManyKeysRoutes {
     static func routeMany(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         kind: ManyKeysRequest.Kind, table name: RawSpan, on shard: inout Shard
     ) {
         let sender = KeyRoute.identify(request, on: &shard)
@@ -80,7 +80,7 @@ enum ManyKeysRoutes {
         }
         switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
-        case .lasts(let milliseconds): work.ttlMs = milliseconds
+        case .duration(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return connection.replyError(shape, .badRequest, .badTTL, on: &shard)
         }
         work.consistency = consistency
@@ -94,7 +94,7 @@ enum ManyKeysRoutes {
                 : connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
         }
         work.table = table ?? 0
-        let shape = unsafe shard.needsAgreement(work) ? shape.union(.agreed) : shape
+        let shape = unsafe shard.needsAgreement(work) ? shape.union(.committed) : shape
         unsafe Authorization.addLocalRights(&work, connection, request, on: &shard)
         let held = HeldBytes(countedIn: shard.clientMemory, for: shard.payer(of: connection))
         shard.replyMemory.dropUnusedTexts(for: request.bodySpan.count)
@@ -103,7 +103,8 @@ enum ManyKeysRoutes {
             return connection.replyError(
                 shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld), on: &shard)
         }
-        let walk: ManyBody = kind == .read ? .keys(request.bodySpan) : .store(request.bodySpan)
+        let walk: ManyKeysParser =
+            kind == .read ? .forKeys(request.bodySpan) : .forRecords(request.bodySpan)
         let items = ManyKeysItems(walk, copying: request.bodySpan)
         let replyShape = shard.store.isInCluster && kind == .store ? shape.union(.withToken) : shape
         guard let ticket = shard.awaitAnswerOrRefuse(connection, replyShape, pauses: true) else {
@@ -129,7 +130,7 @@ enum ManyKeysRoutes {
         {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
             let body = items.body
-            request.refusal = (status, refusal.message(in: body.bytes))
+            request.refusal = (status, refusal.errorText(in: body.bytes))
             return finish(request, on: &shard)
         }
         if items.isChecked { return continueManyKeys(request, on: &shard) }

@@ -11,7 +11,7 @@ public enum OwnRecordRoutes {
     /// The user who sent the request. nil: the request is not authenticated, and the error reply
     /// has been sent.
     public static func tenant(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> (user: Identifier, caller: Caller)? {
         guard let caller = KeyRoute.identify(request, on: &shard) else {
@@ -24,7 +24,7 @@ public enum OwnRecordRoutes {
 
     /// `/v1/kv/{key}`
     static func routeOwnKey(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
         var work = unsafe TableWork(kind: .get, form: .value, key: path.key.unsafeBuffer)
@@ -72,7 +72,7 @@ public enum OwnRecordRoutes {
         guard work.kind == .put else { return nil }
         switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
-        case .lasts(let milliseconds): work.ttlMs = milliseconds
+        case .duration(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return (.badRequest, .badTTL)
         }
         unsafe work.value = request.body
@@ -97,7 +97,7 @@ public enum OwnRecordRoutes {
     /// browsers must neither run it as one of our pages nor sniff its type.
     @unsafe @_lifetime(immortal)
     static func beginValue(
-        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, type: UInt16,
+        _ connection: Connection, _ shape: ReplyFormat, _ status: HTTPStatus, type: UInt16,
         count: Int, on shard: inout Shard
     ) -> ByteWriter {
         var writer = unsafe connection.beginReply(shape, status, on: &shard)
@@ -112,7 +112,7 @@ public enum OwnRecordRoutes {
 
     /// `GET /v1/kv`: lists the user's keys.
     static func routeOwnKeys(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
         // The rate limiter recognises only a literal `/v1/`, so a percent-encoded one is refused.

@@ -18,7 +18,7 @@ enum PrefixRoutes {
 
     @inline(never)
     static func routePrefix(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
         let deletes = request.method == .delete
@@ -37,7 +37,7 @@ enum PrefixRoutes {
         let table = shard.store.table(path.table, adding: false)
         let name = table == nil && shard.mayBeElsewhere(path.table) ? Array(path.table) : nil
         let query: ListQuery
-        switch ListQuery.parse(request.queryItems, request.span, scratch: shard.requestScratch)
+        switch ListQuery.parse(request.queryItems, in: request.span, scratch: shard.requestScratch)
         {
         case .malformed(let message):
             return connection.replyError(shape, .badRequest, ErrorText(message), on: &shard)

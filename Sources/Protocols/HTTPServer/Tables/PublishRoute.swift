@@ -9,7 +9,7 @@ enum PublishRoute {
     /// `POST /{t}/publish/{k}`. Nothing is stored, so the cluster has nothing to agree on.
     @inline(never)
     static func routePublish(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
         guard let caller = KeyRoute.identify(request, on: &shard) else {

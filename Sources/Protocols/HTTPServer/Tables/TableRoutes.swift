@@ -11,7 +11,7 @@ import Wire
 public enum TableRoutes {
     /// Lists a table's keys, or its records.
     static func routeListing(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, withRecords: Bool, on shard: inout Shard
     ) {
         let table = shard.store.table(path.table, adding: false)
@@ -22,18 +22,18 @@ public enum TableRoutes {
 
     /// `isOwn`: the table is the user's private space, which exists even if it is empty.
     static func listTable(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ table: TableNumber?, withRecords: Bool, isOwn: Bool = false, name: [UInt8]? = nil,
         on shard: inout Shard
     ) {
-        let shape = request.shapeOfLongReply(shape)
+        let shape = request.addingCompression(to: shape)
         guard let consistency = request.consistency else {
             return connection.replyError(shape, .badRequest, .badConsistency, on: &shard)
         }
         let credential = Authorization.credential(connection, request, token: nil, on: &shard)
         let caller = credential.caller(atMs: shard.turn.wallMs)
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
-        switch ListQuery.parse(request.queryItems, request.span, scratch: shard.requestScratch)
+        switch ListQuery.parse(request.queryItems, in: request.span, scratch: shard.requestScratch)
         {
         case .malformed(let message):
             if isOwn { shard.countUse(by: caller, isServed: false) }
@@ -62,7 +62,7 @@ public enum TableRoutes {
 
     /// `/{t}`: shows a table's settings, and lets the admin change them.
     static func routeSettings(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
         guard request.method == .put else {
@@ -76,7 +76,7 @@ public enum TableRoutes {
         switch TableSettingsBody.parse(request.bodySpan) {
         case .refused(let refusal):
             connection.replyError(
-                shape, .badRequest, refusal.message(in: request.bodySpan), on: &shard)
+                shape, .badRequest, refusal.errorText(in: request.bodySpan), on: &shard)
         case .settings(var settings):
             guard let table = shard.store.table(path.table, adding: true) else {
                 return connection.replyError(
@@ -105,7 +105,7 @@ public enum TableRoutes {
     }
 
     private static func replySettings(
-        _ connection: Connection, _ shape: ReplyShape, ofUnknown name: [UInt8],
+        _ connection: Connection, _ shape: ReplyFormat, ofUnknown name: [UInt8],
         on shard: inout Shard
     ) {
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
@@ -144,7 +144,7 @@ public enum TableRoutes {
 
     /// Whether the admin sent the request. If not, the error reply has been sent.
     static func isAdmin(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         guard let caller = KeyRoute.identify(request, on: &shard) else {
@@ -161,7 +161,7 @@ public enum TableRoutes {
     }
 
     static func replySettings(
-        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber, on shard: inout Shard
+        _ connection: Connection, _ shape: ReplyFormat, _ table: TableNumber, on shard: inout Shard
     ) {
         var writer = shard.requestScratch
         let name =
@@ -180,7 +180,7 @@ public enum TableRoutes {
     /// Stores the settings that an admin has sent for a table. They take effect, and the admin gets
     /// a reply, when they are on the disk.
     static func storeSettings(
-        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber,
+        _ connection: Connection, _ shape: ReplyFormat, _ table: TableNumber,
         _ settings: TableSettings, on shard: inout Shard
     ) {
         let changesLogs = settings.logs.map { $0 != shard.store.logConsistency(of: table) } ?? false

@@ -36,7 +36,8 @@ enum ErrorCounting {
         // A script may put a value into an error of its own.
         let isScript = ["EVAL", "FCALL"].contains { event.request?.hasPrefix($0) == true }
         shard.record(
-            .refused, event, because: isScript ? code : "\(code) \(RequestNote.shown(reason))")
+            .refused, event, because: isScript ? code : "\(code) \(LoggedRequest.printable(reason))"
+        )
     }
 
     /// Counts the error that the present command has written, if there is one.

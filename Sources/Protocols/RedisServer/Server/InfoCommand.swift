@@ -20,7 +20,7 @@ enum InfoCommand {
             since: shard[.redis].shared.countedBefore.withLock { $0 }, clients: clients,
             pubsub: shard[.redis].shared.subscribedNames.counts,
             isLoading: shard.isLoading, redirects: Redirects.redirects(on: shard))
-        out.writeVerbatim("txt", info.text(words, databases, &shard.store))
+        out.writeVerbatim("txt", info.text(for: words, databases: databases, in: &shard.store))
     }
 
     /// CONFIG RESETSTAT: INFO counts from now on. The metrics are not reset, because there a

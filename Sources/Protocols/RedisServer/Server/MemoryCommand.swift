@@ -32,7 +32,7 @@ enum MemoryCommand {
                     record.blockBytes + (record.kind == .log ? Log(record).pageBytes : 0))
             }
         case "stats":
-            let metrics = RedisInfo.memoryMetrics(.init(shard.nodeState.metrics), &shard.store)
+            let metrics = RedisInfo.memoryMetrics(.init(shard.nodeState.metrics), in: &shard.store)
             let shown = metrics.filter { Int64($0.1) != nil }
             out.beginMap(shown.count)
             for (name, value) in shown {

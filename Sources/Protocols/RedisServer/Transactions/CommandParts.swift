@@ -523,7 +523,8 @@ enum CommandParts {
         case .keyEvent: PubSub.deliverKeyEvent(words, context, on: &shard)
         case .monitor: Monitors.deliverToMonitors(words, context, on: &shard)
 
-        case .databases: out.writeBulk(DatabaseMetrics.text(DatabaseMetrics.all(in: &shard.store)))
+        case .databases:
+            out.writeBulk(DatabaseMetrics.encode(DatabaseMetrics.all(in: &shard.store)))
         case .wait, .leave, .call:
             Blocking.executeWaiting(facts, words, context, into: &out, on: &shard)
         case .borrow: RemoteKeys.executeWithLent(facts, words, context, into: &out, on: &shard)

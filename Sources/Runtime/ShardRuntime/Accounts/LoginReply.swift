@@ -107,7 +107,7 @@ public struct LoginReply {
             wait = LoginResult.busyRetryAfterS
             body = .error(
                 isDatabaseAway
-                    ? ErrorText.databaseAway
+                    ? ErrorText.databaseUnavailable
                     : "Too many logins are pending: try again in a few seconds")
         case .throttled(let seconds):
             status = .tooManyRequests

@@ -85,7 +85,7 @@ extension Shard {
     /// address that a trusted proxy forwards.
     public mutating func client(of request: borrowing Request, from peer: IPAddress) -> IPAddress {
         guard isTrustedProxy(peer) else { return peer }
-        return request.client(behind: peer, trusted: accounts.trustedProxies)
+        return request.clientAddress(behind: peer, trusted: accounts.trustedProxies)
     }
 
     /// The same for the peer of a connection.
@@ -146,7 +146,7 @@ extension Shard {
 
     /// Has the account service carry out an order, and replies to the HTTP request with its answer.
     public mutating func order(
-        _ order: AccountCommand, _ connection: Connection, _ shape: ReplyShape
+        _ order: AccountCommand, _ connection: Connection, _ shape: ReplyFormat
     ) {
         guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         if accounts.service != nil {

@@ -11,13 +11,13 @@ extension Shard {
     @discardableResult
     public mutating func ask(
         _ database: DatabaseExchange, _ work: DatabaseExchange.Work, for user: Identifier,
-        _ connection: Connection, _ shape: ReplyShape
+        _ connection: Connection, _ shape: ReplyFormat
     ) -> Bool {
         guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return false }
         if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
             return true
         }
-        let message = database.isUnavailable ? ErrorText.databaseAway : .tooBusy
+        let message = database.isUnavailable ? ErrorText.databaseUnavailable : .tooBusy
         sendAnswer(
             .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(message), ticket: ticket)
         return false
@@ -63,7 +63,7 @@ extension Shard {
             case .keyDeleted: (.noContent, .json([]))
             case .noSuchKey: (.notFound, .error(.noSuchAPIKey))
             case .usage(let history): (.ok, .json(history))
-            case .unavailable: (.serviceUnavailable, .error(.databaseAway))
+            case .unavailable: (.serviceUnavailable, .error(.databaseUnavailable))
             }
         var extras = AnswerExtras(retryAfterS: status == .serviceUnavailable ? 1 : 0, noStore: true)
         if case .showUsage(_, let owner) = request.work { extras.quotaOwner = owner }

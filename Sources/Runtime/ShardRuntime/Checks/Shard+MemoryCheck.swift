@@ -30,7 +30,7 @@ extension Shard {
         let (records, heap) = explainedBytes()
         var check = memory.withLock { $0 }
         let refusedBefore = check.refuses
-        let trims = check.sample(
+        let trims = check.sampleAndDecideToTrim(
             residentExcess: (Memory.residentBytes() ?? .max / 2) - records - heap,
             heapExcess: { Memory.heapBytesInUse() - heap }, nowMs: turn.nowMs)
         memory.withLock { [check] in $0 = check }
@@ -39,7 +39,7 @@ extension Shard {
         nodeState.checks.nextSampleMs.store(nextMs, ordering: .relaxed)
         nodeState.checks.refusesForMemory.store(check.refuses, ordering: .relaxed)
         if check.refuses {
-            nodeState.checks.restrict(untilMs: nextMs + MemoryCheck.patienceMs)
+            nodeState.checks.restrict(untilMs: nextMs + MemoryCheck.gracePeriodMs)
             problems.raise(
                 .unexplainedMemory,
                 "The node cannot account for \(check.unexplainedBytes >> 20) MiB of its memory, "

@@ -69,7 +69,8 @@ extension Shard {
     private mutating func measure(since start: UInt64) -> ClosedRange<UInt64>? {
         let nowNs = Clock.monotonicNs()
         guard nowNs &- turn.startNs > turnNsMax / 100 else { return nil }
-        return metrics.checks.time.measure(since: start, now: Self.reading(ns: nowNs))
+        return metrics.checks.time.takeProcessorTimeRange(
+            since: start, now: Self.reading(ns: nowNs))
     }
 
     /// Keeps a delivery to listeners out of the cost of the request that is being served.
@@ -109,7 +110,7 @@ extension Shard {
     /// For work on a key that came in a message.
     @inline(never)
     mutating func charge(_ work: TableWork, since start: UInt64) {
-        let key = unsafe RequestNote.shown(Array(work.key))
+        let key = unsafe LoggedRequest.printable(Array(work.key))
         charge(work.caller, since: start, for: "\(work.kind) \(key)")
     }
 

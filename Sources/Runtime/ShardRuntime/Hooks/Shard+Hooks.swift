@@ -10,12 +10,14 @@ import Synchronization
 extension HookScan: ShardJob {
     /// Scans on, as far as the backlog of the hooks allows.
     public mutating func step(on shard: inout Shard) -> JobStep<Bool> {
-        guard let bytes = backlogBytes(in: shard.hooks, &shard.store) else { return .done(false) }
+        guard let bytes = backlogBytes(in: shard.hooks, store: &shard.store) else {
+            return .done(false)
+        }
         shard.forwardHooked()
         if isAtEnd {
             return shard.store.hooked.changes.contains(where: \.isFound) ? .waits : .done(true)
         }
-        return advance(backlogBytes: bytes, &shard.store) ? .more : .waits
+        return scanMore(backlogBytes: bytes, in: &shard.store) ? .more : .waits
     }
 }
 
@@ -28,7 +30,7 @@ struct SightCheck: GatherJob {
     var groups: GroupSet?
 
     func step(on shard: inout Shard) -> JobStep<PrefixResult> {
-        .done(PrefixResult(count: shard.store.shows(subject, to: caller) ? 1 : 0))
+        .done(PrefixResult(count: shard.store.isReadable(subject, by: caller) ? 1 : 0))
     }
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
@@ -66,24 +68,24 @@ extension Shard {
     }
 
     fileprivate mutating func forwardHooked() {
-        for key in hooks.forwardChanges(of: &store) { hookRecordArrived(key) }
+        for key in hooks.moveChangesToBacklog(of: &store) { hookRecordArrived(key) }
     }
 
     /// Reads for a few attempts, and sends the results to shard 0 once they may be revealed.
-    private mutating func read(_ readings: [HookReading]) {
+    private mutating func read(_ readings: [DeliveryRead]) {
         let results = readings.map { reading in
-            let key = store.with(reading.subject) { store, table, key in
+            let key = store.withTableAndKey(reading.subject) { store, table, key in
                 table.map { ($0, store.keyspace.hasher.hash($0, key)) }
             }
             // The sweep may have removed the record of a group that has left.
             let hasLeft = store.mapView?.served.has(reading.subject.group) == false
             if hasLeft || key.map({ hasLocks && mustWait($0.1) }) == true {
-                let untilMs = turn.wallMs + HookReading.retryMs
-                return (reading.number, HookReading.Result.outcome(.postponed(untilMs: untilMs)))
+                let untilMs = turn.wallMs + DeliveryRead.retryMs
+                return (reading.number, DeliveryRead.Result.outcome(.postponed(untilMs: untilMs)))
             }
             let result = reading.subject.withParts { _, bytes in
-                unsafe reading.read(
-                    &store, key.map { unsafe Key($0, bytes.unsafeBuffer, hash: $1) })
+                unsafe reading.readMessage(
+                    in: &store, key: key.map { unsafe Key($0, bytes.unsafeBuffer, hash: $1) })
             }
             return (reading.number, result)
         }
@@ -91,15 +93,16 @@ extension Shard {
             shard.forwardHooked()
             shard.run(on: 0) { shard in
                 for (number, result) in results {
-                    shard.hooks.service.send(
-                        number, isCommitted ? result : .outcome(.failed("The disk has failed")),
-                        &shard.store)
+                    shard.hooks.service.sendAttempt(
+                        number,
+                        result: isCommitted ? result : .outcome(.failed("The disk has failed")),
+                        in: &shard.store)
                 }
                 if results.contains(where: { if case .message = $1 { true } else { false } }) {
                     shard.hooks.wakeSender()
                 }
                 if results.contains(where: { if case .outcome = $1 { true } else { false } }) {
-                    shard.hooks.call()
+                    shard.hooks.wakeService()
                 }
             }
         }
@@ -112,8 +115,8 @@ extension Shard {
         guard number == 0 else { return }
         // The service may write, and the store is in the middle of a merge.
         runLater(on: 0) { shard in
-            shard.hooks.service.adopt(key, &shard.store)
-            shard.hooks.call()
+            shard.hooks.service.applyRecordChange(key: key, in: &shard.store)
+            shard.hooks.wakeService()
         }
     }
 
@@ -121,16 +124,18 @@ extension Shard {
     mutating func runHooks() {
         let exchange = hooks
         let service = hooks.service
-        exchange.isCalled.store(false, ordering: .sequentiallyConsistent)
-        if isLoading { return exchange.setAlarm(turn.wallMs + Checkpoint.periodMs, &store) }
-        service.receiveAnswers(&store)
-        service.keepPusherHook(&store)
+        exchange.isServiceWoken.store(false, ordering: .sequentiallyConsistent)
+        if isLoading {
+            return exchange.scheduleServiceWake(atMs: turn.wallMs + Checkpoint.periodMs, in: &store)
+        }
+        service.handlePostResults(in: &store)
+        service.syncPusherHook(in: &store)
         // The time of day may have been set back.
         let isPeriodOver = !(1...Checkpoint.periodMs).contains(service.periodEndMs - turn.wallMs)
         if isPeriodOver || !service.isOn || service.isHandingOver { chooseHookSender() }
         var isBusy = false
         if service.isOn {
-            isBusy = inSlice { !service.load(&$0.store) }
+            isBusy = inSlice { !service.loadMoreRecords(from: &$0.store) }
             if case .restoring = service.phase, !isBusy {
                 runScan(service.beginScan(isWhole: true))
             }
@@ -139,26 +144,26 @@ extension Shard {
         case .off, .indexing, .restoring: break
         case .scanning: isBusy = dealChanges()
         case .sending:
-            runScan(service.scanForPushes())
+            runScan(service.beginScanForMissedPushes())
             recoverMissed()
             isBusy = dealChanges()
             if isPeriodOver { beginHookPeriod() }
-            if inSlice({ service.save(&$0.store) }) { isBusy = true }
+            if inSlice({ service.saveNextRecord(in: &$0.store) }) { isBusy = true }
             if !service.isHandingOver, turn.wallMs >= service.pausedUntilMs, beginAttempts() {
                 isBusy = true
             }
         }
         if isPeriodOver { service.periodEndMs = turn.wallMs + Checkpoint.periodMs }
-        service.report(&store)
-        if isBusy { return exchange.call() }
-        exchange.setAlarm(service.dueMs(&store), &store)
+        service.publishStatus(in: &store)
+        if isBusy { return exchange.wakeService() }
+        exchange.scheduleServiceWake(atMs: service.nextWakeMs(in: &store), in: &store)
     }
 
     /// True: more changes wait.
     private mutating func dealChanges() -> Bool {
         let service = hooks.service
-        let hasMore = inSlice { service.deal(isPush: false, &$0.store) }
-        return inSlice { service.deal(isPush: true, &$0.store) } || hasMore
+        let hasMore = inSlice { service.dispatchNextChange(isPush: false, in: &$0.store) }
+        return inSlice { service.dispatchNextChange(isPush: true, in: &$0.store) } || hasMore
     }
 
     /// Repeats a step until it returns false. True: the time was over first.
@@ -174,11 +179,11 @@ extension Shard {
     mutating func placeHooks() {
         guard number == 0, hooks.isInUse, !isLoading else { return }
         chooseHookSender()
-        hooks.call()
+        hooks.wakeService()
     }
 
     private mutating func chooseHookSender() {
-        guard hooks.service.chooseSender(&store) else { return }
+        guard hooks.service.electSendingNode(in: &store) else { return }
         let filter = hooks.service.filter
         for shard in 0..<store.shardCount { run(on: shard) { $0.store.setHookFilter(filter) } }
     }
@@ -189,27 +194,28 @@ extension Shard {
     }
 
     private mutating func recoverMissed() {
-        guard let step = hooks.service.beginRecoveryStep(&store) else { return }
+        guard let step = hooks.service.beginRecoveryStep(in: &store) else { return }
         runLater(on: step.shard) { shard in
             var step = step
-            _ = shard.inSlice { step.advance(&$0.store) }
-            shard.run(on: 0) { [step] in $0.hooks.service.finish(step, &$0.store) }
+            _ = shard.inSlice { step.scanMore(in: &$0.store) }
+            shard.run(on: 0) { [step] in $0.hooks.service.finishRecoveryStep(step, in: &$0.store) }
         }
     }
 
     private mutating func beginHookPeriod() {
-        guard let period = hooks.service.beginPeriod(&store) else { return }
+        guard let period = hooks.service.beginSavePeriod(in: &store) else { return }
         runOnAllShards(SingleStep { $0.store.hookLowWatermark() }) { shard, floors in
-            shard.hooks.service.advance(in: period, upTo: floors.min() ?? Stamp(rawValue: 0))
+            shard.hooks.service.advanceCheckpoint(
+                in: period, upTo: floors.min() ?? Stamp(rawValue: 0))
         }
     }
 
     /// True: more attempts may be due.
     private mutating func beginAttempts() -> Bool {
         let service = hooks.service
-        var readings: [Int: [HookReading]] = [:]
+        var readings: [Int: [DeliveryRead]] = [:]
         let isBusy = inSlice { shard in
-            guard let reading = service.nextReading(&shard.store) else { return false }
+            guard let reading = service.nextDeliveryRead(in: &shard.store) else { return false }
             let target = shard.shard(of: reading.subject)
             guard let unless = reading.hook.unless, shard.isPresent(unless) else {
                 readings[target, default: []].append(reading)
@@ -222,7 +228,7 @@ extension Shard {
             }
             shard.run(on: shard.shard(of: unless)) { shard in
                 var reading = reading
-                reading.isUnwanted = shard.store.shows(unless, to: reading.caller)
+                reading.isUnwanted = shard.store.isReadable(unless, by: reading.caller)
                 shard.run(on: target) { [reading] in $0.read([reading]) }
             }
             return true
@@ -232,14 +238,15 @@ extension Shard {
     }
 
     /// Asks a replica of that key first.
-    private mutating func read(_ reading: HookReading, on target: Int, unlessShown held: Subject) {
+    private mutating func read(_ reading: DeliveryRead, on target: Int, unlessShown held: Subject) {
         let check = SightCheck(subject: held, caller: reading.caller)
         gather(check, from: GroupSet(group: held.group)) { shard, result in
             guard case .success(let shown) = result else {
                 let later = DeliveryQueue.Outcome.postponed(
                     untilMs: shard.turn.wallMs + Checkpoint.periodMs)
-                shard.hooks.service.send(reading.number, .outcome(later), &shard.store)
-                return shard.hooks.call()
+                shard.hooks.service.sendAttempt(
+                    reading.number, result: .outcome(later), in: &shard.store)
+                return shard.hooks.wakeService()
             }
             var reading = reading
             reading.isUnwanted = shown.count > 0
@@ -248,7 +255,7 @@ extension Shard {
     }
 
     private mutating func shard(of subject: Subject) -> Int {
-        store.with(subject) { store, table, key in
+        store.withTableAndKey(subject) { store, table, key in
             table.map { store.shard(of: key, in: $0) } ?? 0
         }
     }

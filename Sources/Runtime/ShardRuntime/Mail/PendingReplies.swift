@@ -18,7 +18,7 @@ public import Wire
     var next: UInt32
     /// Distinguishes this use of the slot from earlier ones. An answer names both.
     var serial: UInt32
-    var shape: ReplyShape
+    var shape: ReplyFormat
     var isReady: Bool
     /// The slot is reserved for an answer that arrives later, not for replies made directly on this
     /// shard.
@@ -158,7 +158,9 @@ public import Wire
     var count: Int { untouched - freeCount }
 
     @inline(always)
-    mutating func take(_ slot: consuming SlotReservation, for connection: UInt32, shape: ReplyShape)
+    mutating func take(
+        _ slot: consuming SlotReservation, for connection: UInt32, shape: ReplyFormat
+    )
         -> UInt32
     {
         let isSpare = slot.isSpare

@@ -469,7 +469,7 @@ extension Shard {
             reason: head.reason, extras: head.extras, body: bytes)
         defer { withExtendedLifetime(long) {} }
         if head.reason == .none { return unsafe passToRecipient(answer, long, ticket: head.ticket) }
-        let count = unsafe ErrorText.bodyCount(bytes.bytes)
+        let count = unsafe ErrorText.bodyByteCount(bytes.bytes)
         unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
             var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
             unsafe ErrorText.write(bytes.bytes, into: &writer)

@@ -18,7 +18,7 @@ extension Shard {
     /// `pauses`, later requests wait for it.
     @inline(__always)
     public mutating func awaitAnswer(
-        _ connection: Connection, _ shape: ReplyShape, in slot: consuming SlotReservation,
+        _ connection: Connection, _ shape: ReplyFormat, in slot: consuming SlotReservation,
         pauses: Bool = false
     ) -> UInt64 {
         let place = awaitedPlace(connection, shape, in: slot)
@@ -30,7 +30,7 @@ extension Shard {
     /// Like `awaitAnswer`, for an HTTP request that has had no effect yet. nil: no slot is free, and
     /// the client has got 503.
     public mutating func awaitAnswerOrRefuse(
-        _ connection: Connection, _ shape: ReplyShape, pauses: Bool = false
+        _ connection: Connection, _ shape: ReplyFormat, pauses: Bool = false
     ) -> UInt64? {
         guard let slot = replySlots.reserve(for: .request) else {
             requestServer.reply(
@@ -43,7 +43,7 @@ extension Shard {
 
     /// Like `awaitAnswer`, for a loop that serves many requests. nil: the request has to wait.
     @inline(__always)
-    package mutating func awaitAnswerIfRoom(_ connection: Connection, _ shape: ReplyShape)
+    package mutating func awaitAnswerIfRoom(_ connection: Connection, _ shape: ReplyFormat)
         -> UInt64?
     {
         if let place = takeOverLastPlace(connection, shape) { return mail.pending.ticket(place) }
@@ -130,7 +130,7 @@ extension Shard {
     /// Delivers an answer. If it is next in order, it is sent at once, together with the ready
     /// replies behind it. Otherwise it is buffered. `render` writes it like any other reply.
     public mutating func deliverInOrder(
-        _ ticket: UInt64, _ render: (inout Shard, Connection, ReplyShape) -> Void
+        _ ticket: UInt64, _ render: (inout Shard, Connection, ReplyFormat) -> Void
     ) {
         guard let place = mail.pending.place(of: ticket) else { return }
         let entry = mail.pending.entry(place)
@@ -338,7 +338,7 @@ extension Shard {
 
     @inline(never)
     private mutating func awaitedPlace(
-        _ connection: Connection, _ shape: ReplyShape, in slot: consuming SlotReservation
+        _ connection: Connection, _ shape: ReplyFormat, in slot: consuming SlotReservation
     ) -> UInt32 {
         if let place = takeOverLastPlace(connection, shape) { return place }
         return appendPlace(connection, shape, in: slot)
@@ -347,7 +347,7 @@ extension Shard {
     /// If the last slot has short replies of this shard, it awaits the next answer too. They are
     /// still sent as soon as it is their turn.
     @inline(always)
-    private mutating func takeOverLastPlace(_ connection: Connection, _ shape: ReplyShape)
+    private mutating func takeOverLastPlace(_ connection: Connection, _ shape: ReplyFormat)
         -> UInt32?
     {
         let place = connection.lastPending
@@ -381,7 +381,7 @@ extension Shard {
 
     @inline(always)
     private mutating func appendPlace(
-        _ connection: Connection, _ shape: ReplyShape, in slot: consuming SlotReservation
+        _ connection: Connection, _ shape: ReplyFormat, in slot: consuming SlotReservation
     ) -> UInt32 {
         let place = mail.pending.take(slot, for: connection.number, shape: shape)
         if connection.pendingCount >= ShardSettings.uncountedAnswers {

@@ -137,7 +137,7 @@ extension Shard {
         case .dropTombstones(let stamp):
             store.pendingChanges.flushes = store.pendingChanges.flushes.filter { $0.value > stamp }
             return !store.keyspace.dropTombstones(
-                upTo: stamp, madeByMs: hooks.needlessTombstonesMs(at: turn.wallMs), budget: 256)
+                upTo: stamp, madeByMs: hooks.tombstoneCutoffMs(at: turn.wallMs), budget: 256)
         case .adopt(let accounts): adopt(accounts)
         case .reply(let ticket, let body): sendAnswer(.ok, .none, .json(body), ticket: ticket)
         case .refusal(let ticket, let status, let why):

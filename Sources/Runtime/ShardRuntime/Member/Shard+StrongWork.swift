@@ -58,14 +58,14 @@ extension Shard {
     @inline(never)
     package mutating func propose(
         _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ connection: Connection,
-        _ shape: ReplyShape
+        _ shape: ReplyFormat
     ) -> Bool {
         guard let slot = replySlots.reserve(for: .clusterRequest),
             unsafe mayPropose(bytes: work.value.count)
         else { return false }
         let kept = unsafe KeptWork(work)
         let name = unsafe Array(table)
-        let ticket = awaitAnswer(connection, shape.union(.agreed), in: slot, pauses: true)
+        let ticket = awaitAnswer(connection, shape.union(.committed), in: slot, pauses: true)
         let request = StrongRequest(then: { shard, isAgreed in
             let table = shard.store.table(name.bytes, adding: false)
             guard isAgreed, let table else {

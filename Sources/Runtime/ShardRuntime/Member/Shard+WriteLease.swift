@@ -237,7 +237,7 @@ extension Shard {
 
     /// Delivers a reply once all living members have applied the change that it reports.
     public mutating func deliverAfterReceipts(
-        _ ticket: UInt64, _ render: @escaping (inout Shard, Connection, ReplyShape) -> Void
+        _ ticket: UInt64, _ render: @escaping (inout Shard, Connection, ReplyFormat) -> Void
     ) {
         afterReceipts { shard, _ in shard.deliverInOrder(ticket, render) }
     }

@@ -7,7 +7,7 @@ package struct Metrics {
     /// Requests whose duration has been counted.
     var timedRequests: UInt64 = 0
     /// Requests that may still be refused. Empty unless `--log-level` is `debug`.
-    package var notes = RequestNotes()
+    package var notes = LoggedRequests()
     var refusal = RefusalContext()
     var checks = ShardChecks()
 

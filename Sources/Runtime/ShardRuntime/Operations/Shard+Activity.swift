@@ -102,11 +102,11 @@ extension Shard {
     {
         var event = request
         event.status = Int(status.rawValue)
-        if status == .forbidden, let (reason, topic) = TopicText.split(message) {
+        if status == .forbidden, let (reason, topic) = TopicText.parseRefusalMessage(message) {
             event.topics = [topic]
             return record(.refused, event, because: reason)
         }
-        record(.refused, event, because: RequestNote.withoutQuotes(message))
+        record(.refused, event, because: LoggedRequest.withoutQuotes(message))
     }
 
     /// Records a refusal that a protocol has sent in a form of its own.
@@ -254,7 +254,7 @@ extension Store {
     }
 
     package mutating func text(in table: TableNumber, key: [UInt8], isKey: Bool) -> String {
-        TopicText.of(table: shownName(of: table), key: key, isKey: isKey)
+        TopicText.make(table: shownName(of: table), key: key, isKey: isKey)
     }
 }
 

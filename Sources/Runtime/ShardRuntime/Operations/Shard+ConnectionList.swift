@@ -31,8 +31,8 @@ extension Shard {
             }
         case .activity(let search, let limit):
             let activity = nodeState.activity.withLock { $0 }
-            let lines = activity.lines(
-                search, limit: limit, node: ownAddress, bytesMax: Self.rowBytesMax)
+            let lines = activity.jsonLines(
+                matching: search, limit: limit, node: ownAddress, bytesMax: Self.rowBytesMax)
             then(&self, ConnectionRows(text: lines))
         }
     }
@@ -83,7 +83,7 @@ extension Shard {
         for index in connections {
             let connection = transport.connection(index)
             guard isClient(connection),
-                search.names.isEmpty || search.finds(user: userName(of: connection)),
+                search.names.isEmpty || search.matches(user: userName(of: connection)),
                 search.topic.isEmpty || !topics(of: connection, foundBy: search).isEmpty
             else { continue }
             rows.count += 1
@@ -98,7 +98,7 @@ extension Shard {
     {
         topics(of: connection, most: search.topic.isEmpty ? Self.shownTopicsMax : .max)
             .map { store.name(of: $0) }
-            .filter { search.finds(topic: String(decoding: $0, as: UTF8.self)) }
+            .filter { search.matches(topic: String(decoding: $0, as: UTF8.self)) }
     }
 
     /// One connection as JSON, with a comma behind it.

@@ -12,7 +12,8 @@ extension Shard {
     /// The node's metrics, as the shards last published them.
     public mutating func snapshot() -> NodeSnapshot {
         var snapshot = NodeSnapshot(
-            nodeState.facts, nodeState.metrics, nodeState.checks.memory.withLock { $0 }, &store)
+            nodeState.facts, metrics: nodeState.metrics,
+            memory: nodeState.checks.memory.withLock { $0 }, store: &store)
         snapshot.isDraining = acceptsNoMoreRequests
         snapshot.bodyBytes = nodeState.bodies.withLock { $0.count }
         snapshot.bodyBytesMax = settings.bodyBudgetBytes
@@ -91,7 +92,7 @@ extension Shard {
         metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
         let bytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
         if bytes < metrics.counters.keyspaceBytes {
-            metrics.shown.notePeak(bytes: metrics.counters.keyspaceBytes)
+            metrics.shown.recordPeak(bytes: metrics.counters.keyspaceBytes)
         }
         metrics.counters.keyspaceBytes = bytes
         // A user who has gone keeps a record and a number. Both count against `--max-memory`.

@@ -43,14 +43,14 @@ extension Shard {
         let place = mail.deferringPlace
         let ticket = place == PendingReplies.none ? nil : mail.pending.ticket(place)
         let note = all.first { ticket != nil && $0.ticket == ticket } ?? all.last { !isAwaited($0) }
-        write(note ?? RequestNote(), connection, status, error)
+        write(note ?? LoggedRequest(), connection, status, error)
     }
 
     // MARK: Operations whose answers come in any order
 
     /// Notes an operation by its id, if the connection `logsRefusals`. `isAlone`: no other is pending.
     public mutating func noteOperation(
-        _ note: RequestNote, by caller: Caller, on connection: Connection, isAlone: Bool
+        _ note: LoggedRequest, by caller: Caller, on connection: Connection, isAlone: Bool
     ) {
         var note = note
         note.principal = principalName(caller)
@@ -71,12 +71,12 @@ extension Shard {
         let index = metrics.notes.byConnection[connection.number]?.lastIndex { $0.id == id }
         let note = index.flatMap { metrics.notes.byConnection[connection.number]?.remove(at: $0) }
         guard status.isRefusal else { return }
-        write(note ?? RequestNote(method: "ws"), connection, status, error)
+        write(note ?? LoggedRequest(method: "ws"), connection, status, error)
     }
 
     // MARK: Notes and lines
 
-    package mutating func beginNote(_ note: RequestNote, _ connection: Connection) {
+    package mutating func beginNote(_ note: LoggedRequest, _ connection: Connection) {
         var all = metrics.notes.byConnection.removeValue(forKey: connection.number) ?? []
         all.removeFirst(all.firstIndex { isAwaited($0) } ?? all.count)
         all.append(note)
@@ -84,31 +84,31 @@ extension Shard {
         metrics.notes.isOpen = true
     }
 
-    private mutating func isAwaited(_ note: RequestNote) -> Bool {
+    private mutating func isAwaited(_ note: LoggedRequest) -> Bool {
         guard let ticket = note.ticket else { return false }
         return mail.pending.place(of: ticket) != nil
     }
 
     package mutating func principalName(_ caller: Caller) -> String {
         guard caller.isSignedIn else { return "-" }
-        return RequestNote.shown(Array(store.owners.name(of: caller.principal.rawValue)))
+        return LoggedRequest.printable(Array(store.owners.name(of: caller.principal.rawValue)))
     }
 
     /// A 412 that shows the record has no error.
     private mutating func write(
-        _ note: RequestNote, _ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?
+        _ note: LoggedRequest, _ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?
     ) {
         let reason = error.map {
-            RequestNote.withoutQuotes(RequestNote.shown(Array($0.string.utf8)))
+            LoggedRequest.withoutQuotes(LoggedRequest.printable(Array($0.string.utf8)))
         }
         let phrase = unsafe String(decoding: status.reason, as: UTF8.self)
         logRefusal(note, connection, status: Int(status.rawValue), reason: reason ?? phrase)
     }
 
     package mutating func logRefusal(
-        _ note: RequestNote, _ connection: Connection, status: any LogValue, reason: String
+        _ note: LoggedRequest, _ connection: Connection, status: any LogValue, reason: String
     ) {
-        let taken = nodeState.refusalLines.withLock { $0.take(nowMs: Clock.wallMs()) }
+        let taken = nodeState.refusalLines.withLock { $0.admitLine(nowMs: Clock.wallMs()) }
         guard let skipped = taken else { return }
         let address = SocketAddress.peer(of: transport.fd(of: connection))?.text ?? "-"
         log.debug(

@@ -119,7 +119,8 @@ extension Shard {
         guard let payer else { return }
         if ns > Scheduler.longStepNs {
             // Nobody pays for time in which the thread did not run.
-            ns = min(ns, metrics.checks.time.usedInTurnNs(processorNs: Clock.threadCPUTimeNs()))
+            ns = min(
+                ns, metrics.checks.time.minimumUsedInTurnNs(processorNs: Clock.threadCPUTimeNs()))
         }
         scheduling.scheduler.charge(ns + addingNs, to: payer, atNs: nowNs)
     }

@@ -31,11 +31,11 @@ package protocol RequestServer: Conversation, KeyFinder {
     // MARK: Replies
 
     static func reply(
-        to connection: Connection, shape: ReplyShape, status: HTTPStatus, extras: AnswerExtras,
+        to connection: Connection, shape: ReplyFormat, status: HTTPStatus, extras: AnswerExtras,
         body: ReplyBody, on shard: inout Shard)
     /// `long` contains the answer's body, if that is in shared memory.
     @unsafe static func reply(
-        to connection: Connection, shape: ReplyShape, with answer: WorkAnswer, long: SharedBytes?,
+        to connection: Connection, shape: ReplyFormat, with answer: WorkAnswer, long: SharedBytes?,
         on shard: inout Shard)
     /// Takes an answer whose recipient is `Recipient.part`.
     @unsafe static func receive(
@@ -46,7 +46,8 @@ package protocol RequestServer: Conversation, KeyFinder {
     /// Continues a reply that is produced while its client reads it.
     static func produce(for connection: Connection, on shard: inout Shard)
     /// Writes the head of a reply whose body is a stream of events.
-    static func writeStreamHead(to connection: Connection, shape: ReplyShape, on shard: inout Shard)
+    static func writeStreamHead(
+        to connection: Connection, shape: ReplyFormat, on shard: inout Shard)
     /// Replies with an error instead of that head.
     static func refuse(_ stream: SubscriberID, with refusal: RequestRefusal, on shard: inout Shard)
 

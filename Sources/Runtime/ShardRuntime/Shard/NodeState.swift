@@ -51,7 +51,7 @@ package import Synchronization
     let hasWarnedOfPeerUser = Atomic<Bool>(false)
     /// The memory of free slots for sessions, on all shards.
     let spareSlotBytes = Atomic<Int>(0)
-    let refusalLines = Guarded(LineAllowance())
+    let refusalLines = Guarded(LogRateLimiter())
     /// The last minute in which the log named a page of a foreign origin.
     package let originWarningMinute = Atomic<UInt64>(0)
     let activity = Guarded(Activity())
@@ -77,7 +77,7 @@ package import Synchronization
     package let inboxes: [ShardInbox]
     /// The metrics of each shard. Any shard may read them.
     package let metrics: [ShardMetrics]
-    package let facts: NodeFacts
+    package let facts: NodeInfo
     package let backendAddresses: BackendAddresses
     /// The bytes of files. A backup has them, whether or not a feature serves them.
     let files: FileStore
@@ -87,7 +87,7 @@ package import Synchronization
 
     package static func make(
         shardCount: Int, socketsMax: Int, clientBytesMax: Int, mailboxBytes: Int,
-        bodyBytesMax: Int, valueBytesMax: Int, facts: NodeFacts, files: FileStore, limitBytes: Int
+        bodyBytesMax: Int, valueBytesMax: Int, facts: NodeInfo, files: FileStore, limitBytes: Int
     ) throws(SystemError) -> Immortal<NodeState> {
         let counts = ImmortalArray(count: shardCount) { _ in Atomic(0) }
         let flags = ImmortalArray(count: shardCount) { _ in WakeFlag() }
@@ -112,7 +112,7 @@ package import Synchronization
         shardConnections: ImmortalArray<Atomic<Int>>, shardCount: Int,
         mailboxes: ImmortalArray<Mailbox>, wakeFlags: ImmortalArray<WakeFlag>,
         wakers: ImmortalArray<Waker>,
-        facts: NodeFacts, files: FileStore, socketsMax: Int, clientBytesMax: Int,
+        facts: NodeInfo, files: FileStore, socketsMax: Int, clientBytesMax: Int,
         bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
     ) {
         self.shardConnections = shardConnections

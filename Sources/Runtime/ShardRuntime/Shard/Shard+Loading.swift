@@ -28,7 +28,9 @@ extension Shard {
         store.loadPresenceMarkers()
         measureKeyspace()
         store.durability.markShardReady()
-        if store.keyspace.recordCount(of: ReservedTable.hooks) > 0 || hooks.isInUse { hooks.call() }
+        if store.keyspace.recordCount(of: ReservedTable.hooks) > 0 || hooks.isInUse {
+            hooks.wakeService()
+        }
         if !isLoading { streamServer.didLoad(on: &self) }
         notifyObservers(of: .recordsArrived)
     }

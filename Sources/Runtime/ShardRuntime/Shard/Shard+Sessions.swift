@@ -133,7 +133,7 @@ extension Shard {
         peerEnded(connection, result: result)
     }
 
-    mutating func loginAnswered(_ connection: Connection, _ shape: ReplyShape, _ reply: LoginReply)
+    mutating func loginAnswered(_ connection: Connection, _ shape: ReplyFormat, _ reply: LoginReply)
     {
         switch connection.session {
         case .resp: commandServer?.loginWasAnswered(reply, for: connection, on: &self)

@@ -293,7 +293,7 @@ public import Wire
         if accounts.authenticator.hasNewRevocations {
             streamServer.loginsDidEnd(on: &self)
             removeNeedlessLogins()
-            if number == 0, hooks.isInUse { hooks.call() }
+            if number == 0, hooks.isInUse { hooks.wakeService() }
         }
         let second = turn.wallMs / 1000
         if second != turn.dateSecond {

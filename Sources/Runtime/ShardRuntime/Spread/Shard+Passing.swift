@@ -214,7 +214,7 @@ extension Shard {
         }
         if answer.status.isTrouble {
             let table = name.space == .shared ? name.table : TopicText.privateSpace
-            let topic = TopicText.of(table: table, key: name.key, isKey: true)
+            let topic = TopicText.make(table: table, key: name.key, isKey: true)
             expectRefusal(of: request.caller, topic: topic, ticket: request.ticket)
         }
         let isError = answer.status.rawValue >= 400 && answer.tag == nil

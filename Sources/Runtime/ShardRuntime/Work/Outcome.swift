@@ -109,9 +109,9 @@ public import Wire
         switch body {
         case .error(let message): ErrorText(message)
         case .message(let message): unsafe ErrorText(copying: message.bytes)
-        case .overQuota(let name): unsafe .overQuota(owner: SentText(name.bytes))
+        case .overQuota(let name): unsafe .overQuota(owner: ClientText(name.bytes))
         case .moved: ErrorText(WriteBlock.moved.message)
-        case .notJSON(let offset, let reason): .notJSON(at: offset, reason)
+        case .notJSON(let offset, let reason): .notJSON(at: offset, reason: reason)
         default: nil
         }
     }
@@ -166,9 +166,9 @@ public import Wire
             unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
                 + #","after":"#.utf8.count + ByteWriter.decimalDigitCount(of: UInt64(count))
         case .entries(let page): page.value.byteCount
-        case .error(let message): ErrorText.bodyCount(message)
-        case .message(let message): unsafe ErrorText.bodyCount(message.bytes)
-        case .moved, .overQuota, .notJSON: unsafe error?.bodyCount ?? 0
+        case .error(let message): ErrorText.bodyByteCount(message)
+        case .message(let message): unsafe ErrorText.bodyByteCount(message.bytes)
+        case .moved, .overQuota, .notJSON: unsafe error?.bodyByteCount ?? 0
         }
     }
 

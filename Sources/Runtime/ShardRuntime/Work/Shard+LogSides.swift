@@ -96,7 +96,7 @@ extension Shard {
             return
         }
         let last = unsafe old.flatMap { LastAppend(stored: unsafe Array($0.value)) }
-        let value = last?.stored(paddedTo: bytes) ?? [UInt8](repeating: 0, count: bytes + 8)
+        let value = last?.encoded(paddedTo: bytes) ?? [UInt8](repeating: 0, count: bytes + 8)
         try unsafe setSide(
             name, of: key, to: value, isSequel: old != nil || !isCharged, chargesGuest: isCharged)
     }
@@ -120,6 +120,6 @@ extension DurableReply {
     /// The reply for an outcome that is an error.
     @unsafe public init(_ outcome: Outcome) {
         unsafe self.init(outcome.status, error: outcome.error)
-        if status == .serviceUnavailable, error != nil { self = with("Retry-After", "1") }
+        if status == .serviceUnavailable, error != nil { self = withField("Retry-After", "1") }
     }
 }

@@ -92,7 +92,7 @@ extension Shard {
             found.position = store.keyspace.position
         }
         guard unsafe record.kind == .log, let text = unsafe work.from else { return found }
-        if let offset = unsafe LogFrom.counted(text.bytes) {
+        if let offset = unsafe LogStart.parseAfterOffset(text.bytes) {
             guard let count = unsafe store.keyspace.entryCount(in: Log(record), after: offset)
             else {
                 return Self.incompleteLog
@@ -100,7 +100,7 @@ extension Shard {
             found.body = unsafe .logWithCount(record, count)
             return found
         }
-        guard let from = unsafe LogFrom(text.bytes) else { return found }
+        guard let from = unsafe LogStart(text.bytes) else { return found }
         let cursor = unsafe store.seek(Log(record), from: from)
         if cursor.state == .gone || cursor.state == .ahead {
             found.body = unsafe .logWithOffset(
@@ -153,7 +153,7 @@ extension Store {
         return unsafe isFromFuture ? log.end : max(offset, log.start)
     }
 
-    package mutating func seek(_ log: Log, from: LogFrom) -> LogCursor {
+    package mutating func seek(_ log: Log, from: LogStart) -> LogCursor {
         switch from {
         case .start: unsafe seek(log, to: .start)
         case .end: unsafe seek(log, to: .end)

@@ -22,7 +22,7 @@ extension Shard {
     public mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
         let outcome = store.tableRefusal(name.bytes, work.caller)
         return unsafe naming(
-            unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)
+            unsafe TopicText.make(table: name, key: Array(work.key), isKey: true), outcome)
     }
 
     /// Adds the key to a 403. The result is valid until the next one.
@@ -56,6 +56,6 @@ extension Shard {
 
 extension ErrorText {
     package func naming(_ topic: String) -> ErrorText {
-        ErrorText(TopicText.message(string, naming: topic))
+        ErrorText(TopicText.refusalMessage(string, naming: topic))
     }
 }

@@ -134,7 +134,7 @@ extension Shard {
                 var same = unsafe Outcome(
                     status: .notModified, body: .none, tag: (record.version, record.stamp))
                 same.extras.isCompressible = isCompressible
-                unsafe same.extras.heldCoding = EntityTag.heldCoding(
+                unsafe same.extras.heldCoding = EntityTag.cachedCoding(
                     field.bytes, version: record.version, stamp: record.stamp)
                 return same
             }

@@ -180,7 +180,7 @@ extension TableWork {
         set { unsafe set(.ifNoneMatch, to: newValue) }
     }
 
-    /// The text of a `LogFrom`, or of `LogFrom.counted`.
+    /// The text of a `LogStart`, or of `LogStart.parseAfterOffset`.
     package var from: UnsafeRawBufferPointer? {
         get { unsafe bytes(of: .from) }
         set { unsafe set(.from, to: newValue) }

@@ -43,7 +43,7 @@ import Synchronization
     /// Closes the socket if the handshake fails.
     func shakeHands(_ index: UInt32, fd: Int32) throws(SystemError) {
         do throws(AccessFailure) {
-            let session = try unsafe client.shakeHands(on: fd)
+            let session = try unsafe client.handshake(on: fd)
             if savesMemory {
                 unsafe SSL_ctrl(session, SSL_CTRL_MODE, Int(SSL_MODE_RELEASE_BUFFERS), nil)
             }

@@ -4,7 +4,7 @@ public import Keyspace
 /// that was ever written to keeps its number, so the number stays valid.
 ///
 /// It is safe because it owns the prefix, and each member that reads a request takes a pointer.
-@safe public struct PlainTable: ~Copyable {
+@safe public struct TablePrefixCache: ~Copyable {
     private static let bytesMax = 160
 
     @usableFromInline let prefix: UnsafeMutableRawPointer
@@ -17,8 +17,8 @@ public import Keyspace
 
     /// Caches the part of `path` before the key, as the prefix of this table. Does nothing unless
     /// the key is the undecoded end of the path.
-    public mutating func remember(
-        _ path: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, _ table: TableNumber
+    public mutating func store(
+        path: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, table: TableNumber
     ) {
         let count = path.count - key.count
         guard (8...Self.bytesMax).contains(count), let start = path.baseAddress,
@@ -32,40 +32,40 @@ public import Keyspace
     /// Where the key begins in a request that starts with `GET ` and a path to this table. 0 for
     /// any other request.
     @inlinable @inline(__always)
-    public func keyPlace(in bytes: UnsafePointer<UInt8>, count available: Int) -> Int {
+    public func keyOffsetOfGet(in bytes: UnsafePointer<UInt8>, count available: Int) -> Int {
         guard count > 0, available > count &+ 4,
-            unsafe Self.method(of: bytes) == Self.get
+            unsafe Self.methodBytes(of: bytes) == Self.get
         else { return 0 }
-        return unsafe keyPlace(behindMethodOf: bytes)
+        return unsafe keyOffset(afterMethodOf: bytes)
     }
 
-    /// Like `keyPlace`, but also for a request that writes the key: it needs the record, too.
+    /// Like `keyOffsetOfGet`, but also for a request that writes the key: it needs the record, too.
     @inlinable @inline(__always)
-    public func anyKeyPlace(in bytes: UnsafePointer<UInt8>, count available: Int) -> Int {
+    public func keyOffsetOfGetOrPut(in bytes: UnsafePointer<UInt8>, count available: Int) -> Int {
         guard count > 0, available > count &+ 4 else { return 0 }
-        let method = unsafe Self.method(of: bytes)
+        let method = unsafe Self.methodBytes(of: bytes)
         guard method == Self.get || method == Self.put else { return 0 }
-        return unsafe keyPlace(behindMethodOf: bytes)
+        return unsafe keyOffset(afterMethodOf: bytes)
     }
 
     @inlinable static var get: UInt32 { 0x2054_4547 }
     @inlinable static var put: UInt32 { 0x2054_5550 }
 
     @inlinable @inline(__always)
-    static func method(of bytes: UnsafePointer<UInt8>) -> UInt32 {
+    static func methodBytes(of bytes: UnsafePointer<UInt8>) -> UInt32 {
         unsafe UnsafeRawPointer(bytes).loadUnaligned(as: UInt32.self)
     }
 
     /// The caller has checked that there are enough bytes.
     @inlinable @inline(__always)
-    func keyPlace(behindMethodOf bytes: UnsafePointer<UInt8>) -> Int {
+    func keyOffset(afterMethodOf bytes: UnsafePointer<UInt8>) -> Int {
         let start = unsafe UnsafeRawPointer(bytes)
         var at = 0
         while at < count {
             // The last word overlaps the one before.
             let from = min(at, count &- 8)
-            let mine = unsafe prefix.loadUnaligned(fromByteOffset: from, as: UInt64.self)
-            if unsafe start.loadUnaligned(fromByteOffset: from &+ 4, as: UInt64.self) != mine {
+            let cached = unsafe prefix.loadUnaligned(fromByteOffset: from, as: UInt64.self)
+            if unsafe start.loadUnaligned(fromByteOffset: from &+ 4, as: UInt64.self) != cached {
                 return 0
             }
             at &+= 8

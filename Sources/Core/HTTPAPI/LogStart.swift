@@ -4,7 +4,7 @@ import Safety
 public import Wire
 
 /// Where a reader begins in a log: `start`, `end`, `-20` for the last 20 entries, or an offset.
-public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
+public enum LogStart: Equatable, Sendable, BitwiseCopyable {
     case start, end
     case last(Int)
     case after(LogOffset)
@@ -30,7 +30,7 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
     public var offset: LogOffset? { if case .after(let offset) = self { offset } else { nil } }
 
     /// The offset of `?after=`, from a text that begins with the equals sign.
-    public static func counted(_ text: RawSpan) -> LogOffset? {
+    public static func parseAfterOffset(_ text: RawSpan) -> LogOffset? {
         guard text.first == UInt8(ascii: "=") else { return nil }
         let value = text.extracting(droppingFirst: 1)
         return value.equals("start") ? .zero : LogOffset(value)
@@ -39,19 +39,21 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
     /// The parameter of a query that has only `from` or `after`, as it was sent. The equals sign in
     /// front of the value of `after` tells the two apart.
     @_lifetime(copy bytes)
-    public static func text(in items: QueryItems, _ bytes: RawSpan)
+    public static func rawParameter(in items: QueryItems, _ bytes: RawSpan)
         throws(RequestRefusal) -> RawSpan?
     {
         var items = items
         guard let item = items.next(in: bytes) else { return nil }
         guard items.next(in: bytes) == nil else {
-            throw .bad("Give either from or after, once")
+            throw .badRequest("Give either from or after, once")
         }
         let isAfter = QueryName.isNamed(bytes.slice(item.name), "after")
         let start = Int(item.value.start) - (isAfter ? 1 : 0)
         let text = bytes.extracting(start..<Int(item.value.end))
-        if isAfter, counted(text) == nil { throw .bad("after must be an offset, or start") }
-        if !isAfter, LogFrom(text) == nil { throw .bad(.badFrom) }
+        if isAfter, parseAfterOffset(text) == nil {
+            throw .badRequest("after must be an offset, or start")
+        }
+        if !isAfter, LogStart(text) == nil { throw .badRequest(.badFrom) }
         return text
     }
 }
@@ -82,7 +84,7 @@ public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
                 guard bytes == nil, let number = WholeNumber.parse(value) else { return nil }
                 bytes = number
             } else if QueryName.isNamed(name, "keep_for") {
-                guard ageMs == nil, let milliseconds = Self.age(value) else { return nil }
+                guard ageMs == nil, let milliseconds = Self.parseAgeMs(value) else { return nil }
                 ageMs = milliseconds
             }
         }
@@ -91,11 +93,11 @@ public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
     /// All but the idempotency key, whose digest depends on the log.
     public init(_ request: borrowing Request) throws(RequestRefusal) {
         guard let options = AppendOptions(request.queryItems, request.span) else {
-            throw .bad(.badRetention)
+            throw .badRequest(.badRetention)
         }
         self = options
         guard let field = request.value(of: .ifNoneMatch) else { return }
-        guard field.equals("*") else { throw .bad("An append takes only If-None-Match: *") }
+        guard field.equals("*") else { throw .badRequest("An append takes only If-None-Match: *") }
         isOnlyIfAbsent = true
     }
 
@@ -106,14 +108,14 @@ public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
         return new == old ? nil : new
     }
 
-    static func age(_ text: RawSpan) -> Int64? { text.equals("0") ? 0 : TTL.parse(text) }
+    static func parseAgeMs(_ text: RawSpan) -> Int64? { text.equals("0") ? 0 : TTL.parse(text) }
 }
 
 extension Request {
     public func idempotencyKey() throws(RequestRefusal) -> [UInt8]? {
         guard let field = copiedValue(of: .idempotencyKey) else { return nil }
         guard (1...255).contains(field.count) else {
-            throw .bad("Idempotency-Key must be 1 to 255 bytes")
+            throw .badRequest("Idempotency-Key must be 1 to 255 bytes")
         }
         return field
     }

@@ -2,7 +2,7 @@ import Safety
 import Wire
 
 /// `?raw=` and `?event=`: the form of Server-Sent Events that htmx, Turbo and Datastar read.
-public struct StreamForm: Equatable, Sendable {
+public struct EventStreamFormat: Equatable, Sendable {
     /// The data of an event is the value alone.
     public var isRaw = false
     /// The name of all events; `*` names each by its table and key. Empty: they have no name.
@@ -15,16 +15,17 @@ public struct StreamForm: Equatable, Sendable {
 
     public init() {}
 
-    public var isUsual: Bool { !isRaw && name.isEmpty }
+    public var isDefault: Bool { !isRaw && name.isEmpty }
 
-    public mutating func setName(_ text: [UInt8]) throws(RequestRefusal) {
+    public mutating func setEventName(_ text: [UInt8]) throws(RequestRefusal) {
         guard (1...Self.nameBytesMax).contains(text.count), !text.contains(where: isControl),
             UTF8Text.isValid(text.bytes)
         else {
-            throw .bad("event must be * or a name of 1 to 128 bytes, without control characters")
+            throw .badRequest(
+                "event must be * or a name of 1 to 128 bytes, without control characters")
         }
         guard !Self.controlNames.contains(where: { text.elementsEqual($0.utf8) }) else {
-            throw .bad("This event name is reserved for control messages: choose another")
+            throw .badRequest("This event name is reserved for control messages: choose another")
         }
         name = text
     }
@@ -67,11 +68,11 @@ public struct StreamForm: Equatable, Sendable {
         let prefixCount = prefix.utf8CodeUnitCount
         let bytes = text.bytes
         var breaks = 0
-        for byte in text { breaks &+= isBreak(byte) ? 1 : 0 }
+        for byte in text { breaks &+= isLineBreak(byte) ? 1 : 0 }
         return [UInt8](capacity: text.count + (breaks + 1) * prefixCount + 2) { writer in
             writer.write(prefix)
             var at = 0
-            while breaks > 0, let end = bytes.firstIndex(from: at, where: isBreak) {
+            while breaks > 0, let end = bytes.firstIndex(from: at, where: isLineBreak) {
                 writer.write(bytes.extracting(at..<end))
                 writer.write("\ndata: ")
                 at = end + (bytes.extracting(droppingFirst: end).begins(with: "\r\n") ? 2 : 1)
@@ -105,6 +106,6 @@ public struct StreamForm: Equatable, Sendable {
     }
 }
 
-private func isBreak(_ byte: UInt8) -> Bool { byte == 0x0A || byte == 0x0D }
+private func isLineBreak(_ byte: UInt8) -> Bool { byte == 0x0A || byte == 0x0D }
 
 private func isControl(_ byte: UInt8) -> Bool { byte < 0x20 || byte == 0x7F }

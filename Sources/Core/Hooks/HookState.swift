@@ -1,8 +1,8 @@
 import Identity
 import Pools
 
-/// The deliveries of one hook. A hook with nothing pending and no error has no account.
-final class HookAccount: Scheduled {
+/// The deliveries of one hook. A hook with nothing pending and no error has no state.
+final class HookState: Scheduled {
     /// A scan waits while this many of the deliveries that it has added are pending.
     private static let recoveredMax = 256
     /// So many scans may each be for one tenant. Then keys of one that always fail hold up no
@@ -14,11 +14,11 @@ final class HookAccount: Scheduled {
     let number: UInt64
     let id: [UInt8]
     let isPush: Bool
-    let maker: Identifier
+    let creator: Identifier
     let createdMs: Int64
     var putMs: Int64 = 0
     var waitMs: Int64 = 0
-    var parallel = DeliveryQueue.ofHookMax
+    var parallel = DeliveryQueue.inFlightPerHookMax
     var lane: Lane
     var deliveries: [Subject: PendingDelivery] = [:]
     /// The deliveries that wait for their time.
@@ -34,14 +34,14 @@ final class HookAccount: Scheduled {
     /// At most two for a tenant: one whose scan has begun, and one for what was missed since.
     var recoveries: [Recovery] = []
     /// The tenant of the scan that takes a step now.
-    var scannedPayer: Tenant?
+    var scannedTenant: Tenant?
     /// The pending deliveries that scans have added, by the scan's tenant.
     var recoveredCounts: [Tenant?: Int] = [:]
     /// A scan has finished. The status must ask for it until what it has found is stored.
     var hasUnsavedFinds = false
     var sendingCount = 0
     /// When a push hook has its whole burst again.
-    var restedMs: Int64 = 0
+    var burstRefilledMs: Int64 = 0
     var status = HookStatus()
     var isClosed = false
     var isStored = false
@@ -52,7 +52,7 @@ final class HookAccount: Scheduled {
         self.id = id
         self.lane = lane
         isPush = hook.isPush
-        maker = hook.maker.user
+        creator = hook.creator.user
         createdMs = hook.createdMs
         due = FairQueue(hook.isForPusher ? .pusherWebhooks : .hookQueue, capacity: 0)
     }
@@ -65,34 +65,34 @@ final class HookAccount: Scheduled {
         return min(recovery.openedMs + waitMs, ages.first?.dueMs ?? .max)
     }
 
-    /// The recovery whose scan has room to go on.
+    /// The recovery whose scan has capacity to continue.
     var readyRecovery: Recovery? {
         let total = recoveredCounts.values.reduce(0, +)
         guard !isStopped, total < Self.recoveriesMax * Self.recoveredMax else { return nil }
-        let ready = recoveries.enumerated().filter { place, recovery in
-            recoveredCounts[recovery.payer, default: 0] < Self.recoveredMax
-                && !recoveries[..<place].contains { $0.missed.overlaps(recovery.missed) }
+        let ready = recoveries.enumerated().filter { index, recovery in
+            recoveredCounts[recovery.tenant, default: 0] < Self.recoveredMax
+                && !recoveries[..<index].contains { $0.missed.overlaps(recovery.missed) }
         }
         return ready.map(\.element).min { $0.dueMs < $1.dueMs }
     }
 
     /// Adds missed changes to scans that have not begun.
-    func recover(_ missed: MissedChanges, atMs nowMs: Int64) {
-        for payer in missed.eachPayer {
-            let part = MissedChanges(of: payer, sinceMs: missed.sinceMs)
+    func planRecovery(of missed: MissedChanges, atMs nowMs: Int64) {
+        for tenant in missed.eachTenant {
+            let part = MissedChanges(of: tenant, sinceMs: missed.sinceMs)
             let planned = recoveries.filter { !$0.hasBegun }
-            let owner = recoveries.count < Self.recoveriesMax ? payer : nil
-            let known = planned.last { $0.payer == payer } ?? planned.last { $0.payer == owner }
+            let owner = recoveries.count < Self.recoveriesMax ? tenant : nil
+            let known = planned.last { $0.tenant == tenant } ?? planned.last { $0.tenant == owner }
             let recovery = known ?? Recovery(of: number, for: owner, atMs: nowMs)
             if known == nil { recoveries.append(recovery) }
             recovery.add(part, atMs: nowMs)
         }
     }
 
-    /// Gives a new delivery its place.
+    /// Schedules a new delivery. Entries of a log may first wait for a recovery.
     func enqueue(_ pending: PendingDelivery) {
         if pending.event.entries != nil, !pending.isRecovered,
-            let recovery = recoveries.last(where: { $0.missed.includes(pending.payer) })
+            let recovery = recoveries.last(where: { $0.missed.includes(pending.tenant) })
         {
             waiting.set(pending, dueMs: nil)
             recovery.logs.append(pending)
@@ -101,13 +101,13 @@ final class HookAccount: Scheduled {
         }
     }
 
-    func collectDue(atMs nowMs: Int64) {
+    func moveDueDeliveries(atMs nowMs: Int64) {
         for _ in 0..<Self.dueAtOnceMax {
             guard let pending = waiting.first, pending.dueMs <= nowMs else { return }
             waiting.set(pending, dueMs: nil)
             if due.isEmpty { collectedMs = pending.dueMs }
             pending.isDue = true
-            due.enqueue(alreadyCounted: pending, for: pending.payer)
+            due.enqueue(alreadyCounted: pending, for: pending.tenant)
         }
     }
 
@@ -118,8 +118,8 @@ final class HookAccount: Scheduled {
     }
 
     /// What is left of a delivery was not due before this time.
-    func renew(_ pending: PendingDelivery, dueSinceMs: Int64) {
-        if let age = pending.age, !pending.isSettled {
+    func resetAge(of pending: PendingDelivery, dueSinceMs: Int64) {
+        if let age = pending.age, !pending.isFinished {
             ages.set(age, dueMs: max(age.dueMs, dueSinceMs))
         }
     }
@@ -128,10 +128,10 @@ final class HookAccount: Scheduled {
         deliveries[pending.subject] = nil
         waiting.set(pending, dueMs: nil)
         failing.remove(pending.number)
-        if pending.isDue { due.removeAll(of: pending.payer) { $0 === pending } }
+        if pending.isDue { due.removeAll(of: pending.tenant) { $0 === pending } }
         if let age = pending.age { ages.set(age, dueMs: nil) }
-        if pending.isRecovered, let count = recoveredCounts[pending.scannedPayer] {
-            recoveredCounts[pending.scannedPayer] = count > 1 ? count - 1 : nil
+        if pending.isRecovered, let count = recoveredCounts[pending.scannedTenant] {
+            recoveredCounts[pending.scannedTenant] = count > 1 ? count - 1 : nil
         }
     }
 
@@ -140,9 +140,9 @@ final class HookAccount: Scheduled {
     var firstToDrop: PendingDelivery? {
         let idle = deliveries.values.filter { !$0.isSending }
         var weights: [Tenant: Int] = [:]
-        for pending in idle { weights[pending.payer, default: 0] += pending.event.weight }
-        let most = weights.values.max()
-        return idle.lazy.filter { weights.count == 1 || weights[$0.payer] == most }
+        for pending in idle { weights[pending.tenant, default: 0] += pending.event.requestCount }
+        let heaviest = weights.values.max()
+        return idle.lazy.filter { weights.count == 1 || weights[$0.tenant] == heaviest }
             .min { $0.number < $1.number }
     }
 }
@@ -151,8 +151,8 @@ final class HookAccount: Scheduled {
 final class Lane: Scheduled {
     let name: [UInt8]
     let isPush: Bool
-    var accounts = Schedule<HookAccount>()
-    var accountCount = 0
+    var states = Schedule<HookState>()
+    var stateCount = 0
     var sendingCount = 0
 
     init(_ name: [UInt8], isPush: Bool) {

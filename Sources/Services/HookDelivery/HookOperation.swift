@@ -9,12 +9,12 @@ import Safety
 public import Storage
 public import Wire
 
-/// A request about hooks, as shard 0 carries it out.
-public struct HookOrder: Sendable {
+/// A request about hooks, as shard 0 executes it.
+public struct HookOperation: Sendable {
     public enum Verb: Sendable {
         case list(after: [UInt8], limit: Int, owner: [UInt8]?)
         case get, put(Hook), delete
-        case see(Subject, LogOffset)
+        case markSeen(Subject, LogOffset)
         case pushKey
     }
 
@@ -26,12 +26,12 @@ public struct HookOrder: Sendable {
         /// Hooks of one name stay on one page, because the cursor is a name.
         mutating func mergeByName(_ others: [StoredHook], limit: Int) {
             hooks += others
-            hooks.sort { HookService.name($0.id) < HookService.name($1.id) }
+            hooks.sort { HookService.hookName(fromID: $0.id) < HookService.hookName(fromID: $1.id) }
             if hooks.count > limit {
-                let last = HookService.name(hooks[limit - 1].id)
+                let last = HookService.hookName(fromID: hooks[limit - 1].id)
                 next = min(next ?? last, last)
             }
-            if let next { hooks.removeAll { HookService.name($0.id) > next } }
+            if let next { hooks.removeAll { HookService.hookName(fromID: $0.id) > next } }
         }
     }
 
@@ -42,7 +42,7 @@ public struct HookOrder: Sendable {
     /// A `seen` may reach the sender before the entry does, or while no node sends.
     private static let seenLifeMs: Int64 = 3_600_000
     /// Without a bound, one user's `seen` records could use up `recordsMax`.
-    private static let seenOfPrincipalMax = 256
+    private static let seenPerPrincipalMax = 256
 
     /// A page of one owner's hooks looks at this many hooks at most.
     private static let skippedMax = 20_000
@@ -66,15 +66,15 @@ public struct HookOrder: Sendable {
     public var writes: Bool {
         switch verb {
         case .list, .get, .pushKey: false
-        case .put, .delete, .see: true
+        case .put, .delete, .markSeen: true
         }
     }
 
     /// Whether it needs the key for Web Push, and that is not made yet.
-    public func lacksPushKey(_ store: inout Store) -> Bool {
+    public func needsMissingPushKey(in store: inout Store) -> Bool {
         switch verb {
-        case .pushKey: unsafe store.record(.pushKey) == nil
-        case .put(let hook): unsafe hook.isPush && store.record(.pushKey) == nil
+        case .pushKey: unsafe store.hookRecord(.pushKey) == nil
+        case .put(let hook): unsafe hook.isPush && store.hookRecord(.pushKey) == nil
         default: false
         }
     }
@@ -83,66 +83,82 @@ public struct HookOrder: Sendable {
     private var isForAdminHooks: Bool { caller.mayAdminister && !isOfAll }
 
     /// Does a slice of the work that must precede `run`. False: call it again in the next turn.
-    public func prepare(_ service: HookService, _ store: inout Store) -> Bool {
-        !caller.mayAdminister || service.legacyAdminHooks.scan(&store)
+    public func continuePreparing(with service: HookService, in store: inout Store) -> Bool {
+        !caller.mayAdminister || service.legacyAdminHooks.scanMore(in: &store)
     }
 
-    public func run(_ service: HookService, _ store: inout Store) -> HTTPReply {
-        var order = self
+    public func run(with service: HookService, in store: inout Store) -> HTTPReply {
+        var operation = self
         if isForAdminHooks {
             let user = store.owners.identifier(of: caller.principal.rawValue)
-            let name = Array(HookService.name(id).utf8)
-            order.id = service.legacyAdminHooks.id(named: name, for: user, &store)
+            let name = Array(HookService.hookName(fromID: id).utf8)
+            operation.id = service.legacyAdminHooks.id(named: name, for: user, in: &store)
         }
-        return order.execute(service, &store)
+        return operation.executeOnResolvedID(with: service, in: &store)
     }
 
-    private func execute(_ service: HookService, _ store: inout Store) -> HTTPReply {
+    private func executeOnResolvedID(with service: HookService, in store: inout Store) -> HTTPReply
+    {
         if case .list(let after, let limit, let owner) = verb {
-            return (.ok, .json(list(after, limit: limit, owner: owner, service, &store).bytes))
+            return (
+                .ok,
+                .json(
+                    listHooks(
+                        after: after, limit: limit, owner: owner, service: service, in: &store
+                    ).bytes)
+            )
         }
         if case .pushKey = verb {
-            guard let key = store.value(.pushKey).flatMap({ WebPush.Key(secret: $0) }) else {
-                return Self.error(.serviceUnavailable, "The key for Web Push does not exist yet")
+            guard let key = store.hookRecordValue(.pushKey).flatMap({ WebPush.Key(secret: $0) })
+            else {
+                return Self.errorReply(
+                    .serviceUnavailable, "The key for Web Push does not exist yet")
             }
             return (.ok, .json(JSONText(["key": JSONText(string: key.publicText)]).bytes))
         }
-        let old = service.living(store.hook(id), &store)
-        if case .put(let hook) = verb { return put(hook, replacing: old?.hook, service, &store) }
-        guard let old, isShown(old.hook, &store) else {
-            return Self.error(.notFound, "There is no hook with this name")
+        let old = service.hookUnlessRevoked(store.hook(id), in: &store)
+        if case .put(let hook) = verb {
+            return putHook(hook, replacing: old?.hook, service: service, in: &store)
+        }
+        guard let old, isVisible(old.hook, in: &store) else {
+            return Self.errorReply(.notFound, "There is no hook with this name")
         }
         switch verb {
-        case .delete: return Self.refusal(service.delete(id, &store)) ?? (.noContent, .json([]))
-        case .see(let log, let offset):
+        case .delete:
+            return Self.errorReply(forWrite: service.deleteHook(id, in: &store)) ?? (
+                .noContent, .json([])
+            )
+        case .markSeen(let log, let offset):
             guard old.hook.covers(log) else {
-                return Self.error(.badRequest, "The hook's topics do not name this log")
+                return Self.errorReply(.badRequest, "The hook's topics do not name this log")
             }
             let name = HookRecord.seen(id: id, digest: log.digest)
-            guard offset > service.seen(name, &store)?.offset ?? .zero else {
+            guard offset > service.readSeenRecord(name, in: &store)?.offset ?? .zero else {
                 return (.noContent, .json([]))
             }
-            if unsafe store.record(name) == nil { makeRoomForSeen(&store) }
+            if unsafe store.hookRecord(name) == nil { evictOldestSeenRecord(in: &store) }
             let status =
-                isFull(&store)
+                isAtRecordLimit(in: &store)
                 ? .outOfMemory
-                : store.write(
+                : store.writeHookRecord(
                     name, Array(offset.text.utf8) + log.text, of: caller.principal,
                     expiry: .at(store.wallMs + old.hook.waitMs + Self.seenLifeMs))
-            service.adopt(name.key, &store)
-            return Self.refusal(status) ?? (.noContent, .json([]))
-        default: return (.ok, .json(text(old, service, &store).bytes))
+            service.applyRecordChange(key: name.key, in: &store)
+            return Self.errorReply(forWrite: status) ?? (.noContent, .json([]))
+        default: return (.ok, .json(json(for: old, service: service, in: &store).bytes))
         }
     }
 
-    private func put(
-        _ hook: Hook, replacing old: Hook?, _ service: HookService, _ store: inout Store
+    private func putHook(
+        _ hook: Hook, replacing old: Hook?, service: HookService, in store: inout Store
     )
         -> HTTPReply
     {
-        if let why = refusal(of: hook, &store) { return Self.error(.forbidden, why) }
-        if let old, old.isPush != hook.isPush || !isShown(old, &store) {
-            return Self.error(
+        if let reason = refusalReason(for: hook, in: &store) {
+            return Self.errorReply(.forbidden, reason)
+        }
+        if let old, old.isPush != hook.isPush || !isVisible(old, in: &store) {
+            return Self.errorReply(
                 .conflict,
                 "A hook of another kind, or with other topics, has this name: choose another"
             )
@@ -150,63 +166,69 @@ public struct HookOrder: Sendable {
         if old == nil, !caller.mayAdminister {
             var after: [UInt8] = []
             let own = HookRecord.hook(id: Array(id.prefix(Identifier.textCount + 1))).key
-            let count = (store.hookKeys(own, after: &after, count: Hook.ofPrincipalMax) ?? []).count
-            {
-                guard case .hook(let id) = HookRecord($0) else { return false }
-                return service.living(store.hook(id), &store) != nil
-            }
-            let hasRoom = count < Hook.ofPrincipalMax || caller.isBackend
-            guard hasRoom, !isFull(&store) else {
-                return Self.error(
+            let count =
+                (store.nextHookKeys(withPrefix: own, after: &after, count: Hook.perPrincipalMax)
+                ?? []).count {
+                    guard case .hook(let id) = HookRecord($0) else { return false }
+                    return service.hookUnlessRevoked(store.hook(id), in: &store) != nil
+                }
+            let hasCapacity = count < Hook.perPrincipalMax || caller.isBackend
+            guard hasCapacity, !isAtRecordLimit(in: &store) else {
+                return Self.errorReply(
                     .tooManyRequests,
-                    hasRoom ? "The node has too many hooks" : "You have 32 hooks: delete one")
+                    hasCapacity ? "The node has too many hooks" : "You have 32 hooks: delete one")
             }
         }
         if !caller.mayAdminister, hook.topics.count > old?.topics.count ?? 0,
             service.indexBytes > store.replyMemory.client.bytesMax / 4
         {
-            return Self.error(.tooManyRequests, "The node has too many hooks for --client-memory")
+            return Self.errorReply(
+                .tooManyRequests, "The node has too many hooks for --client-memory")
         }
         var hook = hook
-        hook.begin(atMs: store.wallMs, replacing: old)
-        let status = store.write(
+        hook.setTimestamps(atMs: store.wallMs, replacing: old)
+        let status = store.writeHookRecord(
             .hook(id: id), hook.encoded, of: caller.principal,
             expiry: hook.isPush ? .at(hook.putMs + Hook.pushLifeMs) : .never)
-        if let refusal = Self.refusal(status) { return refusal }
-        service.adopt(HookRecord.hook(id: id).key, &store)
-        var text = text(
-            StoredHook(id: id, number: store.hookNumber(id), hook: hook), service, &store)
+        if let refusal = Self.errorReply(forWrite: status) { return refusal }
+        service.applyRecordChange(key: HookRecord.hook(id: id).key, in: &store)
+        var text = json(
+            for: StoredHook(id: id, number: store.hookNumber(id), hook: hook), service: service,
+            in: &store)
         if old == nil, !hook.isPush {
-            text = text.addingFields(of: JSONText(["secret": Delivery.text(ofSecret: hook.secret)]))
+            text = text.addingFields(of: JSONText(["secret": Delivery.formatSecret(hook.secret)]))
         }
         return (old == nil ? .created : .ok, .json(text.bytes))
     }
 
-    /// Deletes the caller's oldest `seen` if there are too many. Its sender got the answer long ago.
-    private func makeRoomForSeen(_ store: inout Store) {
+    /// Deletes the caller's oldest `seen` if there are too many. Its sender got the reply long ago.
+    private func evictOldestSeenRecord(in store: inout Store) {
         guard !caller.hasNoUserLimits else { return }
         var after: [UInt8] = []
         let own = HookRecord.seen(id: Array(id.prefix(Identifier.textCount + 1)), digest: []).key
-        let keys = store.hookKeys(own.dropLast(), after: &after, count: Self.seenOfPrincipalMax)
-        guard let keys, keys.count == Self.seenOfPrincipalMax else { return }
+        let keys = store.nextHookKeys(
+            withPrefix: own.dropLast(), after: &after, count: Self.seenPerPrincipalMax)
+        guard let keys, keys.count == Self.seenPerPrincipalMax else { return }
         let dated = keys.compactMap { HookRecord($0) }.compactMap { name in
-            unsafe store.record(name).map { unsafe (name: name, stamp: $0.stamp) }
+            unsafe store.hookRecord(name).map { unsafe (name: name, stamp: $0.stamp) }
         }
-        if let oldest = dated.min(by: { $0.stamp < $1.stamp }) { store.write(oldest.name, nil) }
+        if let oldest = dated.min(by: { $0.stamp < $1.stamp }) {
+            store.writeHookRecord(oldest.name, nil)
+        }
     }
 
-    private func isFull(_ store: inout Store) -> Bool {
+    private func isAtRecordLimit(in store: inout Store) -> Bool {
         !caller.mayAdminister
             && store.keyspace.recordCount(of: ReservedTable.hooks) >= Self.recordsMax
     }
 
     /// Why the caller could not make this hook. The rule is that of `subscribe`.
-    private func refusal(of hook: Hook, _ store: inout Store) -> StaticString? {
+    private func refusalReason(for hook: Hook, in store: inout Store) -> StaticString? {
         guard hook.isPush || caller.mayAdminister else {
             return "Only the admin may make a webhook"
         }
         for topic in hook.topics + [hook.unless].compactMap(\.self) {
-            let why: StaticString? = topic.withParts(asTopic: true) { name, key in
+            let reason: StaticString? = topic.withParts(asTopic: true) { name, key in
                 let table = store.table(name, adding: false)
                 let rules = table.map { store.rules(of: $0) } ?? store.registry.inherited
                 let lists = store.topicLists(of: caller) ?? []
@@ -224,34 +246,36 @@ public struct HookOrder: Sendable {
                     ?? rules.readableOwners(for: caller).mayRevealExistence(isNamed: isNamed)
                 return isAdmitted ? nil : Store.readRefusalReason(under: rules, for: caller)
             }
-            if let why { return why }
+            if let reason { return reason }
         }
         return nil
     }
 
     /// A narrowed credential sees only the hooks that it could make.
-    private func isShown(_ hook: Hook, _ store: inout Store) -> Bool {
+    private func isVisible(_ hook: Hook, in store: inout Store) -> Bool {
         let isNarrowed = caller.grants != 0 || caller.rights.contains(.readsNothing) || !hook.isPush
-        return caller.mayAdminister || !isNarrowed || refusal(of: hook, &store) == nil
+        return caller.mayAdminister || !isNarrowed || refusalReason(for: hook, in: &store) == nil
     }
 
-    private func list(
-        _ after: [UInt8], limit: Int, owner: [UInt8]?, _ service: HookService, _ store: inout Store
+    private func listHooks(
+        after: [UInt8], limit: Int, owner: [UInt8]?, service: HookService, in store: inout Store
     )
         -> JSONText
     {
         let prefix = HookRecord.hook(id: id).key
-        var place = after.isEmpty ? [] : prefix + after
+        var position = after.isEmpty ? [] : prefix + after
         func listed(_ id: [UInt8]) -> StoredHook? {
-            guard owner == nil || owner == ownerName(ofHook: id, service, &store),
-                let stored = service.living(store.hook(id), &store), isShown(stored.hook, &store)
+            guard owner == nil || owner == ownerName(ofHook: id, service: service, in: &store),
+                let stored = service.hookUnlessRevoked(store.hook(id), in: &store),
+                isVisible(stored.hook, in: &store)
             else { return nil }
             return stored
         }
         var page = Page()
         var left = owner == nil ? limit : Self.skippedMax
         while left > 0, page.hooks.count < limit,
-            let keys = store.hookKeys(prefix, after: &place, count: limit - page.hooks.count)
+            let keys = store.nextHookKeys(
+                withPrefix: prefix, after: &position, count: limit - page.hooks.count)
         {
             left -= limit - page.hooks.count
             for key in keys {
@@ -261,42 +285,48 @@ public struct HookOrder: Sendable {
                 page.hooks.append(stored)
             }
         }
-        let last = String(decoding: place.dropFirst(prefix.count), as: UTF8.self)
-        if !place.isEmpty, store.hookKeys(prefix, after: &place, count: 1) != nil {
+        let last = String(decoding: position.dropFirst(prefix.count), as: UTF8.self)
+        if !position.isEmpty,
+            store.nextHookKeys(withPrefix: prefix, after: &position, count: 1) != nil
+        {
             page.next = last
         }
         if isForAdminHooks {
             let cursor = String(decoding: after, as: UTF8.self)
-            let later = service.legacyAdminHooks.ids.filter { HookService.name($0) > cursor }
+            let later = service.legacyAdminHooks.ids.filter {
+                HookService.hookName(fromID: $0) > cursor
+            }
             page.mergeByName(later.compactMap { listed($0) }, limit: limit)
         }
-        let texts = page.hooks.map { text($0, service, &store) }
+        let texts = page.hooks.map { json(for: $0, service: service, in: &store) }
         return JSONText(["hooks": texts, "next": JSONText(value: page.next)])
     }
 
-    private func ownerName(ofHook id: [UInt8], _ service: HookService, _ store: inout Store)
+    private func ownerName(ofHook id: [UInt8], service: HookService, in store: inout Store)
         -> [UInt8]?
     {
         service.legacyAdminHooks.ids.contains(id) ? Self.adminName : store.ownerName(ofHook: id)
     }
 
-    private func text(_ stored: StoredHook, _ service: HookService, _ store: inout Store)
+    private func json(for stored: StoredHook, service: HookService, in store: inout Store)
         -> JSONText
     {
         func quoted(_ text: [UInt8]?) -> JSONText { text.map { JSONText(string: $0) } ?? .null }
         let hook = stored.hook
-        let status = service.status(of: stored, &store)
-        let owner = service.caller(of: hook, &store).map {
+        let status = service.status(of: stored, in: &store)
+        let owner = service.creatorIdentity(of: hook, in: &store).map {
             hook.isOfAdmin ? Self.adminName : Array(store.owners.name(of: $0.principal.rawValue))
         }
         // The path of an endpoint is the browser's secret.
         let url = hook.isPush ? Destination(hook.url)?.origin : hook.url
         let wait = hook.waitMs % 1000 == 0 ? "\(hook.waitMs / 1000)s" : "\(hook.waitMs)ms"
         return JSONText([
-            "id": isOfAll ? quoted(stored.id) : nil, "name": HookService.name(stored.id),
+            "id": isOfAll ? quoted(stored.id) : nil,
+            "name": HookService.hookName(fromID: stored.id),
             "owner": quoted(owner), "kind": hook.isPush ? "push" : "webhook",
             "topics": hook.topics.map { quoted($0.text) }, "url": quoted(url), "wait": wait,
-            "unless": quoted(hook.unless?.text), "parallel": hook.parallel, "owed": status.owed,
+            "unless": quoted(hook.unless?.text), "parallel": hook.parallel,
+            "owed": status.pendingCount,
             "last_error": JSONText(value: status.lastError),
             "last_error_at": status.lastError == nil ? JSONText.null : status.lastErrorMs,
             "stopped": status.isStopped(hook),
@@ -304,16 +334,17 @@ public struct HookOrder: Sendable {
         ])
     }
 
-    public static func error(_ status: HTTPStatus, _ message: StaticString) -> HTTPReply {
+    public static func errorReply(_ status: HTTPStatus, _ message: StaticString) -> HTTPReply {
         (status, .error(ErrorText(message)))
     }
 
-    private static func refusal(_ status: Reply.Status) -> HTTPReply? {
+    private static func errorReply(forWrite status: Reply.Status) -> HTTPReply? {
         switch status {
         case _ where status.isStored: nil
-        case .unwritable: error(.serviceUnavailable, "The disk refuses writes: see /ready")
-        case .overQuota: error(.insufficientStorage, "This would exceed your quota: delete records")
-        default: error(.insufficientStorage, "The node is at --max-memory")
+        case .unwritable: errorReply(.serviceUnavailable, "The disk refuses writes: see /ready")
+        case .overQuota:
+            errorReply(.insufficientStorage, "This would exceed your quota: delete records")
+        default: errorReply(.insufficientStorage, "The node is at --max-memory")
         }
     }
 }

@@ -6,7 +6,7 @@ import Wire
 /// The most specific media range that matches a format gives its weight, and the highest weight
 /// wins. JSON wins a tie. A client that accepts none of the three gets JSON all the same, which is
 /// more useful than a 406.
-public enum MetricsForm: Equatable, Sendable {
+public enum MetricsFormat: Equatable, Sendable {
     case json
     case prometheus
     case openMetrics
@@ -21,7 +21,9 @@ public enum MetricsForm: Equatable, Sendable {
 
     public init(accept: [UInt8]?) {
         var weights = Weights()
-        for range in (accept ?? []).split(separator: UInt8(ascii: ",")) { weights.consider(range) }
+        for range in (accept ?? []).split(separator: UInt8(ascii: ",")) {
+            weights.add(mediaRange: range)
+        }
         self = .json
         var heaviest = weights.json.thousandths
         // A client that accepts both text formats equally gets the richer one.
@@ -37,7 +39,7 @@ public enum MetricsForm: Equatable, Sendable {
         var specificity = -1
         var thousandths = 0
 
-        mutating func consider(_ thousandths: Int, specificity: Int) {
+        mutating func update(thousandths: Int, specificity: Int) {
             // A type that is listed twice with different parameters gets the higher weight.
             if specificity > self.specificity {
                 self.specificity = specificity
@@ -53,32 +55,32 @@ public enum MetricsForm: Equatable, Sendable {
         var prometheus = Weight()
         var openMetrics = Weight()
 
-        mutating func consider(_ range: ArraySlice<UInt8>) {
+        mutating func add(mediaRange range: ArraySlice<UInt8>) {
             let parts = range.split(separator: UInt8(ascii: ";"))
             guard let first = parts.first else { return }
             var weight = 1000
             for part in parts.dropFirst() {
-                if let given = MetricsForm.weight(Array(MetricsForm.trimmed(part))) {
+                if let given = MetricsFormat.parseWeight(Array(MetricsFormat.trimmed(part))) {
                     weight = given
                 }
             }
-            let type = MetricsForm.trimmed(first)
+            let type = MetricsFormat.trimmed(first)
             let name = unsafe type.span.bytes
             if name.equals("*/*") {
-                json.consider(weight, specificity: 0)
-                prometheus.consider(weight, specificity: 0)
-                openMetrics.consider(weight, specificity: 0)
+                json.update(thousandths: weight, specificity: 0)
+                prometheus.update(thousandths: weight, specificity: 0)
+                openMetrics.update(thousandths: weight, specificity: 0)
             } else if name.equalsIgnoringCase("text/*") {
-                prometheus.consider(weight, specificity: 1)
+                prometheus.update(thousandths: weight, specificity: 1)
             } else if name.equalsIgnoringCase("application/*") {
-                json.consider(weight, specificity: 1)
-                openMetrics.consider(weight, specificity: 1)
+                json.update(thousandths: weight, specificity: 1)
+                openMetrics.update(thousandths: weight, specificity: 1)
             } else if name.equalsIgnoringCase("application/json") {
-                json.consider(weight, specificity: 2)
+                json.update(thousandths: weight, specificity: 2)
             } else if name.equalsIgnoringCase("text/plain") {
-                prometheus.consider(weight, specificity: 2)
+                prometheus.update(thousandths: weight, specificity: 2)
             } else if name.equalsIgnoringCase("application/openmetrics-text") {
-                openMetrics.consider(weight, specificity: 2)
+                openMetrics.update(thousandths: weight, specificity: 2)
             }
         }
     }
@@ -91,17 +93,17 @@ public enum MetricsForm: Equatable, Sendable {
     }
 
     /// `q=0.5` in thousandths; nil for any other parameter and for an invalid weight.
-    private static func weight(_ parameter: [UInt8]) -> Int? {
+    private static func parseWeight(_ parameter: [UInt8]) -> Int? {
         guard (3...7).contains(parameter.count), parameter[0] | 0x20 == UInt8(ascii: "q"),
             parameter[1] == UInt8(ascii: "="), parameter[2] &- 0x30 < 2
         else { return nil }
         if parameter.count > 3, parameter[3] != UInt8(ascii: ".") { return nil }
         var value = Int(parameter[2] &- 0x30) * 1000
-        var place = 100
+        var scale = 100
         for digit in parameter.dropFirst(4) {
             guard digit &- 0x30 < 10 else { return nil }
-            value += Int(digit &- 0x30) * place
-            place /= 10
+            value += Int(digit &- 0x30) * scale
+            scale /= 10
         }
         return min(value, 1000)
     }

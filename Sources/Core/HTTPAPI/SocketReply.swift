@@ -1,19 +1,19 @@
 import Safety
 public import Wire
 
-/// An answer on `/ws`: `{"id":1,"status":200,…}`, or `{"id":1,"error":"one
+/// A reply on `/ws`: `{"id":1,"status":200,…}`, or `{"id":1,"error":"one
 /// sentence","status":404}`.
 ///
-/// The body from a key's shard, which HTTP sends as it is, becomes a part of the answer: a record
+/// The body from a key's shard, which HTTP sends as it is, becomes a part of the reply: a record
 /// becomes the member `record`, an error becomes two members.
-public struct SocketAnswer: ~Escapable {
+public struct SocketReply: ~Escapable {
     /// The id of the request, as it was sent; empty if it had none.
     public let id: RawSpan
     public let status: HTTPStatus
     public let body: RawSpan
     private let name: StaticString
-    /// The body is an object, and its members become members of the answer.
-    private let isOpened: Bool
+    /// The body is an object, and its members become members of the reply.
+    private let isInlined: Bool
 
     /// `body` is what HTTP would send with the status: a record, another object, or nothing.
     @_lifetime(copy id, copy body)
@@ -21,21 +21,21 @@ public struct SocketAnswer: ~Escapable {
         self.id = id
         self.status = status
         self.body = body
-        isOpened = !isRecord && !body.isEmpty
-        name = body.isEmpty || isOpened ? "" : ",\"record\":"
+        isInlined = !isRecord && !body.isEmpty
+        name = body.isEmpty || isInlined ? "" : ",\"record\":"
     }
 
     /// The error for a failed precondition. The body is then the present record, and has no error
     /// text.
     private var message: StaticString {
-        !isOpened && status == .preconditionFailed
+        !isInlined && status == .preconditionFailed
             ? ",\"error\":\"The precondition failed\"" : ""
     }
 
     public var byteCount: Int {
         var count = 6 + idCount + message.utf8CodeUnitCount + 10 + 3 + 1
         count += name.utf8CodeUnitCount
-        let shown = body.count - (isOpened ? 1 : 0)
+        let shown = body.count - (isInlined ? 1 : 0)
         return count + shown
     }
 
@@ -45,7 +45,7 @@ public struct SocketAnswer: ~Escapable {
     public func writeHead(into writer: inout ByteWriter) {
         writer.write("{\"id\":")
         if id.isEmpty { writer.write("null") } else { writer.write(id) }
-        if isOpened {
+        if isInlined {
             // `{"error":"…"}` without its braces.
             writer.write(byte: UInt8(ascii: ","))
             let members = body.extracting(1..<body.count - 1)
@@ -59,7 +59,7 @@ public struct SocketAnswer: ~Escapable {
 
     /// What follows the head unchanged; empty if the head contains everything.
     public var rest: RawSpan {
-        @_lifetime(copy self) get { isOpened ? RawSpan() : body }
+        @_lifetime(copy self) get { isInlined ? RawSpan() : body }
     }
 
     public static let tail: StaticString = "}"

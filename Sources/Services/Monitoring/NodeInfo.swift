@@ -1,5 +1,5 @@
-/// Facts about the node that are fixed at its start.
-public struct NodeFacts: Sendable {
+/// Information about the node that is fixed at its start.
+public struct NodeInfo: Sendable {
     public let version: String
     public let nodeID: String
     /// `uring` or `epoll`.
@@ -25,7 +25,7 @@ public struct NodeFacts: Sendable {
     public var port: String { String(address.split(separator: ":").last ?? "0") }
 
     /// The body of `/health`.
-    public func health(queueSize: Int) -> String {
+    public func healthJSON(queueSize: Int) -> String {
         #"{"status":"healthy","node_id":"\#(nodeID)","service":"needletail","queue_size":\#(queueSize)}"#
     }
 }

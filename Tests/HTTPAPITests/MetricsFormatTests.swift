@@ -22,8 +22,8 @@ import Testing
             ),
             ("application/openmetrics-text;q=0.2,text/plain;version=0.0.4;q=0.3", .prometheus),
             (",,;;=,q=1,text/plain;q=x", .prometheus), (";q=1", .json),
-        ] as [(String?, MetricsForm)])
-    func `is the one the client weighs most, else JSON`(_ accept: String?, _ form: MetricsForm) {
-        #expect(MetricsForm(accept: accept.map { Array($0.utf8) }) == form)
+        ] as [(String?, MetricsFormat)])
+    func `is the one the client weighs most, else JSON`(_ accept: String?, _ form: MetricsFormat) {
+        #expect(MetricsFormat(accept: accept.map { Array($0.utf8) }) == form)
     }
 }

@@ -1,7 +1,7 @@
 import Safety
 
 /// What the log says about a request, should it be refused. It holds no query, field or body.
-public struct RequestNote {
+public struct LoggedRequest {
     public var method: String
     public var path = "-"
     public var principal: String
@@ -21,16 +21,16 @@ public struct RequestNote {
     /// Reads method and path from the start of an HTTP request, which may be malformed.
     public init(requestLine raw: RawSpan) {
         self.init()
-        let words = Array(raw.extracting(first: 2 * Self.shownBytesMax)).split(separator: 0x20)
-        guard words.count > 1, words[0].allSatisfy({ (0x41...0x5A).contains($0) }),
-            words[1].first == UInt8(ascii: "/")
+        let fields = Array(raw.extracting(first: 2 * Self.shownBytesMax)).split(separator: 0x20)
+        guard fields.count > 1, fields[0].allSatisfy({ (0x41...0x5A).contains($0) }),
+            fields[1].first == UInt8(ascii: "/")
         else { return }
-        method = Self.shown(Array(words[0]))
-        path = Self.shown(Array(words[1].prefix { !"?#\r\n".utf8.contains($0) }))
+        method = Self.printable(Array(fields[0]))
+        path = Self.printable(Array(fields[1].prefix { !"?#\r\n".utf8.contains($0) }))
     }
 
     /// A client's bytes as printable ASCII: all others are percent-encoded.
-    public static func shown(_ sent: [UInt8]) -> String {
+    public static func printable(_ sent: [UInt8]) -> String {
         let bytes = sent.prefix(min(shownBytesMax, startOfToken(in: sent)))
         var text = ""
         for byte in bytes {
@@ -48,10 +48,10 @@ public struct RequestNote {
     /// a path or a topic.
     static func startOfToken(in bytes: [UInt8]) -> Int {
         let tokenBytesMin = 40
-        let places = bytes.indices.dropLast(tokenBytesMin).prefix(shownBytesMax)
-        let start = places.first { place in
-            bytes[place] == UInt8(ascii: "e") && bytes[place...].starts(with: "eyJ".utf8)
-                || bytes[place] == UInt8(ascii: "n") && bytes[place...].starts(with: "ntl_".utf8)
+        let indices = bytes.indices.dropLast(tokenBytesMin).prefix(shownBytesMax)
+        let start = indices.first { index in
+            bytes[index] == UInt8(ascii: "e") && bytes[index...].starts(with: "eyJ".utf8)
+                || bytes[index] == UInt8(ascii: "n") && bytes[index...].starts(with: "ntl_".utf8)
         }
         return start ?? bytes.count
     }
@@ -72,16 +72,16 @@ public struct RequestNote {
 
 /// The requests of one shard's connections that have no reply yet, oldest first. A reply from
 /// another thread comes when the request's bytes are gone.
-public struct RequestNotes {
-    public var byConnection: [UInt32: [RequestNote]] = [:]
-    /// A request is being served. It is the last note of its connection.
+public struct LoggedRequests {
+    public var byConnection: [UInt32: [LoggedRequest]] = [:]
+    /// A request is being served. It is the last entry of its connection.
     public var isOpen = false
 
     public init() {}
 }
 
 /// Keeps a flood of refusals from filling the disk. The node has one for all shards.
-public struct LineAllowance: Sendable {
+public struct LogRateLimiter: Sendable {
     static let linesPerSecondMax = 100
 
     private var second: UInt64 = 0
@@ -91,7 +91,7 @@ public struct LineAllowance: Sendable {
     public init() {}
 
     /// nil: the line is left out. Otherwise, how many were left out before it.
-    public mutating func take(nowMs: UInt64) -> Int? {
+    public mutating func admitLine(nowMs: UInt64) -> Int? {
         if nowMs / 1000 != second {
             second = nowMs / 1000
             lines = 0

@@ -8,7 +8,7 @@ public import Storage
 import Wire
 
 /// Reads what one attempt sends, on the shard of its key.
-public struct HookReading: Sendable {
+public struct DeliveryRead: Sendable {
     public enum Result: Sendable {
         /// `followsGap`: retention has dropped entries that were pending.
         case message(Delivery, DeliveryQueue.Part, followsGap: Bool)
@@ -32,23 +32,25 @@ public struct HookReading: Sendable {
     /// A client is present at the key of `unless`, so what is due is dropped.
     public var isUnwanted = false
 
-    public func read(_ store: inout Store, _ key: Key?) -> Result {
+    public func readMessage(in store: inout Store, key: Key?) -> Result {
         guard let key = unsafe key, let record = unsafe store.keyspace.get(key, at: store.wallMs)
         else {
-            return unsafe readEnd(key.flatMap { unsafe store.keyspace.recordOrTombstone(for: $0) })
+            return unsafe readDeletion(
+                last: key.flatMap { unsafe store.keyspace.recordOrTombstone(for: $0) })
         }
         guard unsafe store.isVisible(record, to: caller) else { return .outcome(.dropped(.all)) }
         if unsafe record.kind != .log || hook.isForPusher {
-            return unsafe readValue(record, &store)
+            return unsafe readValue(of: record, in: &store)
         }
         guard let entries = event.entries else {
-            // The log's own note follows.
-            return unsafe event.kind == .updated ? .outcome(.dropped(.all)) : readEnd(nil)
+            // The log's own trigger follows.
+            return unsafe event.kind == .updated
+                ? .outcome(.dropped(.all)) : readDeletion(last: nil)
         }
-        return unsafe readEntry(of: record, entries, &store)
+        return unsafe readLogEntry(of: record, entries: entries, in: &store)
     }
 
-    private func readEnd(_ last: Record?) -> Result {
+    private func readDeletion(last: Record?) -> Result {
         var end = event
         if isRestored, let last = unsafe last, unsafe last.isTombstone, event.kind == .updated {
             end = unsafe HookEvent(
@@ -58,24 +60,24 @@ public struct HookReading: Sendable {
             end.kind = .deleted
             end.version = event.version + 1
         }
-        // If the key has changed again, the note of that change follows.
+        // If the key has changed again, the trigger of that change follows.
         guard !hook.isPush, !isUnwanted, end.kind != .updated,
             unsafe isRestored || last?.stamp.rawValue ?? 0 <= end.revision
         else { return .outcome(.dropped(.all)) }
-        if hook.isForPusher { return pusherMessage(isHeld: false, .all) }
+        if hook.isForPusher { return pusherMessage(isHeld: false, part: .all) }
         let text = subject.withParts { table, key in
             let text = unsafe EventText(
                 gone: key.unsafeBuffer, table: table.unsafeBuffer, version: end.version,
                 as: end.kind)
             return unsafe [UInt8](capacity: text.byteCount, writing: text.write)
         }
-        return message(text, "\(end.revision) gone", .all)
+        return makeMessage(text, change: "\(end.revision) gone", part: .all)
     }
 
-    private func readValue(_ record: Record, _ store: inout Store) -> Result {
+    private func readValue(of record: Record, in store: inout Store) -> Result {
         let part = unsafe DeliveryQueue.Part.value(revision: record.revision)
         if isUnwanted { return .outcome(.dropped(part)) }
-        if hook.isForPusher { return pusherMessage(isHeld: true, part) }
+        if hook.isForPusher { return pusherMessage(isHeld: true, part: part) }
         var text = unsafe EventText(
             .updated, table: store.tableName(record.table), record: record,
             owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
@@ -87,7 +89,7 @@ public struct HookReading: Sendable {
             {
             case .length(let count) where store.hasMemory(forText: count): break
             case .tooLong: text.isTooLong = true
-            case .length, .later, .text: return later(store.wallMs)
+            case .length, .later, .text: return retryLater(nowMs: store.wallMs)
             }
             body = unsafe [UInt8](capacity: text.byteCount, writing: text.write)
         } else if unsafe record.valueCount <= Self.pushedBytesMax {
@@ -95,14 +97,15 @@ public struct HookReading: Sendable {
                 unsafe record.kind == .bytes
                 ? Array(record.value)
                 : JSONText(object: [UInt8](capacity: text.byteCount, writing: text.write))?["value"]
-                    .flatMap { Self.raw($0.bytes) }
+                    .flatMap { Self.valueField(of: $0.bytes) }
         }
-        return message(
-            fitting(body, "Updated"), unsafe "\(record.revision)", part,
+        return makeMessage(
+            bodyWithinPushLimit(body, event: "Updated"), change: unsafe "\(record.revision)",
+            part: part,
             expiresAtMs: unsafe record.expiresAt)
     }
 
-    private func readEntry(of record: Record, _ entries: HookEvent.Entries, _ store: inout Store)
+    private func readLogEntry(of record: Record, entries: HookEvent.Entries, in store: inout Store)
         -> Result
     {
         let log = unsafe Log(record)
@@ -127,13 +130,14 @@ public struct HookReading: Sendable {
                 found = unsafe store.nextEntry(&cursor)
             } while found.map({ $0.offset <= after }) == true
         }
-        if cursor.state == .missing { return later(store.wallMs) }
+        if cursor.state == .missing { return retryLater(nowMs: store.wallMs) }
         guard let entry = found, entry.offset <= entries.end else {
             guard entries.closes, unsafe log.isClosed, !isUnwanted else {
                 return .outcome(.dropped(.all))
             }
-            return unsafe message(
-                text(.closed, nil, log), unsafe "\(record.created.rawValue) closed", .all)
+            return unsafe makeMessage(
+                logEventJSON(.closed, entry: nil, in: log),
+                change: unsafe "\(record.created.rawValue) closed", part: .all)
         }
         let dueMs = entry.timeMs + hook.waitMs
         let part = DeliveryQueue.Part.entries(upTo: entry.offset)
@@ -142,32 +146,34 @@ public struct HookReading: Sendable {
         var body: [UInt8]?
         if !hook.isPush {
             guard unsafe store.hasMemory(forText: entry.bytes.count) else {
-                return later(store.wallMs)
+                return retryLater(nowMs: store.wallMs)
             }
-            body = unsafe text(.appended, entry, log)
+            body = unsafe logEventJSON(.appended, entry: entry, in: log)
         } else if unsafe entry.bytes.count <= Self.pushedBytesMax {
             body =
                 unsafe entry.kind == .data && !log.holdsJSON
-                ? Array(entry.bytes) : Self.raw(text(.appended, entry, log))
+                ? Array(entry.bytes)
+                : Self.valueField(of: logEventJSON(.appended, entry: entry, in: log))
         }
-        return unsafe message(
-            fitting(body, "Appended", offset: entry.offset), entry.offset.text, part,
+        return unsafe makeMessage(
+            bodyWithinPushLimit(body, event: "Appended", offset: entry.offset),
+            change: entry.offset.text, part: part,
             expiresAtMs: record.expiresAt, followsGap: !hook.isPush && after < log.start)
     }
 
-    private func pusherMessage(isHeld: Bool, _ part: DeliveryQueue.Part) -> Result {
+    private func pusherMessage(isHeld: Bool, part: DeliveryQueue.Part) -> Result {
         let text = subject.withParts {
-            Webhook.text(ofKey: Array($1), isHeld: isHeld)
+            Webhook.eventJSON(forKey: Array($1), isHeld: isHeld)
         }
-        return text.map { message($0, "", part) } ?? .outcome(.dropped(.all))
+        return text.map { makeMessage($0, change: "", part: part) } ?? .outcome(.dropped(.all))
     }
 
-    private func later(_ nowMs: Int64) -> Result {
+    private func retryLater(nowMs: Int64) -> Result {
         .outcome(.postponed(untilMs: nowMs + Self.retryMs))
     }
 
-    private func message(
-        _ body: [UInt8], _ change: String, _ part: DeliveryQueue.Part, expiresAtMs: Int64 = 0,
+    private func makeMessage(
+        _ body: [UInt8], change: String, part: DeliveryQueue.Part, expiresAtMs: Int64 = 0,
         followsGap: Bool = false
     ) -> Result {
         let isEntry = if case .entries = part { true } else { false }
@@ -178,7 +184,9 @@ public struct HookReading: Sendable {
     }
 
     /// The body, or the event without its value if the body is too long for a push.
-    private func fitting(_ body: [UInt8]?, _ event: String, offset: LogOffset? = nil) -> [UInt8] {
+    private func bodyWithinPushLimit(_ body: [UInt8]?, event: String, offset: LogOffset? = nil)
+        -> [UInt8]
+    {
         if let body, !hook.isPush || body.count <= WebPush.messageBytesMax { return body }
         let text = subject.withParts { table, key in
             JSONText([
@@ -190,7 +198,7 @@ public struct HookReading: Sendable {
         return text.count <= WebPush.messageBytesMax ? text : JSONText(["event": event]).bytes
     }
 
-    private func text(_ kind: LogEventHead.Kind, _ entry: LogEntry?, _ log: Log) -> [UInt8] {
+    private func logEventJSON(_ kind: LogEventHead.Kind, entry: LogEntry?, in log: Log) -> [UInt8] {
         subject.withParts { table, key in
             let text = unsafe LogEventText(
                 LogEventHead(kind, at: entry?.offset ?? log.end), table: table.unsafeBuffer,
@@ -200,7 +208,7 @@ public struct HookReading: Sendable {
     }
 
     /// The field `value` of an object: a string as it is, other JSON as its text.
-    private static func raw(_ object: [UInt8]) -> [UInt8]? {
+    private static func valueField(of object: [UInt8]) -> [UInt8]? {
         JSONText(object: object)?["value"]?.text
     }
 }

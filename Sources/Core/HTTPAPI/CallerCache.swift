@@ -4,19 +4,19 @@ public import Wire
 
 /// Caches the identity for each header section in `HTTPHeadCache`. Identical sections contain the
 /// same token, so a plain read of a non-public table can skip the token check.
-public struct SectionCallers: ~Copyable {
+public struct CallerCache: ~Copyable {
     @usableFromInline struct Entry: BitwiseCopyable {
         @usableFromInline var section = HTTPHeadCache.Section.none
         @usableFromInline var caller = Caller.nobody
         @usableFromInline var endsAtMs: Int64 = 0
         /// The number of revocations at the time when the token was checked.
-        @usableFromInline var ends = 0
+        @usableFromInline var revocationCount = 0
         /// See `Authorization.hasLocalHead`. Only forwarded reads need it, so it is false with a single shard.
-        @usableFromInline var hasLocalHead = false
+        @usableFromInline var hasLocalHeaders = false
     }
 
     /// An entry expires after this time, so that the general path updates a key's `last_used_at`.
-    @inlinable public static var keptMs: Int64 { 10_000 }
+    @inlinable public static var lifetimeMs: Int64 { 10_000 }
 
     @usableFromInline let callers: ImmortalArray<Entry>
 
@@ -25,29 +25,31 @@ public struct SectionCallers: ~Copyable {
         callers = ImmortalArray(count: HTTPHeadCache.Section.count) { _ in Entry() }
     }
 
-    public mutating func remember(
-        _ section: HTTPHeadCache.Section, _ caller: Caller, endsAtMs: Int64, ends: Int,
-        hasLocalHead: Bool
+    public mutating func store(
+        _ section: HTTPHeadCache.Section, caller: Caller, endsAtMs: Int64, revocationCount: Int,
+        hasLocalHeaders: Bool
     ) {
         callers[section.entry] = Entry(
-            section: section, caller: caller, endsAtMs: endsAtMs, ends: ends,
-            hasLocalHead: hasLocalHead)
+            section: section, caller: caller, endsAtMs: endsAtMs, revocationCount: revocationCount,
+            hasLocalHeaders: hasLocalHeaders)
     }
 
     /// nil: the section has no cached identity, its token has expired, or its login may have been
     /// revoked.
     @inlinable @inline(__always)
-    public func caller(_ section: HTTPHeadCache.Section, nowMs: Int64, ends: Int) -> Caller? {
+    public func caller(for section: HTTPHeadCache.Section, nowMs: Int64, revocationCount: Int)
+        -> Caller?
+    {
         let known = callers[section.entry]
         guard known.section == section, nowMs < known.endsAtMs,
-            known.ends == ends
+            known.revocationCount == revocationCount
         else { return nil }
         return known.caller
     }
 
     /// Valid only for a section that has a `caller`.
     @inlinable
-    public func hasLocalHead(_ section: HTTPHeadCache.Section) -> Bool {
-        callers[section.entry].hasLocalHead
+    public func hasLocalHeaders(_ section: HTTPHeadCache.Section) -> Bool {
+        callers[section.entry].hasLocalHeaders
     }
 }
