@@ -22,11 +22,11 @@ import Testing
         mutating func ask(_ number: UInt64, _ keys: [UInt64]) {
             asked[number] = Asked(keys: Set(keys), isAll: keys.isEmpty)
             let lockSet = KeyLocks.LockSet(keys: keys, isAll: keys.isEmpty)
-            guard locks.blocks(lockSet) else { return begin(number, lockSet) }
+            guard locks.mustWait(for: lockSet) else { return begin(number, lockSet) }
             waiting.insert(number)
-            let one = KeyLocks.Waiting(
+            let one = KeyLocks.Waiter(
                 lockSet: lockSet, transaction: number, caller: 0, ticket: number, message: nil)
-            locks.wait(one)
+            locks.enqueue(one)
         }
 
         mutating func begin(_ number: UInt64, _ lockSet: KeyLocks.LockSet) {
@@ -47,7 +47,7 @@ import Testing
         mutating func release(_ number: UInt64) {
             locking.remove(number)
             locks.release(number)
-            while let next = locks.next() {
+            while let next = locks.takeNextRunnable() {
                 waiting.remove(next.ticket)
                 begin(next.ticket, next.lockSet)
             }
@@ -83,13 +83,13 @@ import Testing
                 model.locks.lock(lockSet, for: 0)
                 continue
             }
-            let one = KeyLocks.Waiting(
+            let one = KeyLocks.Waiter(
                 lockSet: lockSet, transaction: number, caller: 0, ticket: number, message: nil)
-            model.locks.wait(one)
+            model.locks.enqueue(one)
         }
         var ended: UInt64 = 0
         model.locks.release(0)
-        while let next = model.locks.next() {
+        while let next = model.locks.takeNextRunnable() {
             ended += 1
             #expect(next.ticket == ended)
             model.locks.lock(next.lockSet, for: next.transaction)

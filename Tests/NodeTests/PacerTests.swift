@@ -18,22 +18,24 @@ import Testing
         let pacers = turnUs.map { _ in Pacer(bandwidth, shardCount: turnUs.count) }
         var sent = clients.map { _ in 0 }
         for (connection, client) in clients.enumerated() {
-            pacers[client.shard].reset(UInt32(connection))
+            pacers[client.shard].resetAccount(of: UInt32(connection))
         }
         for us in stride(from: UInt64(0), to: 1_000_000, by: 50) {
             let nowNs = 1_000_000_000 + us * 1000
             for (shard, pacer) in pacers.enumerated() where us % turnUs[shard] == 0 {
-                while let (sender, bytes) = pacer.next(atNs: nowNs),
+                while let (sender, bytes) = pacer.nextSender(atNs: nowNs),
                     case .connection(let connection) = sender
                 {
-                    pacer.spend(Bandwidth.wireBytes(pacer.grant(bytes, to: connection)))
+                    pacer.spendBudget(
+                        Bandwidth.wireBytes(forPayload: pacer.grantCredit(bytes, to: connection)))
                 }
                 for (connection, client) in clients.enumerated() where client.shard == shard {
-                    while let count = pacer.admit(
-                        client.sendBytes, of: UInt32(connection), for: client.payer, atNs: nowNs)
+                    while let count = pacer.admittedBytes(
+                        requested: client.sendBytes, of: UInt32(connection), for: client.payer,
+                        atNs: nowNs)
                     {
                         pacer.countSend(count)
-                        sent[connection] += Bandwidth.wireBytes(count)
+                        sent[connection] += Bandwidth.wireBytes(forPayload: count)
                     }
                 }
                 pacer.endTurn(atNs: nowNs)
@@ -70,12 +72,13 @@ import Testing
     @Test func `clients that have saved their credit can't spend it all at once`() {
         let pacer = Pacer(bandwidth, shardCount: 1)
         for connection in UInt32(0)..<100 {
-            pacer.reset(connection)
-            pacer.grant(65536, to: connection)
+            pacer.resetAccount(of: connection)
+            pacer.grantCredit(65536, to: connection)
         }
         pacer.endTurn(atNs: 0)
         for connection in UInt32(0)..<100 {
-            pacer.countSend(pacer.admit(32768, of: connection, for: .user(1), atNs: 0) ?? 0)
+            pacer.countSend(
+                pacer.admittedBytes(requested: 32768, of: connection, for: .user(1), atNs: 0) ?? 0)
         }
         pacer.endTurn(atNs: 0)
         #expect((32768..<200_000).contains(bandwidth.sentBytes))
@@ -83,12 +86,12 @@ import Testing
 
     @Test func `the next connection in a slot inherits no turn and no credit`() {
         let pacer = Pacer(bandwidth, shardCount: 1)
-        pacer.reset(0)
-        #expect(pacer.admit(65536, of: 0, for: .user(1), atNs: 0) == nil)
-        pacer.grant(100, to: 0)
-        pacer.reset(0)
+        pacer.resetAccount(of: 0)
+        #expect(pacer.admittedBytes(requested: 65536, of: 0, for: .user(1), atNs: 0) == nil)
+        pacer.grantCredit(100, to: 0)
+        pacer.resetAccount(of: 0)
         #expect(pacer.credit(of: 0) == 0)
-        #expect(pacer.next(atNs: 0)?.bytes == nil)
+        #expect(pacer.nextSender(atNs: 0)?.bytes == nil)
         #expect(pacer.dueNs == nil)
     }
 }

@@ -7,7 +7,7 @@ import Testing
     private func exhaust(_ reserve: () -> SlotReservation?) -> Int {
         var count = 0
         while let slot = reserve() {
-            slot.use()
+            slot.markUsed()
             count += 1
         }
         return count

@@ -7,8 +7,8 @@ import Testing
     private func retries(of list: inout WaitList<String>, count: Int) -> [UInt64] {
         (0..<count).map { _ in
             let nowMs = list.dueMs
-            #expect(list.takeRetries(atMs: nowMs - 1) == [])
-            #expect(list.takeRetries(atMs: nowMs) == ["step"])
+            #expect(list.takeDueRetries(atMs: nowMs - 1) == [])
+            #expect(list.takeDueRetries(atMs: nowMs) == ["step"])
             list.add(retry: "step")
             return nowMs
         }
@@ -17,7 +17,7 @@ import Testing
     private func waitingSince(_ nowMs: UInt64) -> WaitList<String> {
         var list = WaitList<String>()
         list.add(retry: "step")
-        #expect(list.takeRetries(atMs: nowMs) == ["step"])
+        #expect(list.takeDueRetries(atMs: nowMs) == ["step"])
         list.add(retry: "step")
         return list
     }
@@ -31,17 +31,17 @@ import Testing
     @Test func `an event ends a long pause, but not within a millisecond of the last try`() throws {
         var list = waitingSince(1000)
         let lastMs = try #require(retries(of: &list, count: 8).last)
-        list.noteEvent()
+        list.recordEvent()
         #expect(retries(of: &list, count: 3).map { $0 - lastMs } == [1, 2, 4])
     }
 
     @Test func `a new wait does not inherit the pause of an old one`() {
         var list = waitingSince(1000)
         _ = retries(of: &list, count: 8)
-        _ = list.takeRetries(atMs: list.dueMs)
+        _ = list.takeDueRetries(atMs: list.dueMs)
         #expect(list.dueMs == .max)
         list.add(retry: "step")
-        #expect(list.takeRetries(atMs: 9000) == ["step"])
+        #expect(list.takeDueRetries(atMs: 9000) == ["step"])
         list.add(retry: "step")
         #expect(list.dueMs == 9001)
     }
@@ -50,9 +50,9 @@ import Testing
         var list = WaitList<String>()
         list.add("late", atMs: 30)
         list.add("early", atMs: 20)
-        list.noteEvent()
-        #expect(list.takeTimers(atMs: 19) == [])
-        #expect(list.takeTimers(atMs: 20) == ["early"])
+        list.recordEvent()
+        #expect(list.takeDueTimers(atMs: 19) == [])
+        #expect(list.takeDueTimers(atMs: 20) == ["early"])
         #expect(list.dueMs == 30)
     }
 }

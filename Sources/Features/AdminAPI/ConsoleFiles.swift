@@ -52,8 +52,10 @@ enum ConsoleFiles {
         HTTPReplyHead.writeField("Cache-Control", "no-cache", into: &writer)
         HTTPReplyHead.writeFramingField(.length(UInt64(bytes.count)), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         if shape.contains(.headOnly) { return }
-        if unsafe !shard.append(connection, bytes.bytes, isNeeded: true) { shard.close(connection) }
+        if unsafe !shard.appendOutput(connection, bytes.bytes, isNeeded: true) {
+            shard.close(connection)
+        }
     }
 }

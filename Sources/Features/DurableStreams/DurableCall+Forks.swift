@@ -35,7 +35,7 @@ extension DurableCall {
         _ kind: ForkStep, _ argument: [UInt8] = [], at name: LogName, on shard: inout Shard,
         then: @escaping (inout Shard, Result<[UInt8], DurableReply>) -> Void
     ) {
-        guard !shard.isForeign(KeyName(name)) else {
+        guard !shard.isServedElsewhere(KeyName(name)) else {
             return PassedLogRequest.pass(kind, argument, at: name, self, on: &shard, then: then)
         }
         // A look counts as a write, so that a cluster's leader answers, which knows the newest
@@ -65,7 +65,7 @@ extension DurableCall {
             guard let log = unsafe log, unsafe log.created == from.readStamp() else { break }
             var forks = unsafe Self.forks(of: log, on: &shard)
             forks.add(name)
-            try unsafe shard.setSide(Self.forksSide, of: key, to: forks.stored)
+            try unsafe shard.setLogSideRecord(Self.forksSide, of: key, to: forks.stored)
         case .look:
             guard let log = unsafe log else { throw .noLog }
             unsafe Self.kin(of: log, on: &shard).pack(into: &packer)
@@ -143,7 +143,7 @@ extension DurableCall {
             $0.write(copy.slice.bytes)
         }
         guard let slice = held else {
-            return abandonFork(copy, .retryLater(ErrorText(Outcome.tooMuchHeld)), on: &shard)
+            return abandonFork(copy, .retryLater(ErrorText(Outcome.outOfClientMemory)), on: &shard)
         }
         unsafe step(at: name, writes: true, bytes: slice.span, on: &shard) {
             (shard, work, key) throws(DurableReply) in
@@ -257,7 +257,7 @@ extension DurableCall {
                 unsafe write.contentType = .init(rebasing: all[own.count...].prefix(type.count))
                 unsafe write.note = .init(rebasing: all.suffix(note.count))
             }
-            return try unsafe shard.change(write, places, of: all.bytes)
+            return try unsafe shard.writeLogEntries(write, at: places, of: all.bytes)
         }
         next.forkCreated = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)?.created
         return next
@@ -283,7 +283,7 @@ extension DurableCall {
     }
 
     private static func forks(of record: Record, on shard: inout Shard) -> ForkList {
-        unsafe ForkList(stored: shard.side(forksSide, of: record) ?? [])
+        unsafe ForkList(stored: shard.logSideRecord(named: forksSide, of: record) ?? [])
     }
 
     // MARK: Deleting
@@ -344,7 +344,7 @@ extension DurableCall {
             write.trim = LogTrim(count: 0)
             write.retention = unsafe Log(record).retention
             write.retention?.ageMs = 1
-            try unsafe shard.change(write)
+            try unsafe shard.writeLogEntries(write)
         }
         return kin
     }
@@ -358,8 +358,8 @@ extension DurableCall {
             unsafe record.kind == .log,
             unsafe record.created == created, unsafe Log(record).durableStatus == status
         else { return }
-        let outcome = unsafe shard.outcome(
-            of: Command(.delete, key, by: record.owner, writableOwners: .all))
+        let outcome = unsafe shard.executeCommand(
+            Command(.delete, key, by: record.owner, writableOwners: .all))
         guard outcome.status == .ok else { throw unsafe DurableReply(outcome) }
     }
 
@@ -438,7 +438,7 @@ extension DurableCall.Copy {
         reached = offsets[2]
         end = offsets[3]
         partCount = Int(from.read(Int64.self))
-        forkCreated = from.takeStamps().first
+        forkCreated = from.readStamps().first
         slice = from.readBytes()
         part = from.readBytes()
     }

@@ -55,9 +55,9 @@ extension DurableCall {
         _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
         guard let table = LogAccess.table(named: name, on: &shard) else {
-            return shard.afterAllWrites(step)
+            return shard.afterCatchingUp(step)
         }
-        shard.afterAllEntries(of: RecordName(table: table, key: name.key), step)
+        shard.afterCatchingUp(onLog: RecordName(table: table, key: name.key), step)
     }
 
     private func read(_ work: TableWork, _ key: Key, cursor: UInt64, on shard: inout Shard)
@@ -109,7 +109,7 @@ extension DurableCall {
             }
         }
         guard let body else {
-            var later = DurableReply.retryLater(ErrorText(Outcome.tooMuchHeld))
+            var later = DurableReply.retryLater(ErrorText(Outcome.outOfClientMemory))
             later.mustWait = batch.isLong
             throw later
         }
@@ -127,7 +127,7 @@ extension DurableCall {
                 unsafe record.kind == .log,
                 unsafe Log(record).needsExpiryRenewal(record.expiresAt, at: shard.turn.wallMs)
             else { return }
-            try unsafe shard.change(LogWrite(key, by: record.owner, writableOwners: .all))
+            try unsafe shard.writeLogEntries(LogWrite(key, by: record.owner, writableOwners: .all))
         } then: { (shard, _: Result<Void, DurableReply>) in
             then(&shard)
         }
@@ -147,7 +147,7 @@ extension DurableCall {
         var listener = Streams.Listener(credential: self.credential, network: network)
         listener.needsToken = !found.isPublic
         resume(on: &shard) { shard, connection in
-            if found.follows, let why = shard.unfitness, !shard.isGuest(connection) {
+            if found.follows, let why = shard.notReadyReason, !shard.isProxiedSession(connection) {
                 return UnfitNode.replyUnfit(why, connection, shape, on: &shard)
             }
             let mayFollow = !connection.hasPendingReplies && !Shedding.takesNoStreams(on: &shard)
@@ -197,6 +197,6 @@ extension DurableCall {
         if isOpen { return Streams.startStream(connection, listener, on: &shard) }
         guard isChunked else { return connection.closeAfterReply() }
         let last = Array("0\r\n\r\n".utf8)
-        if !shard.append(connection, last.bytes) { shard.close(connection) }
+        if !shard.appendOutput(connection, last.bytes) { shard.close(connection) }
     }
 }

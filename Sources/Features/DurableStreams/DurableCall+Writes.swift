@@ -14,12 +14,13 @@ extension DurableCall {
         case .delete: delete(on: &shard)
         default:
             let isKnown = LogAccess.table(named: name, on: &shard) != nil
-            guard !isKnown, shard.needsAgreement(nil, consistency, isRead: true) else {
+            guard !isKnown, shard.needsConsensus(table: nil, requested: consistency, isRead: true)
+            else {
                 return read(on: &shard)
             }
             // A strong write on another node may have just created the table.
             wait(on: &shard)
-            let isWaiting = shard.afterAgreement { shard, isAgreed in
+            let isWaiting = shard.afterReadBarrier { shard, isAgreed in
                 isAgreed
                     ? self.read(on: &shard)
                     : self.finish(.retryLater(ErrorText(Shard.noMajority)), on: &shard)
@@ -69,8 +70,8 @@ extension DurableCall {
             let end = try unsafe name.span.withUnsafeBytes {
                 text throws(DurableReply) in
                 unsafe write.contentType = text
-                return try unsafe shard.change(
-                    write, AppendRules.entryRanges(in: work.value.bytes, type: type),
+                return try unsafe shard.writeLogEntries(
+                    write, at: AppendRules.entryRanges(in: work.value.bytes, type: type),
                     of: work.value.bytes)
             }
             return .done(created(type, end: end))
@@ -134,8 +135,12 @@ extension DurableCall {
         let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
         let sequenceSide = request.sequence.map { _ in Array("sequence".utf8) }
         var rules = unsafe AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
-        rules.ofProducer = producerSide.flatMap { unsafe shard.lastAppend($0, of: record) }
-        rules.sequenced = sequenceSide.flatMap { unsafe shard.lastAppend($0, of: record) }
+        rules.ofProducer = producerSide.flatMap {
+            unsafe shard.lastAppend(inSideRecord: $0, of: record)
+        }
+        rules.sequenced = sequenceSide.flatMap {
+            unsafe shard.lastAppend(inSideRecord: $0, of: record)
+        }
         if let reply = rules.earlyReply(to: request, hasBody: hasBody) { return reply }
         let places = try unsafe AppendRules.entryRanges(in: work.value.bytes, type: log.type)
         if hasBody, places.isEmpty { throw .badRequest("The array to append is empty") }
@@ -145,7 +150,7 @@ extension DurableCall {
 
         let before = unsafe log.end
         let text = request.sequence ?? []
-        var sides: [AppendNote] = []
+        var sides: [AppendMarker] = []
         if let producerSide {
             let last = LastAppend(end: before, closes: request.closes, request.producer)
             sides.append((producerSide, last, isCharged: true))
@@ -154,7 +159,8 @@ extension DurableCall {
             let last = LastAppend(end: before, closes: request.closes, nil, text: text)
             sides.append((sequenceSide, last, isCharged: false))
         }
-        let end = try unsafe shard.change(write, places, of: work.value.bytes, noting: sides)
+        let end = try unsafe shard.writeLogEntries(
+            write, at: places, of: work.value.bytes, recording: sides)
         return AppendRules.successReply(to: request, hasBody: hasBody, end: end)
     }
 }

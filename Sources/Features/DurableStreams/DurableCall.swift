@@ -59,7 +59,7 @@ final class DurableCall {
         guard let connection = client(on: &shard) else {
             return finish(.retryLater(.tooBusy), on: &shard)
         }
-        guard !shard.isForeign(KeyName(name)) else {
+        guard !shard.isServedElsewhere(KeyName(name)) else {
             return then(
                 &shard, .failure(.retryLater("The log has moved to another node: try again")))
         }
@@ -83,7 +83,7 @@ final class DurableCall {
             let value = (status == .ok ? result.value : nil) ?? .failure(failure)
             guard stepCount > Self.promptStepsMax else { return then(&shard, value) }
             wait(on: &shard)
-            shard.runLater(on: shard.number) { then(&$0, value) }
+            shard.runLater(onShard: shard.shardIndex) { then(&$0, value) }
         }
         let caller = credential.caller(atMs: shard.turn.wallMs)
         let submitted = unsafe shard.withWork(
@@ -91,13 +91,13 @@ final class DurableCall {
         ) { shard, work in
             work.consistency = consistency
             work.needsSync = writes && consistency == .strong
-            if shard.store.isInCluster, unsafe shard.needsAgreement(work) {
+            if shard.store.isInCluster, unsafe shard.needsConsensus(work) {
                 shape.insert(.committed)
             }
             return unsafe work.with(logStep) { work in
                 unsafe shard.submitOperation(work, from: connection) { shard, slot in
                     wait(on: &shard)
-                    return shard.ticket(in: slot) { shard, answer in
+                    return shard.makeTicket(in: slot) { shard, answer in
                         withExtendedLifetime(logStep) {}
                         unsafe answered(&shard, answer.status, answer.error)
                     }
@@ -108,7 +108,7 @@ final class DurableCall {
         case .pending: break
         case .busy: then(&shard, .failure(.retryLater(.tooBusy)))
         case .done(let outcome):
-            shard.noteReply(revealing: outcome, to: connection)
+            shard.markUncommittedReply(revealing: outcome, to: connection)
             unsafe answered(&shard, outcome.status, outcome.error)
         }
         withExtendedLifetime(logStep) {}
@@ -137,30 +137,31 @@ final class DurableCall {
 
     private func client(on shard: inout Shard) -> Connection? {
         guard let ticket else { return connection }
-        return shard.connection(of: ticket)
+        return shard.connection(ofTicket: ticket)
     }
 
     /// Reserves the place of the reply. It must be called before the call is left for later.
     func wait(on shard: inout Shard) {
         guard let connection = self.connection.take(),
-            let slot = shard.reserveSlot(orDisconnect: connection)
+            let slot = shard.reserveReplySlot(orDisconnect: connection)
         else { return }
-        ticket = shard.awaitAnswer(connection, shape, in: slot, pauses: pausesConnection)
+        ticket = shard.enqueuePendingReply(
+            connection, format: shape, in: slot, pauses: pausesConnection)
     }
 
     /// Gives `body` the connection when it is the call's turn to reply, unless the client has left.
     func resume(on shard: inout Shard, _ body: (inout Shard, Connection) -> Void) {
         if let connection = self.connection.take() { return body(&shard, connection) }
         guard let ticket = self.ticket.take() else { return }
-        shard.deliverInOrder(ticket) { shard, connection, _ in body(&shard, connection) }
+        shard.deliverReplyInOrder(ticket) { shard, connection, _ in body(&shard, connection) }
     }
 
     func finish(_ reply: DurableReply, _ body: SharedBytes? = nil, on shard: inout Shard) {
         resume(on: &shard) { shard, connection in
             let caller = credential.caller(atMs: shard.turn.wallMs)
-            if reply.status.isTrouble {
+            if reply.status.isReportable {
                 let topic = TopicText.make(table: name.table, key: name.key, isKey: true)
-                shard.expectRefusal(of: caller, topic: topic, on: connection)
+                shard.describePendingRefusal(of: caller, topic: topic, on: connection)
             }
             LogRoute.send(reply, body, to: connection, shape, by: caller, on: &shard)
         }

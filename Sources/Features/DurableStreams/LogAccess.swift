@@ -18,8 +18,9 @@ enum LogAccess {
         let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
         let refusal =
             unsafe work.kind == .get
-            ? shard.readRefusal(work, record) : shard.accessRefusal(work, record)
-        if let refusal { throw unsafe DurableReply(shard.namingKey(of: work, refusal)) }
+            ? shard.readRefusal(work, record: record)
+            : shard.writeAccessRefusal(work, record: record)
+        if let refusal { throw unsafe DurableReply(shard.addingKeyToRefusal(of: work, refusal)) }
         if work.grows, !work.isDraft, shard.store.isThrottled(work.caller) {
             throw .retryLater(
                 "Writes arrive faster than snapshots can compact the journal: try again")

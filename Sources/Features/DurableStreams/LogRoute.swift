@@ -26,7 +26,8 @@ enum LogRoute {
             return send(error, to: connection, shape, on: &shard)
         }
         guard shard.store.mapView != nil,
-            shard.isForeign(KeyName(call.name)) || shard.awaitsOwnWrites(KeyName(call.name))
+            shard.isServedElsewhere(KeyName(call.name))
+                || shard.mustWaitForOwnWrites(KeyName(call.name))
         else {
             return call.carryOut(request, on: &shard)
         }
@@ -68,7 +69,8 @@ enum LogRoute {
             let caller = credential.caller(atMs: shard.turn.wallMs)
             let refusal =
                 unsafe shard.store.resolveTable(name.table.bytes, for: caller, writes: true) == nil
-                ? DurableReply(shard.store.tableRefusal(name.table.bytes, caller)) : nil
+                ? DurableReply(shard.store.tableCreationRefusal(name.table.bytes, caller: caller))
+                : nil
             if let refusal { throw refusal }
         }
         if shard.store.mapView != nil { call.head = Array(request.headBytes) }
@@ -79,10 +81,10 @@ enum LogRoute {
             ) {
                 $0.write(request.bodySpan)
             }
-            guard call.body != nil else { throw .retryLater(ErrorText(Outcome.tooMuchHeld)) }
+            guard call.body != nil else { throw .retryLater(ErrorText(Outcome.outOfClientMemory)) }
         }
         if call.request.live != .no {
-            call.network = shard.client(of: request, on: connection).network
+            call.network = shard.clientAddress(of: request, on: connection).network
         }
         return call
     }
@@ -110,7 +112,9 @@ enum LogRoute {
         if let error = reply.error {
             HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
             HTTPReplyHead.writeField("Cache-Control", "no-store", into: &writer)
-            if reply.status.isRefusal { shard.reportRefusal(connection, reply.status, error) }
+            if reply.status.isRefusal {
+                shard.reportRefusal(connection, status: reply.status, error: error)
+            }
         }
         let hasBody = reply.status.allowsBody && !shape.contains(.headOnly)
         if isEndless {
@@ -121,15 +125,15 @@ enum LogRoute {
             let count = body?.count ?? errorBody.count
             HTTPReplyHead.writeFramingField(.length(UInt64(count)), into: &writer)
         }
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         // `Location` can be longer than the room of a head.
         var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
         // The body is counted already, and a copy outside the blocks might be refused.
         let copiedMax = shard.isShortOfBlocks ? 0 : ReplyMemory.inlineBytesMax
         let long = body.flatMap { hasBody && $0.count > copiedMax ? $0 : nil }
         if let body, hasBody, long == nil { rest.append(bytes: body.span) }
-        let isSent = shard.append(connection, rest.bytes)
-        if !isSent || long.map({ shard.append(connection, LongPart($0)) }) == false {
+        let isSent = shard.appendOutput(connection, rest.bytes)
+        if !isSent || long.map({ shard.appendOutput(connection, part: LongPart($0)) }) == false {
             shard.close(connection)
         }
     }
@@ -138,18 +142,18 @@ enum LogRoute {
 
     static func accept(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
         var outer = Unpacker(first)
-        let target = outer.takeKeyName()
-        let writes = outer.takeStamps()
+        let target = outer.readKeyName()
+        let writes = outer.readStamps()
         var from = Unpacker(outer.readBytes())
-        guard shard.serves(target), let name = LogName(stored: from.readBytes()[...]),
-            let caller = shard.takeCaller(&from, for: flow),
-            let connection = shard.admitHTTPGuest(on: flow)
-        else { return shard.refuse(flow) }
+        guard shard.servesKey(target), let name = LogName(stored: from.readBytes()[...]),
+            let caller = shard.unpackCaller(from: &from, for: flow),
+            let connection = shard.admitHTTPProxiedSession(on: flow)
+        else { return shard.refuseFlow(flow) }
         let credential = Credential(
             caller: caller, endsAtMs: from.read(Int64.self), login: from.read(UInt64.self))
         let network = from.read(UInt64.self)
-        let location = from.takeOptional()
-        let token = from.takeStamps().first
+        let location = from.readOptional()
+        let token = from.readStamps().first
         let head = from.readBytes()
         let step = ForkStep(rawValue: from.read(UInt8.self))
         let bytes = from.readBytes()
@@ -157,8 +161,8 @@ enum LogRoute {
             guard flow.isOpen else { return }
             // The reservation is dropped at once. It shows that the first step will find a slot.
             let isServed =
-                hasWrites && connection.isOpen && shard.serves(target)
-                && shard.hasReplyRoom(connection) && shard.reserveSlot() != nil
+                hasWrites && connection.isOpen && shard.servesKey(target)
+                && shard.hasReplyCapacity(connection) && shard.reserveReplySlot() != nil
                 && Requests.withRequest(head, body: step == nil ? bytes : [], on: &shard) {
                     shard, request in
                     let shape = Requests.shape(connection, request, on: &shard)
@@ -176,12 +180,12 @@ enum LogRoute {
                         if step == nil { send(error, to: connection, shape, on: &shard) }
                     }
                 }
-            guard !isServed else { return shard.settle(connection) }
-            shard.refuse(flow)
+            guard !isServed else { return shard.updateState(of: connection) }
+            shard.refuseFlow(flow)
             shard.close(connection)
         }
-        shard.afterWrites(writes) { shard, hasAll in
-            hasAll ? shard.afterWrite(token: token, begin) : begin(&shard, false)
+        shard.afterReceivingWrites(writes) { shard, hasAll in
+            hasAll ? shard.afterReceivingWrite(token: token, begin) : begin(&shard, false)
         }
     }
 
@@ -199,8 +203,8 @@ enum LogRoute {
                 packer.put(reply.status.rawValue)
                 packer.put(reply.error?.body ?? [])
             }
-            shard.send(packer.bytes, on: flow)
-            shard.endReply(on: flow)
+            shard.sendFlowMessage(packer.bytes, on: flow)
+            shard.sendEndOfReply(on: flow)
             call.resume(on: &shard) { $0.close($1) }
         }
     }

@@ -51,16 +51,18 @@ final class PassedLogRequest: LiveResponse {
         guard
             live == .no
                 || (!Shedding.takesNoStreams(on: &shard)
-                    && shard.mayListen(connection, as: call.payer)),
+                    && shard.admitSubscriber(connection, as: call.payer)),
             let passed = passLog(
                 call, at: call.name, step: nil, Array(body),
-                token: shard.clientToken(of: connection), on: &shard)
+                token: shard.consistencyToken(of: connection), on: &shard)
         else { return call.finish(.retryLater(.tooBusy), on: &shard) }
         passed.isLive = live != .no
         passed.take = { [unowned passed] shard, part in
             switch part {
             case .bytes(let bytes):
-                guard shard.append(connection, bytes.bytes) else { return shard.close(connection) }
+                guard shard.appendOutput(connection, bytes.bytes) else {
+                    return shard.close(connection)
+                }
                 if !connection.wantsOutput {
                     passed.flow?.isPaused = true
                 }
@@ -109,7 +111,7 @@ final class PassedLogRequest: LiveResponse {
     ) -> PassedLogRequest? {
         var packer = Packer()
         packer.put(call.name.stored)
-        shard.pack(call.credential.caller(atMs: shard.turn.wallMs), into: &packer)
+        shard.packCaller(call.credential.caller(atMs: shard.turn.wallMs), into: &packer)
         packer.put(call.credential.endsAtMs)
         packer.put(call.credential.login)
         packer.put(call.network)
@@ -130,26 +132,26 @@ final class PassedLogRequest: LiveResponse {
 
     private func open(on shard: inout Shard) {
         let group = name.group
-        guard let replica = shard.replica(of: name, group: group, attempts: retry.attempts)
+        guard let replica = shard.chooseReplica(of: name, group: group, attempts: retry.attempts)
         else {
             return shard.after(ms: 0) { self.end(.retryLater(ErrorText(Shard.noReplica)), on: &$0) }
         }
         var packer = Packer()
         packer.put(name)
-        packer.put(stamps: shard.lastWrites(in: group))
+        packer.put(stamps: shard.lastWriteStamps(inGroup: group))
         packer.put(request)
         flow = shard.openFlow(to: replica, shard: group, kind: .http, first: packer.bytes) {
             shard, _, event in
             switch event {
             case .message(let bytes, tag: Shard.endOfReplyTag):
                 var from = Unpacker(bytes)
-                shard.noteWrite(from.readStamp(), in: group)
+                shard.recordLastWrite(from.readStamp(), inGroup: group)
                 self.end(nil, on: &shard)
             case .message(let bytes, _):
                 self.hasBytes = true
                 self.take?(&shard, .bytes(bytes))
             case .ended(let end): self.retry(isRefused: end == .refused, on: &shard)
-            case .room: break
+            case .writable: break
             }
         }
     }
@@ -165,21 +167,21 @@ final class PassedLogRequest: LiveResponse {
     }
 
     private func end(_ failure: DurableReply?, on shard: inout Shard) {
-        if let flow { shard.close(flow) }
+        if let flow { shard.closeFlow(flow) }
         let take = self.take
         self.take = nil
         withExtendedLifetime(self) { take?(&shard, .end(failure)) }
     }
 
     /// The client has read some of the reply.
-    func produce(for connection: Connection, on shard: inout Shard) {
+    func produceOutput(for connection: Connection, on shard: inout Shard) {
         guard connection.wantsOutput, let flow, flow.isPaused else { return }
-        shard.resume(flow)
+        shard.resumeFlow(flow)
     }
 
     func interrupt(on shard: inout Shard) {
         guard isLive else { return }
-        let why = shard.unfitness?.message ?? "The node is shutting down"
+        let why = shard.notReadyReason?.message ?? "The node is shutting down"
         end(.retryLater(ErrorText(why)), on: &shard)
     }
 

@@ -20,7 +20,7 @@ public struct FileFeature: Feature {
         shard.extensions.acceptConnections(from: .ftp) {
             FTPSession.begin($0, settings: ftp, on: &$1)
         }
-        shard.extensions.addPool(ftp.ports, named: .ftpPorts)
+        shard.extensions.registerEvictablePool(ftp.ports, named: .ftpPorts)
         shard.extensions.observe(.recordsArrived, with: FileTable.openIfUsed)
         shard.extensions.observe(.membersChanged, with: FileTable.updateReplicas)
         shard.extensions.observe(.mapChanged, with: FileTable.updateReplicas)

@@ -58,7 +58,7 @@ extension CallRun {
             call.valueRange.isEmpty ? .delete : .put, key, by: .postgres, writableOwners: .all,
             value: Value(.json, UnsafeRawBufferPointer(rebasing: work.value[call.valueRange])))
         if call.ttlMs > 0 { command.expiry = .at(shard.turn.wallMs + call.ttlMs) }
-        return unsafe shard.outcome(of: command)
+        return unsafe shard.executeCommand(command)
     }
 
     /// Appends as an idempotent producer, and returns how many calls are in the log.
@@ -67,7 +67,7 @@ extension CallRun {
     {
         let record = try unsafe Self.outboxLog(key, on: &shard)
         // The side has the last number, and as its epoch the one before that run.
-        let last = unsafe shard.lastAppend(Self.outboxSide, of: record)
+        let last = unsafe shard.lastAppend(inSideRecord: Self.outboxSide, of: record)
         let applied = last.map { $0.isLost ? $0.epoch : $0.sequence } ?? 0
         // Repeated calls are confirmed before new ones follow, so only the last run can be lost.
         let repeatedCount = calls.prefix { $0.number <= applied }.count
@@ -94,9 +94,9 @@ extension CallRun {
         var next = unsafe LastAppend(end: log.end, closes: false, nil)
         next.epoch = applied
         next.sequence = calls.last?.number ?? applied
-        _ = try unsafe shard.change(
-            write, calls.map(\.valueRange), of: work.value.bytes,
-            noting: [(Self.outboxSide, next, isCharged: false)])
+        _ = try unsafe shard.writeLogEntries(
+            write, at: calls.map(\.valueRange), of: work.value.bytes,
+            recording: [(Self.outboxSide, next, isCharged: false)])
         return calls.count
     }
 
@@ -113,7 +113,7 @@ extension CallRun {
         var write = unsafe LogWrite(key, by: .postgres, writableOwners: .all)
         unsafe write.contentType = UnsafeRawBufferPointer(
             start: type.utf8Start, count: type.utf8CodeUnitCount)
-        try unsafe shard.change(write)
+        try unsafe shard.writeLogEntries(write)
         guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs) else {
             throw .incomplete
         }

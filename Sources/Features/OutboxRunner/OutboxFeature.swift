@@ -23,7 +23,7 @@ public struct OutboxFeature: Feature {
         guard let reader, let lineage = node.lineage else { return }
         let host = OutboxReader.Host(
             lineage: lineage, isReady: node.isReady, isInCluster: node.isInCluster,
-            apply: node.inbox.later { RunRouter.apply($1, on: &$0) })
+            apply: node.inbox.makeCallback { RunRouter.apply($1, on: &$0) })
         try reader.start(nodeID: node.id, host)
     }
 

@@ -57,8 +57,8 @@ final class Parcel {
 
     private func startRuns(on shard: inout Shard) {
         for place in runs.indices[startedCount...].prefix(Self.runsPerTurnMax) {
-            guard shard.mayWaitForCluster, shard.hasMailRoom() else {
-                return shard.retry { self.proceed(on: &$0) }
+            guard shard.mayWaitForCluster, shard.hasMailCapacity() else {
+                return shard.scheduleRetry { self.proceed(on: &$0) }
             }
             startedCount += 1
             start(place, on: &shard)
@@ -76,12 +76,13 @@ final class Parcel {
         let run = runs[place]
         let deadlineMs = self.deadlineMs
         let output = StepOutput()
-        guard let table = shard.table(run.table, in: .shared, adding: false) else {
+        guard let table = shard.tableNumber(named: run.table, in: .shared, adding: false) else {
             return answered(place, RunResult(delayReason: "The table is not there yet"), on: &shard)
         }
         guard route.isStored else { return publishNext(place, in: table, on: &shard) }
         if run.kind == .entries,
-            shard.awaitsLogRules(in: table) || RunRouter.route(of: run, on: &shard) != route
+            shard.mustWaitForLogRulesChange(in: table)
+                || RunRouter.route(of: run, on: &shard) != route
         {
             return answered(
                 place, RunResult(delayReason: "The table's rule logs is changing"), on: &shard)
@@ -90,7 +91,7 @@ final class Parcel {
             output.result = unsafe run.carryOut(work, key, deadlineMs: deadlineMs, on: &shard)
             return true
         }
-        let then = { (shard: inout Shard, answer: WorkAnswer?) in
+        let then = { (shard: inout Shard, answer: WorkReply?) in
             withExtendedLifetime(step) {}
             var result = output.result
             // Any other status is the node's: the step did not run, or its writes are not safe.
@@ -111,9 +112,9 @@ final class Parcel {
         ) { shard, work in
             unsafe work.with(step) { work in
                 if route.isStrong {
-                    unsafe shard.propose(work, then: then)
+                    unsafe shard.proposeWork(work, then: then)
                 } else {
-                    _ = unsafe shard.submit(work, then: then)
+                    _ = unsafe shard.submitWork(work, then: then)
                 }
             }
         }
@@ -137,7 +138,7 @@ final class Parcel {
         unsafe shard.withWork(
             .publish, as: .nodeComponent(.postgres), in: table, key: run.key, value: value
         ) { shard, work in
-            _ = unsafe shard.submit(work) { (shard: inout Shard, answer: WorkAnswer?) in
+            _ = unsafe shard.submitWork(work) { (shard: inout Shard, answer: WorkReply?) in
                 let why = unsafe answer?.error?.string ?? "The node is too busy"
                 guard let status = answer?.status, status == .accepted || status.isFinal else {
                     self.results[place].delayReason = why
@@ -158,7 +159,7 @@ final class Parcel {
             results.contains(where: { !$0.failures.isEmpty })
         else { return reply(&shard, results) }
         let copies = route.group.flatMap { shard.store.mapView?.map.groups[$0].roles.count }
-        shard.afterReceipts(
+        shard.afterReplicaAcks(
             count: (copies ?? shard.clusterNodes.count) / 2, of: GroupSet { $0 == route.group },
             timeoutMs: Self.confirmationMs
         ) { shard, receipts in

@@ -38,7 +38,9 @@ enum RunRouter {
     }
 
     static func route(of run: CallRun, on shard: inout Shard) -> RunRoute? {
-        guard !shard.isLoading, let table = shard.table(run.table, in: .shared, adding: true) else {
+        guard !shard.isLoading,
+            let table = shard.tableNumber(named: run.table, in: .shared, adding: true)
+        else {
             return nil
         }
         // `submit` finds the way of a message.
@@ -59,9 +61,13 @@ enum RunRouter {
         let silent = runs.map { _ in
             RunResult(delayReason: "No node that holds the key has answered")
         }
-        guard let replica = shard.replica(of: group) else { return reply(&shard, silent) }
+        guard let replica = shard.chooseReplica(ofGroup: group) else {
+            return reply(&shard, silent)
+        }
         let untilMs = shard.turn.wallMs + Int64(deadlineMs) - Int64(shard.turn.nowMs)
-        shard.call(replica, shard: group, kind: .outbox, CallRun.pack(runs, untilMs: untilMs)) {
+        shard.callPeer(
+            replica, shard: group, kind: .outbox, request: CallRun.pack(runs, untilMs: untilMs)
+        ) {
             shard, answer in
             switch answer {
             case .success(let bytes):
@@ -77,10 +83,10 @@ enum RunRouter {
         guard let (runs, untilMs) = CallRun.unpack(first), untilMs > shard.turn.wallMs,
             case let routes = Set(runs.map { route(of: $0, on: &shard) }), routes.count == 1,
             case let route?? = routes.first
-        else { return shard.refuse(flow) }
+        else { return shard.refuseFlow(flow) }
         let deadlineMs = shard.turn.nowMs + UInt64(untilMs - shard.turn.wallMs)
         let parcel = Parcel(runs, by: route, deadlineMs: deadlineMs, on: shard) { shard, results in
-            if flow.isOpen { shard.send(RunResult.pack(results), on: flow) }
+            if flow.isOpen { shard.sendFlowMessage(RunResult.pack(results), on: flow) }
         }
         parcel.proceed(on: &shard)
     }

@@ -26,7 +26,7 @@ public enum Admission {
     ) -> Bool {
         let request = unsafe shard[.http].request(raw)
         let place = request.tokenRange ?? 0..<0
-        return shard.awaitsSignature(connection, ofToken: raw.extracting(place))
+        return shard.mustWaitForSignatureCheck(connection, ofToken: raw.extracting(place))
     }
 
     /// Charges a connection to the sender of its request. Only behind a proxy can that change once
@@ -35,7 +35,7 @@ public enum Admission {
     static func findPayer(
         of request: borrowing Request, for connection: Connection, on shard: inout Shard
     ) -> Tenant {
-        guard !shard.isLoading else { return shard.payer(of: connection) }
+        guard !shard.isLoading else { return shard.tenant(of: connection) }
         let sender = Authorization.caller(of: request, on: &shard)
         // Another shard keeps the order of a connection's requests only if they have one tenant.
         guard connection.pendingCount == 0 else {
@@ -43,18 +43,18 @@ public enum Admission {
             return shard.replyMemory.tenant
         }
         if sender.isSignedIn || Router.isFromBackend(request, on: &shard) {
-            shard.setPayer(sender.isSignedIn ? Tenant(sender) : .backend, of: connection)
-            if !shard.isProxied(connection) { connection.flags.remove(.needsPayer) }
-        } else if shard.isProxied(connection) || !shard.payer(of: connection).isAddress {
-            shard.setPayer(
-                .address(shard.client(of: request, on: connection).network), of: connection)
-            connection.flags.insert(.needsPayer)
+            shard.setTenant(sender.isSignedIn ? Tenant(sender) : .backend, of: connection)
+            if !shard.isFromTrustedProxy(connection) { connection.flags.remove(.needsTenant) }
+        } else if shard.isFromTrustedProxy(connection) || !shard.tenant(of: connection).isAddress {
+            shard.setTenant(
+                .address(shard.clientAddress(of: request, on: connection).network), of: connection)
+            connection.flags.insert(.needsTenant)
         }
-        shard.replyMemory.tenant = shard.payer(of: connection)
+        shard.replyMemory.tenant = shard.tenant(of: connection)
         return shard.replyMemory.tenant
     }
 
-    /// The error for work that `refusesForMemory`.
+    /// The error for work that `isRefusedForMemory`.
     public static var unexplainedMemory: StaticString {
         "The node uses more memory than it can account for: try again soon"
     }
@@ -71,7 +71,7 @@ public enum Admission {
         case .home where request.method != .post: return false
         default: if route.isForOperators { return false }
         }
-        guard shard.refusesForMemory(Authorization.caller(of: request, on: &shard)) else {
+        guard shard.isRefusedForMemory(Authorization.caller(of: request, on: &shard)) else {
             return false
         }
         if Requests.asksForStream(request, on: &shard) {
@@ -91,11 +91,13 @@ public enum Admission {
     @inline(never)
     static func awaitsTurn(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) -> Bool
     {
-        guard connection.flags.contains(.needsPayer) else { return false }
-        let formerPayer = shard.payer(of: connection)
+        guard connection.flags.contains(.needsTenant) else { return false }
+        let formerPayer = shard.tenant(of: connection)
         let payer = unsafe findPayer(of: shard[.http].request(raw), for: connection, on: &shard)
-        if shard.isProxied(connection) { return shard.postponeInput(of: connection) }
-        return payer != formerPayer && shard.postponeInput(of: connection, isFirst: true)
+        if shard.isFromTrustedProxy(connection) {
+            return shard.postponeInputIfNeeded(of: connection)
+        }
+        return payer != formerPayer && shard.postponeInputIfNeeded(of: connection, isFirst: true)
     }
 
     /// Whether the request whose head is parsed has to wait for a write of another node, or was
@@ -118,7 +120,7 @@ public enum Admission {
             if connection.flags.contains(.defersReplies), pathKind(raw, on: shard) == .log {
                 return true
             }
-            shard.peers.passing.tokens[connection.number] = stamp.map { Stamp(rawValue: $0) }
+            shard.peers.forwarding.tokens[connection.number] = stamp.map { Stamp(rawValue: $0) }
         }
         let needsTable = listsUnknownTable(raw, on: &shard)
         let hasWaited = connection.flags.remove(.hasWrite) != nil
@@ -133,14 +135,14 @@ public enum Admission {
         let resume = suspend(connection, isHead: isHead, on: &shard)
         let proceed = { (shard: inout Shard) in
             guard needsTable else { return resume(&shard, nil) }
-            let isWaiting = shard.afterAgreement { resume(&$0, $1 ? nil : Shard.noMajority) }
+            let isWaiting = shard.afterReadBarrier { resume(&$0, $1 ? nil : Shard.noMajority) }
             if !isWaiting { resume(&shard, Shard.noMajority) }
         }
         guard let stamp else {
             proceed(&shard)
             return true
         }
-        shard.askPeers(shard.subject(ofToken: Stamp(rawValue: stamp))) { shard, result in
+        shard.queryPeers(shard.peerQuerySubject(ofToken: Stamp(rawValue: stamp))) { shard, result in
             if result != nil { return proceed(&shard) }
             resume(
                 &shard,
@@ -168,7 +170,8 @@ public enum Admission {
         }
         let path = shard[.http].head.path
         let parts = Array(raw.slice(path)).split(separator: UInt8(ascii: "/"))
-        guard shard.needsAgreement(nil, wanted ?? .inherited, isRead: true), let last = parts.last,
+        guard shard.needsConsensus(table: nil, requested: wanted ?? .inherited, isRead: true),
+            let last = parts.last,
             parts.count <= 2,
             ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
         else { return false }
@@ -184,9 +187,11 @@ public enum Admission {
         shard.peers.leaseWaiters.lastWait += 1
         let index = connection.number
         let wait = ClusterWait.write(wait: shard.peers.leaseWaiters.lastWait)
-        shard.awaitCluster(connection, wait)
+        shard.pauseForCluster(connection, until: wait)
         return { shard, refusal in
-            guard let connection = shard.endWait(of: index, wait) else { return }
+            guard let connection = shard.endClusterWait(ofConnection: index, wait: wait) else {
+                return
+            }
             connection.flags.insert(.hasWrite)
             guard let refusal else { return }
             connection.refuseRequest(

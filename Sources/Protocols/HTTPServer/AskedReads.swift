@@ -41,7 +41,7 @@ enum AskedReads {
             remote == 0 ? nil : forwardedCaller(connection, reads[0].section, on: &shard)
         var served = 0
         while served < count {
-            if reads[served].shard == shard.number {
+            if reads[served].shard == shard.shardIndex {
                 let key = unsafe Key(table, reads[served].name(in: bytes), hash: reads[served].hash)
                 guard
                     let record = unsafe shard.store.keyspace.get(
@@ -54,7 +54,7 @@ enum AskedReads {
                 shard.metrics.counters.replies2xx &+= 1
             } else {
                 guard let forwarded,
-                    let ticket = shard.awaitAnswerIfRoom(connection, forwarded.shape)
+                    let ticket = shard.tryEnqueuePendingReply(connection, format: forwarded.shape)
                 else {
                     break
                 }
@@ -64,7 +64,7 @@ enum AskedReads {
         }
         if let forwarded {
             let head = Message.Reads(
-                table: table, payer: shard.payer(of: connection), caller: forwarded.caller)
+                table: table, payer: shard.tenant(of: connection), caller: forwarded.caller)
             unsafe askReads(remote & firstBits(served), bytes, head, on: &shard)
         }
         return served
@@ -87,7 +87,7 @@ enum AskedReads {
             let slot = unsafe Slot.forKey(name.bytes, offset: offset)
             let target = Slot.shard(ofGroup: Slot.group(of: slot), shards: shards)
             reads[place].shard = target
-            guard target == shard.number else { continue }
+            guard target == shard.shardIndex else { continue }
             local |= 1 &<< UInt32(truncatingIfNeeded: place)
             let hash = unsafe shard.store.keyspace.hasher.hash(table, name.bytes)
             reads[place].hash = hash
@@ -119,7 +119,7 @@ enum AskedReads {
                 for: section, nowMs: shard.turn.wallMs,
                 revocationCount: shard.accounts.authenticator.revocationCount)
         else { return nil }
-        if shard[.http].callers.hasLocalHeaders(section), shard.isOwnUser(connection) {
+        if shard[.http].callers.hasLocalHeaders(section), shard.isFromSameOSUser(connection) {
             caller = caller.adding(.ownerless)
         }
         // The record may turn out to be long enough for compression.
@@ -135,14 +135,15 @@ enum AskedReads {
         _ connection: Connection, _ size: PlainReads.PlainSize, isFirst: Bool, on shard: inout Shard
     ) -> UnsafeMutableRawPointer? {
         if connection.flags.contains(.defersReplies) {
-            return unsafe shard.reserveDeferred(connection, count: size.count, room: size.total)
+            return unsafe shard.reserveDeferredReply(
+                connection, count: size.count, capacity: size.total)
         }
         // Only the first reply may add a block, so that `serve` limits the connection's output.
-        guard !isFirst || shard.prepareLastBlock(connection) else { return nil }
-        var output = unsafe shard.restOfLastBlock(connection)
+        guard !isFirst || shard.ensureOutputBlock(connection) else { return nil }
+        var output = unsafe shard.lastBlockWriter(for: connection)
         guard output.hasCapacity(size.total) else { return nil }
         let place = unsafe UnsafeMutableRawPointer(output.appendUninitialized(size.count))
-        shard.commitToLastBlock(connection, output)
+        shard.commitToLastBlock(connection, from: output)
         return unsafe place
     }
 
@@ -159,7 +160,7 @@ enum AskedReads {
         while unsent != 0 {
             let target = reads[unsent.trailingZeroBitCount].shard
             let box = shard.mailbox(to: target)
-            guard var message = unsafe box.begin(head, partBytes: partBytes) else {
+            guard var message = unsafe box.beginMessage(head, partBytes: partBytes) else {
                 return refuseReads(unsent, on: &shard)
             }
             var rest = unsent
@@ -172,7 +173,7 @@ enum AskedReads {
                     continue
                 }
                 let count = reads[place].keyCount
-                unsafe message.addPart(ticket: reads[place].ticket, count: count)
+                unsafe message.reservePart(ticket: reads[place].ticket, count: count)
                     .copyMemory(from: bytes + reads[place].key, byteCount: count)
             }
             box.trimLastMessage(to: message.count)
@@ -182,8 +183,9 @@ enum AskedReads {
     @inline(never)
     private static func refuseReads(_ chosen: UInt32, on shard: inout Shard) {
         for index in 0..<PlainRead.aheadMax where chosen & (1 << index) != 0 {
-            shard.sendAnswer(
-                .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(.tooBusy),
+            shard.sendReply(
+                status: .serviceUnavailable, extras: ReplyExtras(retryAfterS: 1),
+                body: .error(.tooBusy),
                 ticket: shard[.http].aheadReads[index].ticket)
         }
     }
@@ -194,7 +196,7 @@ enum AskedReads {
         var count: UInt64 = 0
         while let reply = replies.next() {
             count &+= 1
-            shard.deliverInOrder(reply.ticket, whole: reply.bytes)
+            shard.deliverReplyInOrder(reply.ticket, whole: reply.bytes)
         }
         shard.metrics.counters.replies2xx &+= count
         // Each reply counts as a message, and `readMailboxes` has counted one.
@@ -243,7 +245,7 @@ enum AskedReads {
         var message = unsafe ByteWriter(shard.mail.deferBuffer, capacity: 0)
         while next < places.upperBound, unsafe asked[next].table == table {
             let hash = unsafe asked[next].hash
-            if mayWait, shard.mustWait(hash) { break }
+            if mayWait, shard.mustWaitForLock(hash) { break }
             if !isNear { unsafe asked[next].record = shard.store.keyspace.prefetchRecord(hash) }
             let key = unsafe Key(table, asked[next].name, hash: hash)
             guard
@@ -254,13 +256,13 @@ enum AskedReads {
             if !message.hasCapacity(MessageParts.headBytes &+ size.total) {
                 // The longest plain reply is a block.
                 guard message.count == 0,
-                    let begun = unsafe shard.mailbox(to: target).begin(
-                        Message.Kind.readAnswer,
+                    let begun = unsafe shard.mailbox(to: target).beginMessage(
+                        Message.Kind.readReply,
                         partBytes: MessageParts.headBytes &+ BlockPool.blockBytes)
                 else { break }
                 message = begun
             }
-            let place = unsafe message.addPart(ticket: asked[next].ticket, count: size.count)
+            let place = unsafe message.reservePart(ticket: asked[next].ticket, count: size.count)
             unsafe PlainReads.writePlainReply(record, size, to: place, on: &shard)
             next &+= 1
         }
@@ -277,17 +279,18 @@ enum AskedReads {
         var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
         work.caller = head.caller
         shard.replyMemory.tenant = head.payer
-        if shard.hasLocks, unsafe shard.mustWait(read.hash) {
-            return unsafe shard.waitForLock(work, ticket: read.ticket, from: target)
+        if shard.hasLocks, unsafe shard.mustWaitForLock(read.hash) {
+            return unsafe shard.queueUntilUnlocked(work, ticket: read.ticket, from: target)
         }
         let outcome = unsafe shard.runWork(work)
         if outcome.mustWait {
-            unsafe shard.waitForRoom(work, ticket: read.ticket, from: target)
-        } else if outcome.status.isTrouble {
-            let refusal = unsafe shard.explain(outcome, of: work, to: target, ticket: read.ticket)
-            unsafe shard.postAnswer(refusal, to: target, ticket: read.ticket)
+            unsafe shard.queueUntilMemoryIsFree(work, ticket: read.ticket, from: target)
+        } else if outcome.status.isReportable {
+            let refusal = unsafe shard.explainRefusal(
+                outcome, of: work, to: target, ticket: read.ticket)
+            unsafe shard.postOutcome(refusal, to: target, ticket: read.ticket)
         } else {
-            unsafe shard.postAnswer(outcome, to: target, ticket: read.ticket)
+            unsafe shard.postOutcome(outcome, to: target, ticket: read.ticket)
         }
     }
 
@@ -296,7 +299,7 @@ enum AskedReads {
     static func addAskedReads(_ message: MessageView, after earlier: Int, on shard: inout Shard)
         -> Int
     {
-        if shard.isLoading { shard.updateTables() }
+        if shard.isLoading { shard.refreshTables() }
         let head = unsafe message.bytes.unsafeBuffer.baseAddress!.assumingMemoryBound(
             to: Message.Reads.self)
         var keys = MessageParts(of: message, after: MemoryLayout<Message.Reads>.size)

@@ -164,7 +164,7 @@ public enum Authorization {
     public static func isLocal(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> Bool {
-        hasLocalHead(request, on: &shard) && shard.isOwnUser(connection)
+        hasLocalHead(request, on: &shard) && shard.isFromSameOSUser(connection)
     }
 
     /// The part of `isLocal` that depends only on the header fields.

@@ -11,11 +11,12 @@ import Wire
 enum Carriers {
     /// False: there is no memory for the session.
     static func beginHTTP2(_ connection: Connection, on shard: inout Shard) -> Bool {
-        guard shard.mayBeginSession(connection, bytes: MemoryCheck.Allowance.http2Session) else {
+        guard shard.reserveSessionMemory(connection, bytes: MemoryCheck.Allowance.http2Session)
+        else {
             return false
         }
         // A proxy's connection carries many clients, so it loses last.
-        if shard.isProxied(connection) { shard.setPayer(.backend, of: connection) }
+        if shard.isFromTrustedProxy(connection) { shard.setTenant(.backend, of: connection) }
         var limits = shard.settings.http2
         limits.heartbeat = EventStream.heartbeat
         // Browsers come over TLS, each on a socket of its own. A proxy's many requests repay the tables.
@@ -33,15 +34,15 @@ enum Carriers {
         of session: HTTP2Session, for connection: Connection, on shard: inout Shard
     ) -> Bool {
         let bytes = unsafe session.extraBytes
-        let known = shard.transport.carrierMemory[connection.number]
+        let known = shard.transport.http2Memory[connection.number]
         let more = bytes - (known?.count ?? 0)
         guard more > 0 else {
             if more < 0 { known?.shrink(by: -more) }
             return true
         }
         let held =
-            known ?? HeldBytes(countedIn: shard.clientMemory, keptBy: shard.payer(of: connection))
-        shard.transport.carrierMemory[connection.number] = held
+            known ?? HeldBytes(countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
+        shard.transport.http2Memory[connection.number] = held
         // An ordinary head that arrives in two pieces ends no connection.
         return held.tryGrow(by: more, isNeeded: true, isIndivisible: true)
             || bytes <= shard.settings.http2.headBytesMax + 4096
@@ -58,14 +59,14 @@ enum Carriers {
                     unsafe stream.close()
                     continue
                 }
-                unsafe shard.received(connection, bytes.bytes)
+                unsafe shard.handleInput(connection, bytes.bytes)
             case .ended(let stream):
                 if let number = unsafe stream.connection {
-                    shard.peerEnded(shard.transport.connection(number), result: 0)
+                    shard.handlePeerEnd(shard.transport.connection(number), result: 0)
                 }
             case .sent(let stream):
                 if let number = unsafe stream.connection {
-                    shard.sent(shard.transport.connection(number), result: 0)
+                    shard.didSend(on: shard.transport.connection(number), result: 0)
                 }
             case .gone(let stream):
                 if let number = unsafe stream.connection {
@@ -73,7 +74,8 @@ enum Carriers {
                 } else {
                     unsafe stream.close()
                 }
-            case .closed(let number): shard.closed(shard.transport.connection(number))
+            case .closed(let number):
+                shard.releaseClosedConnection(shard.transport.connection(number))
             }
         }
     }
@@ -91,8 +93,10 @@ enum Carriers {
             shard.setDeadline(carrier, .head, after: shard.settings.headerTimeoutMs)
         }
         // A stream burdens its shard as much as a socket does.
-        shard.nodeState.shardConnections[shard.number].add(1, ordering: .relaxed)
-        guard let connection = shard.admit(on: shard.transport.fd(of: carrier), carrier: carrier)
+        shard.nodeState.shardConnections[shard.shardIndex].add(1, ordering: .relaxed)
+        guard
+            let connection = shard.admitConnection(
+                fd: shard.transport.fd(of: carrier), parentConnection: carrier)
         else {
             return nil
         }
@@ -114,21 +118,21 @@ enum Carriers {
             idleCalls < 2,
             unsafe session.hasOutput
         {
-            let count = unsafe session.writeFrames(into: shard.transport.frameRoom.memory)
+            let count = unsafe session.writeFrames(into: shard.transport.frameScratch.memory)
             unsafe takeStreamEvents(connection, session, on: &shard)
             guard count > 0 else {
                 idleCalls += 1
                 continue
             }
             idleCalls = 0
-            let room = shard.transport.frameRoom
+            let room = shard.transport.frameScratch
             let frames = room.span.extracting(0..<count)
-            guard shard.append(connection, frames) else { return shard.close(connection) }
+            guard shard.appendOutput(connection, frames) else { return shard.close(connection) }
         }
         guard connection.state == .open, unsafe !session.hasOutput else { return }
         if unsafe session.isOver || shard.acceptsNoMoreRequests && session.streamCount == 0 {
             connection.flags.insert(.closeAfterReply)
         }
-        shard.settle(connection)
+        shard.updateState(of: connection)
     }
 }

@@ -26,7 +26,7 @@ extension Connection {
     /// Answers with 503 if there is no memory for a copy of a body. Once the head of a reply is
     /// written, only closing the connection is left. True: the request is answered.
     public func refuseBody(_ shape: ReplyFormat, bytes: Int, on shard: inout Shard) -> Bool {
-        if shape.contains(.headOnly) || shard.hasRoom(forCopyOf: bytes) { return false }
+        if shape.contains(.headOnly) || shard.hasCapacity(forCopyOf: bytes) { return false }
         var reply = unsafe beginReply(shape, .serviceUnavailable, on: &shard)
         HTTPReplyHead.writeField("Retry-After", "1", into: &reply)
         finishError(
@@ -34,20 +34,20 @@ extension Connection {
         return true
     }
 
-    /// Sends a complete JSON reply with status 200. Head and body must fit `replyRoomBytes`.
+    /// Sends a complete JSON reply with status 200. Head and body must fit `replyReserveBytes`.
     func replyJSON(_ shape: ReplyFormat, _ body: RawSpan, on shard: inout Shard) {
         guard shape.isDisjoint(with: [.closes, .version10, .crossOrigin]) else {
             return reply(shape, .ok, contentType: "application/json", body, on: &shard)
         }
-        var writer = unsafe shard.writer(self)
+        var writer = unsafe shard.outputWriter(for: self)
         shard.metrics.counters.replies2xx &+= 1
         shard[.http].okHead.write(contentLength: body.count, into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) { writer.write(body) }
-        shard.commit(self, writer)
+        shard.commitOutput(self, from: writer)
     }
 
-    /// Sends a complete reply. Head and body must fit `replyRoomBytes`.
+    /// Sends a complete reply. Head and body must fit `replyReserveBytes`.
     public func reply(
         _ shape: ReplyFormat, _ status: HTTPStatus, contentType: StaticString, _ body: RawSpan,
         on shard: inout Shard
@@ -57,7 +57,7 @@ extension Connection {
         HTTPReplyHead.writeFramingField(.length(UInt64(body.count)), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) { writer.write(body) }
-        shard.commit(self, writer)
+        shard.commitOutput(self, from: writer)
     }
 
     /// Sends a complete reply with an error as JSON.
@@ -74,7 +74,7 @@ extension Connection {
         -> ByteWriter
     {
         shard.metrics.counters.countReply(status)
-        var writer = unsafe shard.writer(self)
+        var writer = unsafe shard.outputWriter(for: self)
         HTTPReplyHead.writeStatusAndCommonFields(
             status, keepAlive: !shape.contains(.closes),
             minorVersion: shape.contains(.version10) ? 0 : 1, date: shard.turn.date, into: &writer)
@@ -90,13 +90,13 @@ extension Connection {
         _ shape: ReplyFormat, _ status: HTTPStatus, _ message: ErrorText, _ begun: ByteWriter,
         on shard: inout Shard
     ) {
-        if status.isRefusal { shard.reportRefusal(self, status, message) }
+        if status.isRefusal { shard.reportRefusal(self, status: status, error: message) }
         var writer = begun
         HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
         HTTPReplyHead.writeFramingField(.length(UInt64(message.bodyByteCount)), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
         if !shape.contains(.headOnly) { message.write(into: &writer) }
-        shard.commit(self, writer)
+        shard.commitOutput(self, from: writer)
     }
 
     /// Replies to a request that can't be served, and closes the connection. A reply to HEAD never
@@ -114,7 +114,7 @@ extension Connection {
         on shard: inout Shard
     ) {
         let isNoted = Requests.beginNote(self, unserved: raw, on: &shard)
-        defer { if isNoted { shard.endNote(self) } }
+        defer { if isNoted { shard.attachLoggedRequestToReply(on: self) } }
         let head = Requests.unserved(self, raw, on: shard)
         var shape = ReplyFormat(origin: shard.settings.origins.originID(inHead: head.bytes))
         shape.insert(.closes)
@@ -122,10 +122,10 @@ extension Connection {
         if toHead || method == .head {
             shape.insert(.headOnly)
         }
-        var event = shard.describe(self)
+        var event = shard.activityEvent(for: self)
         let note = LoggedRequest(requestLine: head.bytes)
         if note.path != "-" { event.request = "\(note.method) \(note.path)" }
-        shard.expectRefusal(of: event, on: self)
+        shard.describePendingRefusal(as: event, on: self)
         RequestBodies.dropArriving(self, on: &shard)
         flags.insert(.closeAfterReply)
         replyError(shape, status, message, on: &shard)
@@ -147,58 +147,62 @@ extension Connection {
             revealedTurn = shard.turn.number
         }
         if outcome.status.isRefusal {
-            unsafe shard.reportRefusal(self, outcome.status, outcome.error)
+            unsafe shard.reportRefusal(self, status: outcome.status, error: outcome.error)
         }
-        let count = unsafe outcome.bodyCount(shard.store.owners)
+        let count = unsafe outcome.bodyByteCount(shard.store.owners)
         var writer = unsafe KeyRoute.beginAnswer(
             self, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count, on: &shard)
-        guard !shape.contains(.headOnly), count > 0 else { return shard.commit(self, writer) }
+        guard !shape.contains(.headOnly), count > 0 else {
+            return shard.commitOutput(self, from: writer)
+        }
         if writer.hasCapacity(count) {
             unsafe outcome.writeBody(shard.store.owners, into: &writer)
-            return shard.commit(self, writer)
+            return shard.commitOutput(self, from: writer)
         }
-        shard.commit(self, writer)
+        shard.commitOutput(self, from: writer)
         let isSent: Bool
         if let long = unsafe shard.sharedText(outcome, count: count) {
             isSent = KeyRoute.append(self, long, shape, outcome.extras, on: &shard)
         } else {
             let body = unsafe outcome.copyBody(shard.store.owners, count: count)
-            isSent = shard.append(self, body.bytes)
+            isSent = shard.appendOutput(self, body.bytes)
         }
         if !isSent { shard.close(self) }
     }
 
     /// Writes a reply from another shard's answer. A long body is sent without a copy.
     @unsafe func replyAnswer(
-        _ shape: ReplyFormat, _ answer: WorkAnswer, _ long: SharedBytes?, on shard: inout Shard
+        _ shape: ReplyFormat, _ answer: WorkReply, _ long: SharedBytes?, on shard: inout Shard
     ) {
-        if answer.status.isRefusal { unsafe shard.reportRefusal(self, answer.status, answer.error) }
+        if answer.status.isRefusal {
+            unsafe shard.reportRefusal(self, status: answer.status, error: answer.error)
+        }
         let writer = unsafe KeyRoute.beginAnswer(
             self, shape, answer.status, tag: answer.tag, answer.extras, count: answer.body.count,
             on: &shard)
-        shard.commit(self, writer)
+        shard.commitOutput(self, from: writer)
         if shape.contains(.headOnly) { return }
         let isSent =
             if let long {
                 KeyRoute.append(self, long, shape, answer.extras, on: &shard)
             } else {
-                unsafe shard.append(self, answer.body.bytes)
+                unsafe shard.appendOutput(self, answer.body.bytes)
             }
         if !isSent { shard.close(self) }
     }
 
     /// Sends a complete reply of any length.
     public func replyBody(
-        _ shape: ReplyFormat, _ status: HTTPStatus, _ extras: AnswerExtras, _ body: ReplyBody,
+        _ shape: ReplyFormat, _ status: HTTPStatus, _ extras: ReplyExtras, _ body: ReplyBody,
         on shard: inout Shard
     ) {
-        if status.isRefusal { shard.reportRefusal(self, status, body.error) }
+        if status.isRefusal { shard.reportRefusal(self, status: status, error: body.error) }
         let bytes = body.bytes
         let writer = unsafe KeyRoute.beginAnswer(
             self, shape, status, tag: nil, extras, count: bytes.count, on: &shard)
-        shard.commit(self, writer)
+        shard.commitOutput(self, from: writer)
         if shape.contains(.headOnly) { return }
-        if !shard.append(self, bytes.bytes) { shard.close(self) }
+        if !shard.appendOutput(self, bytes.bytes) { shard.close(self) }
     }
 
     /// Writes a reply whose text was put together here.
@@ -207,7 +211,7 @@ extension Connection {
     ) {
         let writer = unsafe KeyRoute.beginAnswer(
             self, shape, status, tag: nil, .none, count: text.count, on: &shard)
-        shard.commit(self, writer)
-        if !shape.contains(.headOnly), !shard.append(self, text) { shard.close(self) }
+        shard.commitOutput(self, from: writer)
+        if !shape.contains(.headOnly), !shard.appendOutput(self, text: text) { shard.close(self) }
     }
 }

@@ -3,13 +3,13 @@ import Safety
 import ShardRuntime
 
 /// An HTTP/2 connection (a carrier). Each of its streams is a connection that speaks HTTP/1.1.
-enum HTTP2Conversation: Conversation {
+enum HTTP2Conversation: ConnectionServer {
     /// The most bytes parsed in one step, so that the connection's share of the turn is checked
     /// between requests.
     private static let stepBytesMax = 4096
 
-    static func takeNext(
-        _ connection: Connection, _ bytes: RawSpan, on shard: inout Shard
+    static func consumeNextRequest(
+        _ connection: Connection, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         guard case .http2(let session) = connection.session else { return 0 }
         let part = bytes.extracting(first: stepBytesMax)
@@ -17,12 +17,12 @@ enum HTTP2Conversation: Conversation {
         // Handle the events first, even if the client is refused. They point into this buffer,
         // which the next connection will reuse.
         unsafe Carriers.takeStreamEvents(connection, session, on: &shard)
-        shard.transport.awaitFrames(of: connection.number)
+        shard.transport.scheduleFrameFlush(of: connection.number)
         // A refused client gets a frame that says why. Then the session is over, which ends the connection.
         return used ?? bytes.count
     }
 
-    static func rest(_ connection: Connection, on shard: inout Shard) {
+    static func updateDeadline(of connection: Connection, on shard: inout Shard) {
         guard case .http2(let session) = connection.session else { return }
         guard unsafe Carriers.countMemory(of: session, for: connection, on: &shard) else {
             return shard.close(connection)
@@ -32,7 +32,7 @@ enum HTTP2Conversation: Conversation {
         guard unsafe session.isWithinHead else {
             if unsafe session.streamCount > 0, unsafe session.heartbeatDueMs != .max {
                 let dueMs = unsafe max(session.heartbeatDueMs, shard.turn.nowMs)
-                return shard.setDeadline(connection, .beat, after: dueMs - shard.turn.nowMs)
+                return shard.setDeadline(connection, .heartbeat, after: dueMs - shard.turn.nowMs)
             }
             return shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
         }
@@ -44,26 +44,26 @@ enum HTTP2Conversation: Conversation {
 
     /// Streams have their own deadlines, so only a connection without streams is idle. An
     /// incomplete head blocks all streams.
-    static func expire(_ connection: Connection, on shard: inout Shard) {
+    static func handleTimeout(of connection: Connection, on shard: inout Shard) {
         guard case .http2(let session) = connection.session else { return }
         let isStuck = unsafe connection.deadlineMeaning == .head && session.isWithinHead
-        if connection.deadlineMeaning == .beat {
+        if connection.deadlineMeaning == .heartbeat {
             // The heartbeats are made with this turn's frames.
-            shard.transport.awaitFrames(of: connection.number)
-            return rest(connection, on: &shard)
+            shard.transport.scheduleFrameFlush(of: connection.number)
+            return updateDeadline(of: connection, on: &shard)
         }
         if unsafe session.streamCount > 0, !isStuck, !connection.flags.contains(.refused) {
-            return rest(connection, on: &shard)
+            return updateDeadline(of: connection, on: &shard)
         }
         unsafe session.terminate()
-        shard.transport.awaitFrames(of: connection.number)
+        shard.transport.scheduleFrameFlush(of: connection.number)
         shard.setDeadline(connection, .linger, after: ShardSettings.lingerMs)
     }
 
     static func drain(_ connection: Connection, on shard: inout Shard) {
         guard case .http2(let session) = connection.session else { return }
         unsafe session.sendGoAway(isFinal: true)
-        shard.transport.awaitFrames(of: connection.number)
+        shard.transport.scheduleFrameFlush(of: connection.number)
     }
 
     static func close(_ connection: Connection, on shard: inout Shard) {
@@ -71,7 +71,7 @@ enum HTTP2Conversation: Conversation {
         unsafe session.handleDisconnect()
         unsafe Carriers.takeStreamEvents(connection, session, on: &shard)
         unsafe session.free()
-        shard.transport.carrierMemory[connection.number] = nil
+        shard.transport.http2Memory[connection.number] = nil
         connection.session = .unknown
     }
 }

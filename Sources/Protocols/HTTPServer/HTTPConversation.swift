@@ -18,7 +18,7 @@ enum HTTPConversation: RequestServer {
     private static var prefetchedKeyBytesMax: Int { 64 }
 
     @inline(always)
-    static func takeNext(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
+    static func consumeNextRequest(_ connection: Connection, bytes: RawSpan, on shard: inout Shard)
         -> Int
     {
         // What follows an upgrade belongs to the new protocol.
@@ -29,7 +29,7 @@ enum HTTPConversation: RequestServer {
         return Requests.takeRequest(connection, bytes, on: &shard)
     }
 
-    static func rest(_ connection: Connection, on shard: inout Shard) {
+    static func updateDeadline(of connection: Connection, on shard: inout Shard) {
         if connection.phase == .body {
             if connection.deadlineMeaning != .body {
                 shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
@@ -43,7 +43,7 @@ enum HTTPConversation: RequestServer {
             // The client waits for the node here, so pipelined requests get no header deadline.
             let waitMs =
                 Listings.owesListHead(connection, on: &shard)
-                ? 2 * ShardSettings.roomWaitMs : shard.settings.idleTimeoutMs
+                ? 2 * ShardSettings.memoryWaitMs : shard.settings.idleTimeoutMs
             shard.setDeadline(connection, .idle, after: waitMs)
         } else if connection.input.count > 0, !connection.flags.contains(.runnable) {
             // Further bytes do not extend the deadline: the whole head must arrive in this time.
@@ -55,14 +55,16 @@ enum HTTPConversation: RequestServer {
         }
     }
 
-    static func expire(_ connection: Connection, on shard: inout Shard) {
+    static func handleTimeout(of connection: Connection, on shard: inout Shard) {
         switch connection.deadlineMeaning {
-        case .beat: Streams.beat(connection, on: &shard)
+        case .heartbeat: Streams.beat(connection, on: &shard)
         case .idle where Listings.owesListHead(connection, on: &shard):
             Listings.refuseListing(connection, on: &shard)
         case .idle:
             // The client waits for the node, as for the snapshot of a backup, however long that takes.
-            if case .produced = connection.stream { return rest(connection, on: &shard) }
+            if case .produced = connection.stream {
+                return updateDeadline(of: connection, on: &shard)
+            }
             shard.close(connection)
         case .send, .linger: shard.close(connection)
         case .head:
@@ -81,7 +83,8 @@ enum HTTPConversation: RequestServer {
                     return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
                 }
             }
-            if Uploads.upload(for: connection, on: shard)?.checkProgress(of: connection, on: &shard)
+            if Uploads.upload(for: connection, on: shard)?.checkBodyProgress(
+                of: connection, on: &shard)
                 == true
             {
                 return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
@@ -130,17 +133,17 @@ enum HTTPConversation: RequestServer {
         Listings.listing(of: connection, on: shard)?.credential
     }
 
-    static func bodyBytes(of connection: Connection, on shard: inout Shard) -> Int? {
+    static func arrivingBodyBytes(of connection: Connection, on shard: inout Shard) -> Int? {
         connection.arriving.map { shard[.http].arriving[$0].bodyCapacity }
     }
 
-    static func bufferBytes(of connection: Connection, on shard: inout Shard) -> Int {
+    static func replyBufferBytes(of connection: Connection, on shard: inout Shard) -> Int {
         Listings.listing(of: connection, on: shard)?.bufferBytes ?? 0
     }
 
     // MARK: HTTP/2
 
-    static var http2: any Conversation.Type { HTTP2Conversation.self }
+    static var http2: any ConnectionServer.Type { HTTP2Conversation.self }
 
     static func beginHTTP2(for connection: Connection, on shard: inout Shard) -> Bool {
         Carriers.beginHTTP2(connection, on: &shard)
@@ -154,50 +157,53 @@ enum HTTPConversation: RequestServer {
 
     // MARK: Replies
 
-    static func reply(
-        to connection: Connection, shape: ReplyFormat, status: HTTPStatus, extras: AnswerExtras,
+    static func sendReply(
+        to connection: Connection, format shape: ReplyFormat, status: HTTPStatus,
+        extras: ReplyExtras,
         body: ReplyBody, on shard: inout Shard
     ) {
         connection.replyBody(shape, status, extras, body, on: &shard)
     }
 
-    @unsafe static func reply(
-        to connection: Connection, shape: ReplyFormat, with answer: WorkAnswer, long: SharedBytes?,
+    @unsafe static func sendReply(
+        to connection: Connection, format shape: ReplyFormat, with answer: WorkReply,
+        long: SharedBytes?,
         on shard: inout Shard
     ) {
         unsafe connection.replyAnswer(shape, answer, long, on: &shard)
     }
 
-    @unsafe static func receive(
-        _ answer: WorkAnswer, long: SharedBytes?, asPart index: Int, of request: UInt32,
+    @unsafe static func receivePartReply(
+        _ answer: WorkReply, long: SharedBytes?, asPart index: Int, of request: UInt32,
         on shard: inout Shard
     ) {
         unsafe ManyKeysRoutes.manyKeysReplied(
             SlotID(rawValue: request), index, answer, long, on: &shard)
     }
 
-    static func ticket(of request: UInt32, on shard: inout Shard) -> UInt64 {
+    static func replyTicket(of request: UInt32, on shard: inout Shard) -> UInt64 {
         shard[.http].awaitedKeys[SlotID(rawValue: request)].ticket
     }
 
-    static func produce(for connection: Connection, on shard: inout Shard) {
+    static func produceOutput(for connection: Connection, on shard: inout Shard) {
         Requests.produce(connection, on: &shard)
     }
 
     static func writeStreamHead(
-        to connection: Connection, shape: ReplyFormat, on shard: inout Shard
+        to connection: Connection, format shape: ReplyFormat, on shard: inout Shard
     ) {
         SubscribeRoutes.writeStreamHead(connection, shape, on: &shard)
     }
 
-    static func refuse(_ stream: SubscriberID, with refusal: RequestRefusal, on shard: inout Shard)
-    {
+    static func refuseStream(
+        _ stream: SubscriberID, with refusal: RequestRefusal, on shard: inout Shard
+    ) {
         SubscribeRoutes.refuseStream(stream, refusal, on: &shard)
     }
 
     // MARK: Messages and time
 
-    static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+    static func handleMessage(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         if message.kind == .list {
             Listings.receiveList(message, from: sender, on: &shard)
         } else {
@@ -205,7 +211,7 @@ enum HTTPConversation: RequestServer {
         }
     }
 
-    static func payer(of message: MessageView) -> Tenant {
+    static func tenant(of message: MessageView) -> Tenant {
         message.kind == .read
             ? message.head(as: Message.Reads.self).payer : message.head(as: Message.List.self).payer
     }
@@ -215,11 +221,11 @@ enum HTTPConversation: RequestServer {
     ) -> Int {
         let count = AskedReads.addAskedReads(message, after: earlier, on: &shard)
         guard count >= PlainRead.aheadMax else { return count }
-        answerReads(count: count, from: sender, on: &shard)
+        serveQueuedReads(count: count, from: sender, on: &shard)
         return 0
     }
 
-    static func answerReads(count: Int, from sender: Int, on shard: inout Shard) {
+    static func serveQueuedReads(count: Int, from sender: Int, on shard: inout Shard) {
         AskedReads.answerAskedReads(count, from: sender, on: &shard)
     }
 

@@ -10,10 +10,12 @@ public struct HTTPFeature: Feature {
 
     /// Makes this the shard's `RequestServer`.
     public func attach(to shard: inout Shard) {
-        let health = shard.nodeState.facts.healthJSON(queueSize: 0)
-        shard.install(HTTPState(health: health, date: shard.turn.date), as: .http)
-        shard.install(Routes(), as: .routes)
+        let health = shard.nodeState.info.healthJSON(queueSize: 0)
+        shard.installState(HTTPState(health: health, date: shard.turn.date), as: .http)
+        shard.installState(Routes(), as: .routes)
         shard.requestServer = HTTPConversation.self
-        shard.extensions.acceptFlows(of: .page) { $2.serve(PageJob.self, $0, $1) }
+        shard.extensions.acceptFlows(of: .page) {
+            $2.serveGatherJob(PageJob.self, on: $0, request: $1)
+        }
     }
 }

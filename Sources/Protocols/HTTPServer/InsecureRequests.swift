@@ -5,8 +5,8 @@ import Wire
 
 /// Plain connections of a node that speaks only TLS.
 enum InsecureRequests {
-    /// The longest host and target that a redirect repeats. They must fit `replyRoomBytes` beside
-    /// the rest of the reply, which takes about 800 bytes with the longest CORS fields.
+    /// The longest host and target that a redirect repeats. They must fit `replyReserveBytes`
+    /// beside the rest of the reply, which takes about 800 bytes with the longest CORS fields.
     private static var redirectBytesMax: Int { 1024 }
 
     /// Redirects a plain read to `https://`, and refuses other requests. A read with a credential

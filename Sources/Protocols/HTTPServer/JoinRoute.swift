@@ -26,8 +26,10 @@ enum JoinRoute {
                 on: &shard)
         }
         let body = Array(request.bodySpan)
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        var call = JoinCall(shard: shard.number, ticket: ticket)
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
+        var call = JoinCall(shard: shard.shardIndex, ticket: ticket)
         call.host =
             SocketAddress.local(of: shard.transport.fd(of: connection)).map(ClusterBootstrap.host)
             ?? ""

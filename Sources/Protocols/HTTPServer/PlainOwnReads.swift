@@ -31,7 +31,7 @@ enum PlainOwnReads {
     ) -> Int {
         guard
             connection.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
-            !shard.acceptsNoMoreRequests, !shard.seemsUnfit, !shard.isLoading, !shard.hasLocks,
+            !shard.acceptsNoMoreRequests, !shard.seemsNotReady, !shard.isLoading, !shard.hasLocks,
             !(shard.store.isInCluster
                 && (shard.store.limits.isStrongByDefault || shard.store.mapView != nil))
         else { return 0 }
@@ -44,13 +44,13 @@ enum PlainOwnReads {
             caller.isSignedIn
         else { return 0 }
         let user = shard.store.owners.identifier(of: caller.principal.rawValue)
-        guard let table = shard.ownTable(of: user) else { return 0 }
+        guard let table = shard.privateTable(of: user) else { return 0 }
         let access = shard.store.readAccess(to: table, for: caller)
 
         var allowed = asked
         var served = 0
         var bytesOut = 0
-        while served < allowed, shard.hasBlockRoom(connection) {
+        while served < allowed, shard.hasBlockCapacity(connection) {
             let name = unsafe UnsafeRawBufferPointer(
                 start: bytes + reads[served].key, count: reads[served].keyCount)
             let key = unsafe Key(
@@ -76,7 +76,7 @@ enum PlainOwnReads {
             shard.accounts.rates.buckets.refund(
                 allowed - served, to: .user(user), nowNs: shard.turn.startNs)
         }
-        shard.countUse(
+        shard.countUsage(
             UsageCounts(reads: UInt64(served), bytesOut: UInt64(bytesOut)),
             of: caller.principal.rawValue)
         connection.turnRequests &-= Int32(served)
@@ -114,8 +114,10 @@ enum PlainOwnReads {
 
     /// The head of a reply with the longest content type and ETag.
     private static var valueHeadBytesMax: Int { ContentTypes.bytesMax + 384 }
-    /// The longest value that fits `replyRoomBytes` together with its reply's head.
-    private static var plainValueBytesMax: Int { ShardSettings.replyRoomBytes - valueHeadBytesMax }
+    /// The longest value that fits `replyReserveBytes` together with its reply's head.
+    private static var plainValueBytesMax: Int {
+        ShardSettings.replyReserveBytes - valueHeadBytesMax
+    }
 
     @inline(__always)
     private static func replyPlainValue(
@@ -128,6 +130,6 @@ enum PlainOwnReads {
         _ = unsafe EntityTag.writeField(
             version: record.version, stamp: record.stamp, to: writer.appendUninitialized(tagBytes))
         unsafe writer.write(record.value)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
     }
 }

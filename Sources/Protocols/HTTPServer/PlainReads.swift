@@ -46,7 +46,7 @@ enum PlainReads {
     ) -> Int {
         var keyAt = unsafe shard[.http].plainTable.keyOffsetOfGet(in: bytes, count: count)
         let isAlone = shard.shardCount == 1
-        guard keyAt > 0, !shard.acceptsNoMoreRequests, !shard.seemsUnfit,
+        guard keyAt > 0, !shard.acceptsNoMoreRequests, !shard.seemsNotReady,
             connection.flags.isDisjoint(
                 with: isAlone
                     ? [.defersReplies, .refused, .needsTLS, .logsRefusals]
@@ -97,7 +97,7 @@ enum PlainReads {
                 else { break answering }
                 // Take the writer only now, and only for a reply that fits. Otherwise an empty
                 // block would be sent.
-                if served == 0 { writer = unsafe shard.writer(connection) }
+                if served == 0 { writer = unsafe shard.outputWriter(for: connection) }
                 guard writer.hasCapacity(size.total) else { break answering }
                 unsafe writePlainReply(
                     record, size,
@@ -110,7 +110,7 @@ enum PlainReads {
         guard served > 0 else { return 0 }
         noteServed(connection, served)
         shard.metrics.counters.replies2xx &+= UInt64(served)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         return used
     }
 
@@ -176,7 +176,7 @@ enum PlainReads {
             if isAlone {
                 let hash = unsafe shard.store.keyspace.hasher.hash(table, name.bytes)
                 reads[place].hash = hash
-                // `fetchAhead` has already prefetched the first request of the turn.
+                // `prefetchRecords` has already prefetched the first request of the turn.
                 if asked > 1 { shard.store.keyspace.prefetchBucket(hash) }
             }
             at &+= headEnd

@@ -11,7 +11,7 @@ public enum QuotaFields {
         of owner: UInt32, into writer: inout ByteWriter, on shard: inout Shard
     ) {
         guard let quota = shard.store.limits.quota,
-            let used = shard.peers.passing.replyUsage
+            let used = shard.peers.forwarding.replyUsage
                 ?? quota.usage(of: RecordOwner(rawValue: owner))
         else { return }
         let limit = quota.limit

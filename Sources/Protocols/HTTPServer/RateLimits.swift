@@ -28,7 +28,7 @@ public enum RateLimits {
         if verdict.allowed { return nil }
         countRefusal(of: sender, on: &shard)
         Requests.beginNote(connection, request, on: &shard)
-        defer { shard.endNote(connection) }
+        defer { shard.attachLoggedRequestToReply(on: connection) }
 
         var used = Int(shard[.http].head.headByteCount)
         switch shard[.http].head.body {
@@ -40,7 +40,7 @@ public enum RateLimits {
         }
         var shape = Requests.shape(connection, request, on: &shard)
         if connection.flags.contains(.closeAfterReply) { shape.insert(.closes) }
-        shard.beginServing(connection)
+        shard.beginTrackingRefusal(on: connection)
         if Requests.asksForStream(request, on: &shard) {
             SubscribeRoutes.postponeStream(
                 connection, shape, .tooManyRequests, .overRate, on: &shard)
@@ -112,6 +112,6 @@ public enum RateLimits {
                 .hasNoUserLimits
                 ? nil : .user(principal.user)
         }
-        return .address(shard.client(of: request, on: connection))
+        return .address(shard.clientAddress(of: request, on: connection))
     }
 }

@@ -13,7 +13,9 @@ public enum RefusedRequests {
     static func endServing(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
-        if shard.wasRefused(connection) { recordPendingRefusal(connection, request, on: &shard) }
+        if shard.endTrackingRefusal(on: connection) {
+            recordPendingRefusal(connection, request, on: &shard)
+        }
     }
 
     @inline(never)
@@ -21,7 +23,7 @@ public enum RefusedRequests {
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
         guard request.isHeadValid else {
-            return shard.recordPendingRefusal(of: shard.describe(connection))
+            return shard.recordPendingRefusal(of: shard.activityEvent(for: connection))
         }
         // A load balancer asks whether the node is ready, and the console whether it is in local mode.
         let isProbe =
@@ -34,13 +36,13 @@ public enum RefusedRequests {
     public static func describe(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> ActivityEvent {
-        var event = ActivityEvent(from: shard.client(of: request, on: connection))
+        var event = ActivityEvent(from: shard.clientAddress(of: request, on: connection))
         event.request = "\(request.method.name) " + LoggedRequest.printable(Array(request.path))
         event.topics = topics(of: request, on: &shard)
         guard !shard.isLoading, let place = request.tokenRange else { return event }
-        shard.identify(Authorization.caller(of: request, on: &shard), in: &event)
+        shard.addIdentity(of: Authorization.caller(of: request, on: &shard), to: &event)
         if event.user == nil {
-            shard.identify(refusedToken: request.span.extracting(place), in: &event)
+            shard.addIdentity(ofRefusedToken: request.span.extracting(place), to: &event)
         }
         return event
     }
@@ -95,8 +97,8 @@ public enum RefusedRequests {
         else {
             return
         }
-        shard.record(
-            .refused, describe(connection, request, on: &shard),
+        shard.recordActivity(
+            .refused, event: describe(connection, request, on: &shard),
             because: refuseOrigin(of: request, on: &shard))
     }
 

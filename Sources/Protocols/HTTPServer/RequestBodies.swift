@@ -36,19 +36,19 @@ enum RequestBodies {
         var payer = Tenant.backend
         let isLongHead = countedBytes(ofHead: headCount) > 0
         // The body may have to wait for its sender's turn.
-        if isLongHead || connection.flags.contains(.needsPayer) {
+        if isLongHead || connection.flags.contains(.needsTenant) {
             payer = unsafe Admission.findPayer(
                 of: shard[.http].request(bytes), for: connection, on: &shard)
         }
         if isLongHead {
-            guard shard.reserveBody(headCount, for: payer) else {
+            guard shard.reserveBodyMemory(headCount, for: payer) else {
                 return connection.refuseBody(bytes, on: &shard)
             }
         }
         if shard[.http].head.expectsContinue, bytes.count == headCount {
-            var writer = unsafe shard.writer(connection)
+            var writer = unsafe shard.outputWriter(for: connection)
             writer.write(HTTPReplyHead.continueLine)
-            shard.commit(connection, writer)
+            shard.commitOutput(connection, from: writer)
         }
 
         var chunks: HTTPChunkedDecoder? = nil
@@ -62,9 +62,9 @@ enum RequestBodies {
         // ends inside some request.
         let isShort = chunks == nil && Int(clamping: remaining) <= BlockPool.blockBytes - headCount
         var request: ArrivingRequest
-        if isShort, let block = shard.takeInputBlock() {
+        if isShort, let block = shard.acquireInputBlock() {
             request = unsafe ArrivingRequest(
-                shard[.http].head, bytes, block: block, at: shard.start(ofInputBlock: block),
+                shard[.http].head, bytes, block: block, at: shard.baseAddress(ofInputBlock: block),
                 bodyCapacity: Int(remaining))
         } else {
             request = ArrivingRequest(shard[.http].head, bytes)
@@ -148,7 +148,7 @@ enum RequestBodies {
             }
             shard[.http].arriving[id].payer = payer
         }
-        if !shard.reserveBody(capacity - before, for: shard[.http].arriving[id].payer) {
+        if !shard.reserveBodyMemory(capacity - before, for: shard[.http].arriving[id].payer) {
             connection.refuseBody(nil, on: &shard)
             return false
         }
@@ -188,9 +188,9 @@ enum RequestBodies {
     {
         let head = countedBytes(ofHead: request.headCount)
         guard let block = request.block else {
-            return shard.nodeState.releaseBody(head + request.bodyCapacity, of: request.payer)
+            return shard.nodeState.releaseBodyMemory(head + request.bodyCapacity, of: request.payer)
         }
-        shard.nodeState.releaseBody(head, of: request.payer)
+        shard.nodeState.releaseBodyMemory(head, of: request.payer)
         shard.releaseInputBlock(block)
     }
 }

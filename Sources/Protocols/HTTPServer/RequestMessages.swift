@@ -4,7 +4,7 @@ import ShardRuntime
 
 extension Message {
     /// GETs of keys in an open table, without fields that change the reply. The keys follow as
-    /// `MessageParts`. The parts of a `.readAnswer` are whole HTTP replies, from the status line on.
+    /// `MessageParts`. The parts of a `.readReply` are whole HTTP replies, from the status line on.
     struct Reads: MessageHead, BitwiseCopyable {
         static var kind: Kind { .read }
         let kind = Self.kind

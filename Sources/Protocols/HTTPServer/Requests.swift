@@ -18,7 +18,7 @@ public enum Requests {
         let count = raw.count
         let bytes = unsafe raw.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self)
         // Only a parsed head tells whose turn a proxy's request has to wait for.
-        if !shard.turn.isBusy || !shard.isProxied(connection) {
+        if !shard.turn.isBusy || !shard.isFromTrustedProxy(connection) {
             let plain = unsafe PlainReads.answerPlainReads(
                 connection, bytes, count: count, on: &shard)
             if plain > 0 { return plain }
@@ -78,12 +78,12 @@ public enum Requests {
         case .none:
             unsafe answer(connection, shard[.http].request(raw), on: &shard)
             let left = connection.turnRequests
-            if left & (Shard.clockedRequests / 4 - 1) == 0 { shard.watchShare(connection) }
+            if left & (Shard.clockedRequests / 4 - 1) == 0 { shard.endShareIfTimeIsUp(connection) }
             return headCount
         case .length(let length) where length <= UInt64(raw.count - headCount):
             let body = raw.extracting(headCount..<headCount + Int(length))
             unsafe answer(connection, shard[.http].request(raw, body: body), on: &shard)
-            shard.watchShare(connection)
+            shard.endShareIfTimeIsUp(connection)
             return headCount + Int(length)
         case .length, .chunked:
             RequestBodies.beginBody(connection, raw, on: &shard)
@@ -159,11 +159,11 @@ public enum Requests {
         on shard: inout Shard
     ) {
         beginNote(connection, request, on: &shard)
-        defer { shard.endNote(connection) }
+        defer { shard.attachLoggedRequestToReply(on: connection) }
         if connection.flags.isDisjoint(with: [.refused, .needsTLS]) {
             return Router.route(connection, request, shape, on: &shard)
         }
-        shard.beginServing(connection)
+        shard.beginTrackingRefusal(on: connection)
         if !connection.flags.contains(.refused) {
             InsecureRequests.refuseInsecure(connection, request, shape, on: &shard)
         } else if asksForStream(request, on: &shard) {
@@ -224,9 +224,9 @@ public enum Requests {
     static func beginNote(_ connection: Connection, unserved raw: RawSpan?, on shard: inout Shard)
         -> Bool
     {
-        guard shard.logsRefusals, !shard.metrics.notes.isOpen else { return false }
+        guard shard.logsRefusals, !shard.metrics.loggedRequests.isOpen else { return false }
         let head = unserved(connection, raw, on: shard)
-        shard.beginNote(LoggedRequest(requestLine: head.bytes), connection)
+        shard.rememberRequestForLog(LoggedRequest(requestLine: head.bytes), on: connection)
         return true
     }
 
@@ -246,12 +246,12 @@ public enum Requests {
 
     /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
     static func produce(_ connection: Connection, on shard: inout Shard) {
-        shard.replyMemory.tenant = shard.payer(of: connection)
+        shard.replyMemory.tenant = shard.tenant(of: connection)
         if let listing = Listings.listing(of: connection, on: shard) {
             return Listings.continueListing(connection, listing, on: &shard)
         }
         if case .filler = connection.stream { TestRoutes.produceFiller(connection, on: &shard) }
-        shard.producer(of: connection)?.produce(for: connection, on: &shard)
+        shard.producer(of: connection)?.produceOutput(for: connection, on: &shard)
     }
 
     @inline(never)
@@ -263,6 +263,6 @@ public enum Requests {
         note.method = "\(request.method.name)"
         note.path = unsafe LoggedRequest.printable(Array(request.rawPath))
         note.principal = shard.principalName(Authorization.caller(of: request, on: &shard))
-        shard.beginNote(note, connection)
+        shard.rememberRequestForLog(note, on: connection)
     }
 }

@@ -27,13 +27,15 @@ enum Router {
             return replyOptions(connection, request, shape, nil, on: &shard)
         }
         let start = Clock.cycleCount()
-        if connection.flags.contains(.needsPayer) {
+        if connection.flags.contains(.needsTenant) {
             Admission.findPayer(of: request, for: connection, on: &shard)
         }
-        shard.beginServing(connection)
+        shard.beginTrackingRefusal(on: connection)
         routeByPath(connection, request, shape, on: &shard)
         RefusedRequests.endServing(connection, request, on: &shard)
-        if shard.tookLong(since: start) { charge(connection, request, since: start, on: &shard) }
+        if shard.tookLong(sinceTicks: start) {
+            charge(connection, request, since: start, on: &shard)
+        }
     }
 
     @inline(__always)
@@ -49,7 +51,7 @@ enum Router {
         _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         let queueSize = shard.peers.exchange.view.withLock { $0?.unstored ?? 0 }
-        let body = Array(shard.nodeState.facts.healthJSON(queueSize: queueSize).utf8)
+        let body = Array(shard.nodeState.info.healthJSON(queueSize: queueSize).utf8)
         connection.replyJSON(shape, body.bytes, on: &shard)
     }
 
@@ -198,7 +200,7 @@ enum Router {
     private static func replyReady(
         _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
-        if let reason = shard.nodeState.problemCheck.whyNotReady {
+        if let reason = shard.nodeState.problemCheck.notReadyError {
             return connection.replyError(shape, .serviceUnavailable, reason, on: &shard)
         }
         if let trouble = diskTrouble(on: shard) {
@@ -345,7 +347,7 @@ enum Router {
             HTTPReplyHead.writeField("Access-Control-Max-Age", "86400", into: &writer)
         }
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
     }
 
     private static func replyNotAllowed(
@@ -382,11 +384,11 @@ enum Router {
         guard Clock.monotonicNs() &- shard.turn.startNs > shard.turnNsMax / 100 else { return }
         guard request.isHeadValid else { return }
         let sender = Authorization.caller(of: request, on: &shard)
-        let client = shard.client(of: request, on: connection)
+        let client = shard.clientAddress(of: request, on: connection)
         let name =
             unsafe "\(request.method.name) " + LoggedRequest.printable(Array(request.rawPath))
-        shard.charge(sender, since: start, for: name, at: client)
-        shard.watchShare(connection)
+        shard.chargeTime(to: sender, since: start, for: name, at: client)
+        shard.endShareIfTimeIsUp(connection)
     }
 
     /// False: no feature has taken the request.

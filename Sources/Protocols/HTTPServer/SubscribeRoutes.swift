@@ -24,7 +24,7 @@ enum SubscribeRoutes {
         let wanted: [Streams.Wanted]?
         do throws(RequestRefusal) {
             let query = try SubscribeQuery(request, path)
-            let network = shard.client(of: request, on: connection).network
+            let network = shard.clientAddress(of: request, on: connection).network
             let isOwn = path?.kind == .privateStream
             (wanted, listener) = try admit(
                 connection, request, query, from: network, isOwn: isOwn, on: &shard)
@@ -82,7 +82,8 @@ enum SubscribeRoutes {
                     status: .unauthorized,
                     message: Authorization.tokenRefusal(request, query.accessToken, on: &shard))
             }
-            own = shard.ownTable(of: shard.store.owners.identifier(of: caller.principal.rawValue))
+            own = shard.privateTable(
+                of: shard.store.owners.identifier(of: caller.principal.rawValue))
             guard own != nil else { return (nil, listener) }
         }
         var wanted: [Streams.Wanted] = []
@@ -90,7 +91,7 @@ enum SubscribeRoutes {
             let number =
                 own
                 ?? Streams.awaitedTable(
-                    topic.table.bytes, for: shard.payer(of: connection), on: &shard)
+                    topic.table.bytes, for: shard.tenant(of: connection), on: &shard)
             guard let table = number else { return (nil, listener) }
             if shard.store.rules(of: table).read != .open {
                 let access = shard.store.readAccess(
@@ -101,16 +102,16 @@ enum SubscribeRoutes {
                     : access.mayList(prefix: topic.bytes.bytes)
                 guard isAdmitted else {
                     if isOwn {
-                        shard.countUse(
+                        shard.countUsage(
                             by: listener.credential.caller(atMs: shard.turn.wallMs), isServed: false
                         )
                     }
                     throw listener.credential.hasSignedIn
                         ? RequestRefusal(
                             status: .forbidden,
-                            message: shard.mayNotRead(
-                                table, key: topic.bytes, isKey: topic.isKey,
-                                listener.credential.caller(atMs: shard.turn.wallMs))
+                            message: shard.readDeniedError(
+                                in: table, key: topic.bytes, isKey: topic.isKey,
+                                caller: listener.credential.caller(atMs: shard.turn.wallMs))
                         )
                         : RequestRefusal(
                             status: .unauthorized,
@@ -138,7 +139,8 @@ enum SubscribeRoutes {
         }
         if let id = query.lastID { LogFollowing.resume(&wanted, &listener, from: id, on: &shard) }
         if isOwn {
-            shard.countUse(by: listener.credential.caller(atMs: shard.turn.wallMs), isServed: true)
+            shard.countUsage(
+                by: listener.credential.caller(atMs: shard.turn.wallMs), isServed: true)
         }
         return (wanted, listener)
     }
@@ -185,7 +187,7 @@ enum SubscribeRoutes {
                 retryMs - retrySpreadMs + shard[.subscribers].roll(2 * retrySpreadMs)
             writeRetry(milliseconds, isFramed: isFramed, into: &writer)
         }
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
     }
 
     /// Refuses a stream for now. Only the operator learns the status and the reason.
@@ -193,7 +195,7 @@ enum SubscribeRoutes {
         _ connection: Connection, _ shape: ReplyFormat, _ status: HTTPStatus, _ reason: ErrorText,
         on shard: inout Shard
     ) {
-        shard.reportRefusal(connection, status, reason)
+        shard.reportRefusal(connection, status: status, error: reason)
         replyFarewell(connection, shape, on: &shard)
     }
 
@@ -217,7 +219,7 @@ enum SubscribeRoutes {
             writeRetry(Streams.retryOfAll(on: &shard), isFramed: isFramed, into: &writer)
             if isFramed { HTTPChunkWriter.writeLastChunk(into: &writer) }
         }
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
     }
 
     private static func writeRetry(
@@ -239,7 +241,7 @@ enum SubscribeRoutes {
         let index = shard[.subscribers][stream].connection
         var shape = shard[.subscribers][stream].shape
         let connection = shard.transport.connection(index)
-        shard.expectRefusal(of: shard.describeStream(connection), on: connection)
+        shard.describePendingRefusal(as: shard.streamActivityEvent(for: connection), on: connection)
         Streams.dropStream(connection, on: &shard)
         if shape.contains(.version10) {
             connection.flags.insert(.closeAfterReply)
@@ -250,7 +252,7 @@ enum SubscribeRoutes {
         } else {
             connection.replyError(shape, refusal.status, refusal.message, on: &shard)
         }
-        shard.settle(connection)
+        shard.updateState(of: connection)
     }
 
     // MARK: Counting
@@ -276,8 +278,8 @@ enum SubscribeRoutes {
         if shard.store.isInCluster {
             return countInCluster(connection, shape, path, work.caller, on: &shard)
         }
-        let submitted = unsafe shard.submit(
-            work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
+        let submitted = unsafe shard.submitWork(
+            work, ticket: { $0.enqueuePendingReply(connection, format: shape, in: $1) })
         unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
     }
 
@@ -288,17 +290,19 @@ enum SubscribeRoutes {
     ) {
         let name = Array(path.table)
         let key = Array(path.key)
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        shard.askPeers(.subscribers(table: name, key: key)) { shard, count in
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
+        shard.queryPeers(.subscribers(table: name, key: key)) { shard, count in
             let submitted = count.map {
                 Self.count(name, key, caller, adding: $0, ticket: ticket, on: &shard)
             }
             switch submitted ?? .busy {
             case .done(let outcome):
-                shard.deliverInOrder(ticket) { unsafe $1.replyOutcome($2, outcome, on: &$0) }
+                shard.deliverReplyInOrder(ticket) { unsafe $1.replyOutcome($2, outcome, on: &$0) }
             case .pending: break
             case .busy:
-                shard.deliverInOrder(ticket) {
+                shard.deliverReplyInOrder(ticket) {
                     $1.replyError($2, .serviceUnavailable, .tooBusy, on: &$0)
                 }
             }
@@ -311,16 +315,18 @@ enum SubscribeRoutes {
     ) -> Submitted {
         let table = shard.store.registry.number(
             includingAwaited: name.bytes, updating: &shard.store.tables)
-        if shard.isForeign(KeyName(table: name, key: key)) {
+        if shard.isServedElsewhere(KeyName(table: name, key: key)) {
             passCount(
                 KeyName(table: name, key: key), table, caller, adding: others, ticket: ticket,
                 on: &shard)
             return .pending
         }
-        guard let table else { return .done(shard.countWithoutTable(others, for: caller)) }
+        guard let table else {
+            return .done(shard.subscriberCountForMissingTable(others, for: caller))
+        }
         return unsafe shard.withWork(.listeners, as: caller, in: table, key: key) { shard, work in
             unsafe work.with(subscribersCounted: others) {
-                unsafe shard.submit($0, mayPass: false, ticket: { _, _ in ticket })
+                unsafe shard.submitWork($0, mayForward: false, ticket: { _, _ in ticket })
             }
         }
     }
@@ -331,19 +337,19 @@ enum SubscribeRoutes {
         _ name: KeyName, _ table: TableNumber?, _ caller: Caller, adding others: Int,
         ticket: UInt64, on shard: inout Shard
     ) {
-        let first = shard.number
-        shard.run(on: Slot.shard(ofGroup: name.group, shards: shard.shardCount)) { shard in
+        let first = shard.shardIndex
+        shard.run(onShard: Slot.shard(ofGroup: name.group, shards: shard.shardCount)) { shard in
             let own = table.map { table in
                 let hash = shard.store.keyspace.hasher.hash(table, name.key.bytes)
                 return shard.store.events.interest.subscriberCount(
                     in: table, hash: hash, key: name.key.bytes)
             }
-            shard.run(on: first) { shard in
+            shard.run(onShard: first) { shard in
                 unsafe name.key.withUnsafeBytes { key in
                     let work = unsafe TableWork(
                         kind: .listeners, form: .total, caller: caller, key: key)
                     unsafe work.with(subscribersCounted: others + (own ?? 0)) {
-                        unsafe shard.pass($0, inUnknown: name.table, ticket: ticket)
+                        unsafe shard.forwardWork($0, inUnknownTable: name.table, ticket: ticket)
                     }
                 }
             }

@@ -30,7 +30,7 @@ enum TestRoutes {
             return replyEcho(connection, request, shape, on: &shard)
         }
         if request.path.equals("/_test/shard") {
-            let body = JSONText(["shard": shard.number]).bytes
+            let body = JSONText(["shard": shard.shardIndex]).bytes
             return connection.reply(
                 shape, .ok, contentType: "application/json", body.bytes, on: &shard)
         }
@@ -78,7 +78,7 @@ enum TestRoutes {
                 shape, .badRequest, "The clock cannot move that far", on: &shard)
         }
         Clock.advanceForTest(ms: ms)
-        shard.nodeState.wakeAll()
+        shard.nodeState.wakeAllShards()
         shard.nodeState.hooks.wakeSenderIfStarted()
         Signals.wakeMainThread()
         replyNumbers(
@@ -122,7 +122,9 @@ enum TestRoutes {
             return connection.replyError(shape, .notFound, "There is no such table", on: &shard)
         }
         let target = shard.store.shard(of: key.bytes, in: table)
-        shard.run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
+        shard.run(onShard: target) {
+            $0.corruptRecordForTest(RecordName(table: table, key: key), drops: drops)
+        }
         replyFiller(connection, shape, count: 0, on: &shard)
     }
 
@@ -134,7 +136,7 @@ enum TestRoutes {
         HTTPReplyHead.writeField("Content-Type", "text/plain", into: &writer)
         HTTPReplyHead.writeFramingField(.length(count), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         if shape.contains(.headOnly) { return }
         // Without free blocks, each short piece would be allocated, and never refused.
         let piece = [UInt8](
@@ -143,7 +145,7 @@ enum TestRoutes {
         while left > 0 {
             let size = min(left, piece.count)
             let bytes = piece.bytes.extracting(first: size)
-            guard shard.append(connection, bytes) else { return shard.close(connection) }
+            guard shard.appendOutput(connection, bytes) else { return shard.close(connection) }
             left -= size
         }
     }
@@ -158,7 +160,7 @@ enum TestRoutes {
         HTTPReplyHead.writeField("Content-Type", "text/plain", into: &writer)
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         if shape.contains(.headOnly) { return }
         connection.phase = .streaming
         connection.stream = .filler(count)
@@ -173,14 +175,16 @@ enum TestRoutes {
         HTTPReplyHead.writeField("Content-Type", "application/octet-stream", into: &writer)
         HTTPReplyHead.writeFramingField(.length(UInt64(request.bodySpan.count)), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
-        guard shard.append(connection, request.bodySpan) else { return shard.close(connection) }
+        shard.commitOutput(connection, from: writer)
+        guard shard.appendOutput(connection, request.bodySpan) else {
+            return shard.close(connection)
+        }
     }
 
     static func produceFiller(_ connection: Connection, on shard: inout Shard) {
         guard case .filler(var left) = connection.stream else { return }
         while connection.blockCount < ShardSettings.streamBlocksMax {
-            guard shard.hasReplyRoom(connection) else {
+            guard shard.hasReplyCapacity(connection) else {
                 connection.stream = .filler(left)
                 return shard.makeRunnable(connection)
             }
@@ -189,17 +193,17 @@ enum TestRoutes {
                 connection.stream = .none
                 connection.phase = .head
                 guard isFramed else { return }
-                var writer = unsafe shard.writer(connection)
+                var writer = unsafe shard.outputWriter(for: connection)
                 HTTPChunkWriter.writeLastChunk(into: &writer)
-                return shard.commit(connection, writer)
+                return shard.commitOutput(connection, from: writer)
             }
-            var writer = unsafe shard.writer(connection)
+            var writer = unsafe shard.outputWriter(for: connection)
             let room = writer.remaining - HTTPChunkWriter.overheadMax
             let size = min(Int(min(left, UInt64(room))), filler.utf8CodeUnitCount)
             if isFramed { HTTPChunkWriter.writeChunkHead(size, into: &writer) }
             writer.write(filler.bytes.extracting(first: size))
             if isFramed { HTTPChunkWriter.writeChunkEnd(into: &writer) }
-            shard.commit(connection, writer)
+            shard.commitOutput(connection, from: writer)
             left -= UInt64(size)
         }
         connection.stream = .filler(left)

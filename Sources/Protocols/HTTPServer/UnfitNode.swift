@@ -13,7 +13,7 @@ public enum UnfitNode {
         _ shape: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
-        guard let why = shard.unfitness else { return false }
+        guard let why = shard.notReadyReason else { return false }
         switch route {
         case .publish: break
         // A WebSocket is opened and then closed, as in a drain.

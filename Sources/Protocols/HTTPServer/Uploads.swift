@@ -43,7 +43,7 @@ public enum Uploads {
         connection.flags.insert(.closeAfterReply)
         Requests.beginNote(connection, request, on: &shard)
         Router.route(connection, request, shape.union(.closes), on: &shard)
-        shard.endNote(connection)
+        shard.attachLoggedRequestToReply(on: connection)
         if upload(for: connection, on: shard)?.expectBody(keepingAlive: !shape.contains(.closes))
             == true
         {

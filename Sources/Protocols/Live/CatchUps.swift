@@ -57,12 +57,12 @@ public enum CatchUps {
     static func continueCatchUp(of stream: SubscriberID, on shard: inout Shard) {
         guard shard[.subscribers][stream].pending > 0 else { return askNext(stream, on: &shard) }
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
-        if shard.turn.isBusy, shard.postponeOutput(of: connection) { return }
+        if shard.turn.isBusy, shard.postponeOutputIfNeeded(of: connection) { return }
         let askedCount = shard[.subscribers][stream].asked
-        shard.beginStep()
+        shard.beginTimedStep()
         askNext(stream, on: &shard)
         let hasAsked = shard[.subscribers][stream].asked > askedCount
-        shard.endStep(of: connection, addingNs: hasAsked ? Shard.sliceNs : 0)
+        shard.endTimedStep(of: connection, addingNs: hasAsked ? Shard.sliceNs : 0)
     }
 
     /// Answers may fill half of a stream's buffer. The rest is for changes that happen meanwhile:
@@ -131,7 +131,7 @@ public enum CatchUps {
             isKey: topic.isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: topic.table,
             byteCount: UInt32(topic.key.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
-            payer: shard.payer(
+            payer: shard.tenant(
                 of: shard.transport.connection(shard[.subscribers][stream].connection)),
             log: LogFollowing.logRequest(
                 topic, missing, isKeyUnderPrefix: isKeyUnderPrefix, stream, on: &shard),
@@ -160,10 +160,10 @@ public enum CatchUps {
         _ head: Message.Ask, about topic: Topic, after: [UInt8], to target: Int,
         on shard: inout Shard
     ) {
-        guard target != shard.number else {
+        guard target != shard.shardIndex else {
             return Publishing.answer(head, topic.key, after: after, from: target, on: &shard)
         }
-        withMessage(head, topic.key, after, on: &shard) { $0.postCopy($1, to: target) }
+        withMessage(head, topic.key, after, on: &shard) { $0.postMessageCopy($1, to: target) }
     }
 
     /// A request in the form in which it travels between shards.
@@ -245,7 +245,7 @@ public enum CatchUps {
             let handler = shard.streamHandler(of: connection)
         {
             let reason: StaticString = "Only its owner may read this"
-            shard.recordEnding(connection, because: "\(reason)")
+            shard.recordForcedClose(of: connection, because: "\(reason)")
             return handler.endStream(because: reason, mayRetry: false, on: &shard)
         }
         Streams.sendHeadIfChecked(stream, on: &shard)
@@ -306,16 +306,16 @@ public enum CatchUps {
     private static func refuseStream(
         _ stream: SubscriberID, forOwnerOf subscription: SubscriptionID, on shard: inout Shard
     ) {
-        let topic = shard.store.text(of: shard[.subscribers].topics.topic(of: subscription))
+        let topic = shard.store.displayText(of: shard[.subscribers].topics.topic(of: subscription))
         let reason: ErrorText = "Another user owns this record, and only owners may read this table"
-        shard.requestServer.refuse(
-            stream, with: RequestRefusal(status: .forbidden, message: reason.naming(topic)),
+        shard.requestServer.refuseStream(
+            stream, with: RequestRefusal(status: .forbidden, message: reason.addingTopic(topic)),
             on: &shard)
     }
 
     private static func endUnavailableStream(_ connection: Connection, on shard: inout Shard) {
-        shard.recordEnding(
-            connection, because: "The node could not get the present state of a topic")
+        shard.recordForcedClose(
+            of: connection, because: "The node could not get the present state of a topic")
         Streams.endStream(connection, goesAway: true, on: &shard)
     }
 

@@ -62,7 +62,7 @@ public enum EntryPages {
             if mayBeBehind, unsafe cursor.offset > log.start {
                 return lacksWrites(logRequest, &page)
             }
-            floor = unsafe shard.store.offset(afterLosing: cursor.offset, in: log)
+            floor = unsafe shard.store.recoveryOffset(forMissing: cursor.offset, in: log)
             cursor = unsafe shard.store.seek(log, to: .beyond(floor))
             guard cursor.state == .ready else { return lacksWrites(logRequest, &page) }
             if !logRequest.isAfterReset || floor != logRequest.from.offset {
@@ -150,7 +150,7 @@ public enum EntryPages {
             ask.log?.hasAllWrites = hasAll
             Publishing.answer(ask, key, after: [], from: sender, on: &me)
         }
-        shard.afterAllEntries(of: RecordName(table: ask.table, key: key), again)
+        shard.afterCatchingUp(onLog: RecordName(table: ask.table, key: key), again)
     }
 
     private static func add(

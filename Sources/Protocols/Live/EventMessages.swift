@@ -6,7 +6,7 @@ import ShardRuntime
 extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.
     struct Listen: MessageHead {
-        static var kind: Kind { .listen }
+        static var kind: Kind { .subscribe }
         let kind = Self.kind
         var subscription: SubscriptionID
         var begins: Bool
@@ -21,7 +21,7 @@ extension Message {
     /// Requests the data that a subscription needs to catch up. The topic's bytes follow, then the
     /// key after which a list continues.
     struct Ask: MessageHead {
-        static var kind: Kind { .ask }
+        static var kind: Kind { .subscriptionRequest }
         let kind = Self.kind
         var connection: UInt32
         var stream: UInt32

@@ -57,8 +57,8 @@ enum FanOut {
     static func receiveEvent(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         let head = message.head(as: Message.Event.self)
         var body = message.body(after: head)
-        let key = body.take(head.change.keyCount)
-        let text = body.take(head.change.textCount)
+        let key = body.read(count: head.change.keyCount)
+        let text = body.read(count: head.change.textCount)
         enqueue(head.change, key: key, text: text, from: sender, on: &shard)
     }
 
@@ -229,10 +229,10 @@ enum FanOut {
         shard[.live].shared.fullTopics.apply(change, to: name)
         guard !change.isFull else { return }
         for index in shard[.live].shared.fullTopics.takeWaitingShards() {
-            shard.run(on: index) { shard in
+            shard.run(onShard: index) { shard in
                 Messages.scheduleWaitingMessages(on: &shard)
                 // Publishers of Redis wait in the wait list.
-                shard.noteEvent()
+                shard.signalRetryEvent()
             }
         }
     }
@@ -287,7 +287,7 @@ enum FanOut {
             }
         }
         let nowNs = Clock.monotonicNs()
-        let shown = shard.metrics.shown
+        let shown = shard.metrics.published
         var totalNs: UInt64 = 0
         queue.endRound { event in
             let ns = nowNs &- event.frame.change.atNs
@@ -299,7 +299,7 @@ enum FanOut {
         if shard.transport.isPaced { queue.pacing.endRound(isIdle: queue.count == 0) }
         if queue.messageBytes > 0 {
             // A stream may get only one send in a turn. More rounds would make the fastest reader lag.
-            shard.runLater(on: shard.number) { $0[.subscribers].giveTurn(to: queue) }
+            shard.runLater(onShard: shard.shardIndex) { $0[.subscribers].giveTurn(to: queue) }
         } else if queue.count > 0 {
             shard[.subscribers].giveTurn(to: queue)
         } else {

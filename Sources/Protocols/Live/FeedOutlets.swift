@@ -25,7 +25,7 @@ enum FeedOutlets {
         feeds.outlets[target] = outlet
         flow.handler = { shard, _, event in
             switch event {
-            case .room: break
+            case .writable: break
             case .ended: closeOutlet(target, feeds, on: &shard)
             case .message(let bytes, let tag):
                 var from = Unpacker(bytes)
@@ -47,7 +47,7 @@ enum FeedOutlets {
 
     private static func closeOutlet(_ target: Int, _ feeds: Feeds, on shard: inout Shard) {
         guard let outlet = feeds.outlets.removeValue(forKey: target) else { return }
-        if outlet.flow.isOpen { shard.close(outlet.flow) }
+        if outlet.flow.isOpen { shard.closeFlow(outlet.flow) }
         feeds.ended += outlet.subscriptions.values
         if !feeds.ended.isEmpty { shard.store.events.feedsDueMs = shard.turn.nowMs }
     }
@@ -144,7 +144,7 @@ enum FeedOutlets {
                     outlet.seq != entry.seq
                 else { continue }
                 outlet.seq = entry.seq
-                if outlet.flow.hasRoom { outlet.backlogBytes = 0 }
+                if outlet.flow.hasCapacity { outlet.backlogBytes = 0 }
                 let hasText =
                     entry.textCount <= ReplyMemory.inlineBytesMax
                     || outlet.backlogBytes <= longBacklogBytesMax
@@ -163,8 +163,8 @@ enum FeedOutlets {
         _ change: RecentChanges.EntryView, withText: Bool, on shard: inout Shard
     ) -> Packer {
         var packer = Packer()
-        shard.pack(table: change.entry.table, into: &packer)
-        shard.pack(owner: change.entry.owner, into: &packer)
+        shard.packTable(change.entry.table, into: &packer)
+        shard.packOwner(change.entry.owner, into: &packer)
         packer.put(change.entry.kind.rawValue)
         packer.put(change.entry.stamp)
         packer.put(change.entry.skipped)
@@ -189,7 +189,8 @@ enum FeedOutlets {
         let reach = OwnerSet(rawValue: from.read(UInt8.self))
         let place = from.takeListPlace()
         let logRequest = from.takeLogRequest()
-        guard let table, let missing, let caller = shard.takeCaller(&from, for: outlet.flow),
+        guard let table, let missing,
+            let caller = shard.unpackCaller(from: &from, for: outlet.flow),
             from.isValid,
             max(bytes.count, after.count) <= Key.bytesMax,
             isKeyUnderPrefix || outlet.subscriptions[id] != nil

@@ -21,7 +21,7 @@ enum FeedSources {
     static func makeFeeds(on shard: inout Shard) -> Feeds {
         if let feeds = shard[.live].feeds { return feeds }
         let feeds = Feeds(
-            shard: shard.number, of: shard.shardCount, hashing: shard.store.keyspace.hasher)
+            shard: shard.shardIndex, of: shard.shardCount, hashing: shard.store.keyspace.hasher)
         shard[.live].feeds = feeds
         return feeds
     }
@@ -83,7 +83,7 @@ enum FeedSources {
                 pack(request, for: groups, into: &packer, on: &shard)
                 send(.ask, packer, at: feeds.flows[source], on: &shard)
             case .close(let source):
-                if let flow = feeds.flows.removeValue(forKey: source) { shard.close(flow) }
+                if let flow = feeds.flows.removeValue(forKey: source) { shard.closeFlow(flow) }
             case .reset(let groups):
                 announce(SourceChange(groups, map: map ?? shard.store.mapView?.map), on: &shard)
             case .retry(let request):
@@ -97,7 +97,7 @@ enum FeedSources {
     }
 
     static func send(_ tag: Feeds.Tag, _ packer: Packer, at flow: Flow?, on shard: inout Shard) {
-        if let flow { shard.send(packer.bytes, tag: tag.rawValue, on: flow) }
+        if let flow { shard.sendFlowMessage(packer.bytes, tag: tag.rawValue, on: flow) }
     }
 
     private static func openFeed(to source: FeedSource, _ feeds: Feeds, on shard: inout Shard) {
@@ -105,7 +105,7 @@ enum FeedSources {
             to: source.node, shard: source.shard, kind: .feed, first: []
         ) { shard, _, event in
             switch event {
-            case .room: return
+            case .writable: return
             case .ended: feeds.router.feedDidEnd(source, at: shard.turn.nowMs)
             case .message(let bytes, let tag):
                 var from = Unpacker(bytes)
@@ -184,7 +184,7 @@ enum FeedSources {
     ) {
         let ask = request.ask
         packer.put(ask.hash)
-        shard.pack(table: ask.table, into: &packer)
+        shard.packTable(ask.table, into: &packer)
         packer.put(ask.isKey)
         packer.put(request.bytes)
         packer.put(request.after)
@@ -193,7 +193,7 @@ enum FeedSources {
         packer.put(request.reach.rawValue)
         packer.put(place: ask.place.map { ListPosition(left: $0.left, current: groups) })
         packer.put(logRequest: ask.log)
-        shard.pack(ask.caller, into: &packer)
+        shard.packCaller(ask.caller, into: &packer)
     }
 
     /// Delivers a page after all changes so far.
@@ -234,7 +234,8 @@ enum FeedSources {
     private static func receiveEvent(
         _ from: inout Unpacker, of source: FeedSource, _ feeds: Feeds, on shard: inout Shard
     ) -> Bool {
-        guard let table = shard.takeTable(&from, adding: true), let owner = shard.takeOwner(&from),
+        guard let table = shard.unpackTable(from: &from, adding: true),
+            let owner = shard.unpackOwner(from: &from),
             let kind = Change.Kind(rawValue: from.read(UInt8.self))
         else { return false }
         let stamp = from.readStamp()
@@ -308,7 +309,7 @@ enum FeedSources {
             var page = EventPage(
                 EventPage.Head(
                     connection: 0, stream: 0, subscription: .null, serial: 0,
-                    from: UInt16(shard.number),
+                    from: UInt16(shard.shardIndex),
                     missing: .records))
             page.head.sourceChange = change
             queue(&page, after: [], for: index, on: &shard)

@@ -39,18 +39,19 @@ package enum ForeignPresence {
     ) {
         let retry = retry ?? Retry(at: shard.turn.nowMs)
         let group = shard.store.group(of: name.key.bytes, in: name.table)
-        guard let node = shard.replica(of: group, attempts: retry.attempts) else {
+        guard let node = shard.chooseReplica(ofGroup: group, attempts: retry.attempts) else {
             return then(&shard, .unwritable)
         }
         var packer = Packer()
         packer.put(kind.rawValue)
-        shard.pack(table: name.table, into: &packer)
+        shard.packTable(name.table, into: &packer)
         packer.put(name.key)
-        shard.pack(caller, into: &packer)
+        shard.packCaller(caller, into: &packer)
         packer.put(terms.reach.rawValue)
         packer.put(terms.lingerMs)
         if !terms.value.isEmpty { packer.put(terms.value) }
-        shard.call(node, shard: group, kind: .presence, packer.bytes) { shard, result in
+        shard.callPeer(node, shard: group, kind: .presence, request: packer.bytes) {
+            shard, result in
             if case .success(let answer) = result, let number = answer.first {
                 return then(
                     &shard, presenceAnswers[min(Int(number), presenceAnswers.count - 1)])
@@ -70,26 +71,27 @@ package enum ForeignPresence {
     static func acceptPresenceCall(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
         var from = Unpacker(first)
         guard let kind = PresenceCall(rawValue: from.read(UInt8.self)),
-            let table = shard.takeTable(&from, adding: true), case let key = from.readBytes(),
-            let caller = shard.takeCaller(&from, for: flow)
-        else { return shard.refuse(flow) }
+            let table = shard.unpackTable(from: &from, adding: true),
+            case let key = from.readBytes(),
+            let caller = shard.unpackCaller(from: &from, for: flow)
+        else { return shard.refuseFlow(flow) }
         let name = RecordName(table: table, key: key)
         let terms = PresenceMarker.Terms(
             principal: caller.principal, reach: OwnerSet(rawValue: from.read(UInt8.self)),
             lingerMs: from.read(Int64.self), value: from.remainingBytes > 0 ? from.readBytes() : [])
         guard from.isValid, key.count <= Key.bytesMax, place(of: name, on: &shard) == .here,
-            !(shard.hasLocks && shard.mustWait(shard.store.hash(of: name))),
+            !(shard.hasLocks && shard.mustWaitForLock(shard.store.hash(of: name))),
             shard.writeRefusal == nil
-        else { return shard.refuse(flow) }
+        else { return shard.refuseFlow(flow) }
         let reply = { (shard: inout Shard, status: Reply.Status) in
             let answer = presenceAnswers.firstIndex(of: status.isDone ? .found : status)
-            shard.send([UInt8(answer ?? presenceAnswers.count - 1)], tag: 0, on: flow)
-            shard.close(flow)
+            shard.sendFlowMessage([UInt8(answer ?? presenceAnswers.count - 1)], tag: 0, on: flow)
+            shard.closeFlow(flow)
         }
         guard kind == .keep else {
             let check = KeyPresence.checkPresence(of: name, caller, on: &shard)
             guard !check.mustWait, check.status != .serviceUnavailable else {
-                return shard.refuse(flow)
+                return shard.refuseFlow(flow)
             }
             return reply(&shard, check.status == .ok ? .found : .notOwner)
         }

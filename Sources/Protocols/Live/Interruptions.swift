@@ -20,17 +20,19 @@ public enum Interruptions {
     /// A load balancer chooses another node only for a new connection. So an HTTP/2 connection has
     /// to end with its stream.
     public static func dismissCarrier(of connection: Connection, on shard: inout Shard) {
-        if let carrier = shard.transport.carrier(of: connection) { shard.drainSession(carrier) }
+        if let carrier = shard.transport.parentConnection(of: connection) {
+            shard.drainSession(carrier)
+        }
     }
 
     private static func dismissListener(_ connection: Connection, on shard: inout Shard) {
-        guard let why = shard.unfitness?.message else { return }
+        guard let why = shard.notReadyReason?.message else { return }
         switch (connection.session, connection.stream) {
         case (.resp, _): closeIfSubscribed(connection, because: why, on: &shard)
         case (.http, .produced) where shard.liveResponse(on: connection) == nil: break
         case (.handler, _) where shard.streamHandler(of: connection) == nil: break
         case (.handler, _), (.http, .events), (.http, .produced):
-            shard.recordEnding(connection, because: "\(why)")
+            shard.recordForcedClose(of: connection, because: "\(why)")
             dismissCarrier(of: connection, on: &shard)
             shard.drainSession(connection)
         default: break
@@ -83,8 +85,8 @@ public enum Interruptions {
     private static func closeIfSubscribed(
         _ connection: Connection, because reason: StaticString, on shard: inout Shard
     ) {
-        guard shard.listensToChannels(connection) else { return }
-        shard.recordEnding(connection, because: "\(reason)")
+        guard shard.hasChannelSubscriptions(connection) else { return }
+        shard.recordForcedClose(of: connection, because: "\(reason)")
         shard.close(connection)
     }
 
@@ -100,6 +102,6 @@ public enum Interruptions {
         }
         let rest = connections.dropFirst(visitedPerTurnMax)
         guard !rest.isEmpty else { return finish(&shard) }
-        shard.runLater(on: shard.number) { visit(rest, on: &$0, step, then: finish) }
+        shard.runLater(onShard: shard.shardIndex) { visit(rest, on: &$0, step, then: finish) }
     }
 }

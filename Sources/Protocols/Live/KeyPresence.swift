@@ -38,8 +38,8 @@ enum KeyPresence {
             }
         }
         let check = checkPresence(of: name, caller, on: &shard)
-        if check.mustWait || (shard.hasLocks && shard.mustWait(shard.store.hash(of: name))) {
-            return shard.retry {
+        if check.mustWait || (shard.hasLocks && shard.mustWaitForLock(shard.store.hash(of: name))) {
+            return shard.scheduleRetry {
                 addPresentClient(of: name, caller, terms, on: &$0, then: then)
             }
         }
@@ -108,7 +108,7 @@ enum KeyPresence {
         switch status {
         case .notOwner: .error(.unauthorized, Shard.notOwner)
         case .outOfMemory: .outOfMemory
-        case .strongLog: shard.outcome(refused: status)
+        case .strongLog: shard.refusalOutcome(for: status)
         case .overQuota: .error(.insufficientStorage, "The record would exceed its owner's quota")
         default: .error(.serviceUnavailable, "The node can't write the held record now: try again")
         }
@@ -136,7 +136,7 @@ enum KeyPresence {
             shard.nodeState.presentKeys.set(
                 hash, isPresent: shard.store.events.presences.isPresent(hash))
         }
-        shard.announceChanges()
+        shard.announceKeyChangesIfAny()
     }
 
     /// This node serves other groups now, so it may have to end other presences.
@@ -168,7 +168,7 @@ enum KeyPresence {
         }
         // A write that succeeds makes the presence due again at once.
         shard.store.events.presences.schedule(hash, atMs: shard.turn.wallMs + presenceRetryMs)
-        if shard.isLoading || (shard.hasLocks && shard.mustWait(hash)) { return }
+        if shard.isLoading || (shard.hasLocks && shard.mustWaitForLock(hash)) { return }
         if shard.store.isInCluster, shard.writeRefusal != nil { return }
         switch step {
         case .wait: break
@@ -205,7 +205,7 @@ enum KeyPresence {
     ) {
         guard shard.store.isStrong(name.table) else {
             let status = write(&shard.store)
-            shard.announceChanges()
+            shard.announceKeyChangesIfAny()
             return then(&shard, status)
         }
         let finish = awaitWrite(name, on: &shard, then)
@@ -215,7 +215,8 @@ enum KeyPresence {
         } fail: { shard, _ in
             finish(&shard, .unwritable)
         }
-        shard.propose(request, bytes: name.key.count, for: .backend, on: shard.number)
+        shard.proposeStrongRequest(
+            request, bytes: name.key.count, for: .backend, on: shard.shardIndex)
     }
 
     /// The presence takes no step until the returned closure has been called.

@@ -30,7 +30,7 @@ extension LastEvents {
         if wait.awaitedShards == 0, shard[.subscribers].queue.count == 0 { return true }
         guard shard.turn.nowMs >= wait.untilMs else { return false }
         shard.log.warn(
-            "drain skips late events", ("shard", shard.number),
+            "drain skips late events", ("shard", shard.shardIndex),
             ("hint", "a shard or the disk is stalled, so listeners may miss the last messages"))
         return true
     }
@@ -41,7 +41,7 @@ extension LastEvents {
         shard[.live].lastEvents = LastEvents(untilMs: untilMs, awaitedShards: shard.shardCount)
         shard.after(ms: untilMs - shard.turn.nowMs) { _ in }
         for index in 0..<shard.shardCount {
-            shard.runLater(on: index) { [asker = shard.number] in
+            shard.runLater(onShard: index) { [asker = shard.shardIndex] in
                 confirmEvents(through: $0.store.events.recent.lastSeq, to: asker, on: &$0)
             }
         }
@@ -50,10 +50,10 @@ extension LastEvents {
     /// The confirmation follows the events through the same mailbox.
     private static func confirmEvents(through seq: UInt64, to asker: Int, on shard: inout Shard) {
         if shard.store.events.hasSubscribers, shard[.live].publisher.lastSeq(sentTo: asker) < seq {
-            return shard.retry {
+            return shard.scheduleRetry {
                 confirmEvents(through: seq, to: asker, on: &$0)
             }
         }
-        shard.run(on: asker) { $0[.live].lastEvents?.awaitedShards -= 1 }
+        shard.run(onShard: asker) { $0[.live].lastEvents?.awaitedShards -= 1 }
     }
 }

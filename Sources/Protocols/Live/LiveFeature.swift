@@ -15,8 +15,8 @@ public struct LiveFeature: Feature {
 
     /// Makes this the shard's `StreamServer`.
     public func attach(to shard: inout Shard) {
-        shard.install(LiveState(shared, for: shard), as: .live)
-        shard.install(Subscribers(origin: origin, for: shard), as: .subscribers)
+        shard.installState(LiveState(shared, for: shard), as: .live)
+        shard.installState(Subscribers(origin: origin, for: shard), as: .subscribers)
         shard.streamServer = LiveStreams.self
         shard.extensions.acceptFlows(of: .feed) { FeedOutlets.acceptFeed($0, on: &$2) }
         shard.extensions.acceptFlows(of: .presence, with: ForeignPresence.acceptPresenceCall)

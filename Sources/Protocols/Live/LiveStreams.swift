@@ -17,11 +17,11 @@ enum LiveStreams: StreamServer {
 
     // MARK: One stream
 
-    static func settle(_ connection: Connection, on shard: inout Shard) {
+    static func updateState(of connection: Connection, on shard: inout Shard) {
         Streams.settleStream(connection, on: &shard)
     }
 
-    static func holdsEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool {
+    static func hasUnsentEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool {
         shard[.subscribers][stream].firstPiece != .null
     }
 
@@ -37,7 +37,7 @@ enum LiveStreams: StreamServer {
         CatchUps.continueCatchUp(of: stream, on: &shard)
     }
 
-    static func deliverWaiting(to connection: Connection, on shard: inout Shard) {
+    static func deliverWaitingEvents(to connection: Connection, on shard: inout Shard) {
         FanOut.deliverWaiting(to: connection, on: &shard)
     }
 
@@ -58,7 +58,7 @@ enum LiveStreams: StreamServer {
             lastEventMs: subscriber.lastEventMs, hasEnded: subscriber.flags.contains(.ended))
     }
 
-    static func topics(of stream: SubscriberID, most: Int, on shard: inout Shard) -> [Topic] {
+    static func topics(of stream: SubscriberID, limit most: Int, on shard: inout Shard) -> [Topic] {
         var topics: [Topic] = []
         shard[.subscribers].forEachTopic(of: stream, most: most) { topics.append($0) }
         return topics
@@ -94,10 +94,10 @@ enum LiveStreams: StreamServer {
         return hasSpareMemory(on: &shard)
     }
 
-    static func nextWorkMs(on shard: inout Shard) -> UInt64 {
+    static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
         if Publishing.hasUndelivered(on: &shard) || FanOut.hasToFanOut(on: &shard) { return 0 }
         // Changes wait for room in a mailbox.
-        if shard[.live].publisher.behindCount > 0 { shard.retryInLaterTurn() }
+        if shard[.live].publisher.behindCount > 0 { shard.requestRetryTurn() }
         return .max
     }
 
@@ -124,17 +124,17 @@ enum LiveStreams: StreamServer {
 
     // MARK: Messages
 
-    static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+    static func handleMessage(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         switch message.kind {
-        case .listen: Publishing.receiveListen(message, from: sender, on: &shard)
-        case .ask: Publishing.receiveAsk(message, from: sender, on: &shard)
+        case .subscribe: Publishing.receiveListen(message, from: sender, on: &shard)
+        case .subscriptionRequest: Publishing.receiveAsk(message, from: sender, on: &shard)
         case .event: FanOut.receiveEvent(message, from: sender, on: &shard)
         case .lost: shard[.subscribers].queue.append(.lost(from: sender))
         default: invariantBroken("a message has reached the wrong server")
         }
     }
 
-    static func payer(of message: MessageView) -> Tenant? {
+    static func tenant(of message: MessageView) -> Tenant? {
         let ask = message.head(as: Message.Ask.self)
         // Other answers tell a stream where "now" is, which must not be much later than its head.
         let isPage = ask.missing == .stale || ask.missing != .fromNow && ask.log == nil
@@ -153,11 +153,11 @@ enum LiveStreams: StreamServer {
         unsafe Messages.publish(work, isJSON: isJSON, hasWaited: hasWaited, on: &shard)
     }
 
-    static func delay(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+    static func delayPublish(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         Messages.delayMessage(message, from: sender, on: &shard)
     }
 
-    static func delay(
+    static func publishDelayReason(
         of work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
     ) -> MessageDelay? {
         unsafe Messages.messageDelay(work, by: owner, valueBytes: valueBytes, on: &shard)
@@ -167,17 +167,18 @@ enum LiveStreams: StreamServer {
         Messages.countRefusedMessage(of: caller, delay, on: shard)
     }
 
-    static func watchTopics(on shard: inout Shard) {
-        shard[.live].shared.fullTopics.addWaitingShard(shard.number)
+    static func wakeWhenTopicsHaveCapacity(on shard: inout Shard) {
+        shard[.live].shared.fullTopics.addWaitingShard(shard.shardIndex)
     }
 
-    static func slow(
+    static func throttle(
         _ publisher: Principal, in scope: TopicScope, forBytes bytes: Int, on shard: inout Shard
     ) {
         SlowedPublishers.slowPublisher(publisher, of: scope, forBytes: bytes, on: &shard)
     }
 
-    static func isSlowed(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard) -> Bool
+    static func isThrottled(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard)
+        -> Bool
     {
         shard[.live].shared.fullTopics.cover(channel: channel, of: publisher)
     }
@@ -192,7 +193,7 @@ enum LiveStreams: StreamServer {
         Streams.recheckStreams(forRulesAfter: generation, on: &shard)
     }
 
-    static func loginsDidEnd(on shard: inout Shard) {
+    static func loginsWereRevoked(on shard: inout Shard) {
         StreamTokens.endSessions(on: &shard)
     }
 
@@ -204,15 +205,15 @@ enum LiveStreams: StreamServer {
         FeedSources.adoptSources(after: former, on: &shard)
     }
 
-    static func dismissListeners(on shard: inout Shard) {
+    static func disconnectSubscribers(on shard: inout Shard) {
         Interruptions.dismissListeners(on: &shard)
     }
 
-    static func deliver(_ message: TopicMessage, on shard: inout Shard) {
+    static func deliverRemoteMessage(_ message: TopicMessage, on shard: inout Shard) {
         Messages.receive(message, on: &shard)
     }
 
-    static func reportMissed(_ counts: MessageCounts, on shard: inout Shard) {
+    static func reportLostMessages(_ counts: MessageCounts, on shard: inout Shard) {
         Interruptions.reportMissed(counts, on: &shard)
     }
 
@@ -220,7 +221,7 @@ enum LiveStreams: StreamServer {
         Shedding.shedStreams(on: &shard)
     }
 
-    static func hasLastEvents(on shard: inout Shard) -> Bool {
+    static func hasReceivedFinalEvents(on shard: inout Shard) -> Bool {
         LastEvents.hasLastEvents(on: &shard)
     }
 
@@ -230,8 +231,8 @@ enum LiveStreams: StreamServer {
         StreamMemory.isStreamCharged(stream, to: payer, on: &shard)
     }
 
-    static func addBuffers(
-        of stream: SubscriberID, to count: inout BufferCount, on shard: inout Shard
+    static func countBuffers(
+        of stream: SubscriberID, into count: inout BufferCount, on shard: inout Shard
     ) {
         let subscriber = shard[.subscribers][stream]
         var unsent = Int(subscriber.heldBytes)
@@ -251,7 +252,7 @@ enum LiveStreams: StreamServer {
         shard[.subscribers].frames.value.bytesInUse
     }
 
-    static func excessOfSubscriptions(on shard: inout Shard) -> Pool.Excess? {
+    static func subscriptionExcess(on shard: inout Shard) -> Pool.Excess? {
         shard[.subscribers].furtherTopics.excess
     }
 
@@ -259,12 +260,12 @@ enum LiveStreams: StreamServer {
         shard[.subscribers].frames.value.mayGiveBack
     }
 
-    static func releaseMemory(most: Int, on shard: inout Shard) -> Bool {
+    static func releaseSpareFrames(limit most: Int, on shard: inout Shard) -> Bool {
         let frames = shard[.subscribers].frames
         return unsafe frames.unsafeValue.giveBack(most: most, freed: &shard.transport.freedFrames)
     }
 
-    static func leftovers(on shard: inout Shard) -> Leftovers {
+    static func countLeakedResources(on shard: inout Shard) -> Leftovers {
         Leftovers(
             counts: [("ended_polls", shard[.live].endedPolls.count)],
             lastingBytes: StreamMemory.lastingClientBytes(on: &shard))

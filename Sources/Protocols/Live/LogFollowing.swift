@@ -111,7 +111,7 @@ public enum LogFollowing {
         Streams.dropStream(connection, on: &shard)
         connection.stream = .endedPoll
         connection.phase = .streaming
-        shard.settle(connection)
+        shard.updateState(of: connection)
         let isFirst = shard[.live].endedPolls.count == 0
         shard[.live].endedPolls.add(poll)
         if isFirst { answerEndedPolls(on: &shard) }
@@ -121,8 +121,8 @@ public enum LogFollowing {
     /// Answers as many as this turn has time and room for, and comes back for the rest.
     private static func answerEndedPolls(on shard: inout Shard) {
         while shard[.live].endedPolls.count > 0 {
-            guard shard.replySlots.admits(.request), shard.hasMailRoom() else {
-                return shard.retry { answerEndedPolls(on: &$0) }
+            guard shard.replySlots.hasFreeSlots(.request), shard.hasMailCapacity() else {
+                return shard.scheduleRetry { answerEndedPolls(on: &$0) }
             }
             guard let poll = shard[.live].endedPolls.next(inTurn: shard.turn.number) else {
                 return shard.after(ms: 0) { answerEndedPolls(on: &$0) }
@@ -131,12 +131,12 @@ public enum LogFollowing {
             guard connection.state == .open, case .endedPoll = connection.stream else { continue }
             connection.stream = .none
             connection.phase = .head
-            shard.replyMemory.tenant = shard.payer(of: connection)
+            shard.replyMemory.tenant = shard.tenant(of: connection)
             poll.reply(&shard, connection, poll.credential)
             if connection.state == .open, connection.input.count > 0 {
                 shard.makeRunnable(connection)
             }
-            shard.settle(connection)
+            shard.updateState(of: connection)
         }
     }
 

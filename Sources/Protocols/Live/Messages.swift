@@ -91,9 +91,9 @@ enum Messages {
             ownerLow: id.low, ownerName: Array(shard.store.owners.name(of: owner.rawValue)))
         spread(message, on: &shard)
         let subscribing = shard[.live].shared.subscriptionsInFlight.possibleSenders(
-            to: shard.number)
+            to: shard.shardIndex)
         shard.store.publish(message, in: work.table, by: owner, alsoTo: subscribing)
-        shard.commandServer?.deliver(message, in: work.table, by: owner, on: &shard)
+        shard.commandServer?.deliverTopicMessage(message, in: work.table, by: owner, on: &shard)
     }
 
     /// Keeps the work of a publisher until its topic has room, behind its earlier messages to the key.
@@ -105,7 +105,7 @@ enum Messages {
             return refuseMessage(work, from: sender, on: &shard)
         }
         shard.clientMemory.forceAcquire(work.count, for: name.payer)
-        let copy = KeptMessage(copying: work)
+        let copy = OwnedMessage(copying: work)
         scheduleWaitingMessages(on: &shard)
         if shard[.live].waitingMessages.queues[name] == nil {
             let queue = WaitingMessages.Queue(name)
@@ -113,8 +113,8 @@ enum Messages {
             shard[.live].waitingMessages.turns.append(queue)
         }
         shard[.live].waitingMessages.queues[name]?.waiters.append(
-            Shard.RoomWaiter(
-                message: copy, from: sender, payer: name.payer, sinceMs: shard.turn.nowMs))
+            Shard.MemoryWaiter(
+                message: copy, from: sender, tenant: name.payer, sinceMs: shard.turn.nowMs))
     }
 
     /// A long value lies outside its work.
@@ -127,14 +127,14 @@ enum Messages {
     static func scheduleWaitingMessages(on shard: inout Shard) {
         guard !shard[.live].waitingMessages.isScheduled else { return }
         shard[.live].waitingMessages.isScheduled = true
-        shard.runLater(on: shard.number) { resumeMessages(on: &$0) }
+        shard.runLater(onShard: shard.shardIndex) { resumeMessages(on: &$0) }
     }
 
     /// The same once memory, a mailbox or the way to the other nodes may have room.
     private static func retryWaitingMessages(on shard: inout Shard) {
         guard !shard[.live].waitingMessages.isRetried else { return }
         shard[.live].waitingMessages.isRetried = true
-        shard.retry { shard in
+        shard.scheduleRetry { shard in
             shard[.live].waitingMessages.isRetried = false
             if !shard[.live].waitingMessages.isScheduled { resumeMessages(on: &shard) }
         }
@@ -158,7 +158,7 @@ enum Messages {
         shard[.live].waitingMessages.isScheduled = false
         guard !shard[.live].waitingMessages.queues.isEmpty else { return }
         // Before the topics are looked at, so that none can get room unnoticed.
-        shard[.live].shared.fullTopics.addWaitingShard(shard.number)
+        shard[.live].shared.fullTopics.addWaitingShard(shard.shardIndex)
         let turns = Swift.exchange(&shard[.live].waitingMessages.turns, with: [])
         let ofBackends = turns.filter { $0.name.payer == .backend }
         var sentBytes: [Tenant: Int] = [:]
@@ -189,7 +189,7 @@ enum Messages {
             let work = message.view
             let head = work.head(as: Message.Work.self)
             var body = work.body(after: head)
-            let key = unsafe body.take(head.keyCount).unsafeBuffer
+            let key = unsafe body.read(count: head.keyCount).unsafeBuffer
             let target = unsafe TableWork(
                 kind: .publish, caller: head.caller, table: head.table, hash: head.hash, key: key)
             var delay: MessageDelay? = .ownFlood
@@ -198,12 +198,12 @@ enum Messages {
                     target, by: head.caller.principal, valueBytes: Int(head.valueCount), on: &shard)
             }
             if delay == .ownFlood { queue.isFlood = true }
-            if delay == nil, !shard.hasWaitingWrite(head.hash),
-                !shard.hasLocks || !shard.mustWait(head.hash)
+            if delay == nil, !shard.hasWaitingWrite(keyHash: head.hash),
+                !shard.hasLocks || !shard.mustWaitForLock(head.hash)
             {
                 bytes += Int(head.valueCount) + 256
                 shard[.live].resumesMessage = true
-                shard.receive(work, from: waiter.from)
+                shard.handleMessage(work, from: waiter.from)
                 shard[.live].resumesMessage = false
             } else if shard.turn.nowMs >= waiter.sinceMs + ShardSettings.messageWaitMs {
                 if let delay {
@@ -245,12 +245,14 @@ enum Messages {
             let owner = owners.number(adding: id, name: message.ownerName.bytes)
         else { return }
         if !message.isLost {
-            shard.commandServer?.deliver(
+            shard.commandServer?.deliverTopicMessage(
                 message, in: table, by: Principal(rawValue: owner), on: &shard)
         }
-        guard shard.store.shard(of: message.key.bytes, in: table) == shard.number else { return }
+        guard shard.store.shard(of: message.key.bytes, in: table) == shard.shardIndex else {
+            return
+        }
         let subscribing = shard[.live].shared.subscriptionsInFlight.possibleSenders(
-            to: shard.number)
+            to: shard.shardIndex)
         // The other node has accepted the message, so it can't wait.
         shard.store.publish(
             shard.store.hasCapacityForMessage ? message : message.lost, in: table,
@@ -267,7 +269,7 @@ enum Messages {
 
     /// Sends a message to the other shards and nodes.
     static func spread(_ message: TopicMessage, on shard: inout Shard) {
-        shard.peers.exchange.deliverToShards(message, except: shard.number)
+        shard.peers.exchange.deliverToShards(message, except: shard.shardIndex)
         if shard.store.isInCluster { shard.peers.exchange.sendToThread(.message(message)) }
     }
 }

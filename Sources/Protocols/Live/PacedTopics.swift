@@ -15,19 +15,20 @@ enum PacedTopics {
     @inline(never)
     static func pace(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int {
         guard !queue.isAbandoned, let owner = queue.firstOwner else {
-            return queue.advance(share: share, wireBytes: 0, on: &shard).work
+            return queue.deliverEvents(share: share, wireBytes: 0, on: &shard).work
         }
         let bandwidth = shard.transport.pacer.bandwidth
         let quietBytes = bandwidth.quantumBytes - queue.pacing.sentBytes
-        guard quietBytes > 0, bandwidth.admitsShort(atNs: shard.turn.startNs) else {
+        guard quietBytes > 0, bandwidth.admitsShortSend(atNs: shard.turn.startNs) else {
             var kind: Pacer.Kind = queue.pacing.isFirstRound ? .firstRound : .busyTopic
             if quietBytes > 0 { kind = .short }
             let payer = Self.payer(ofEventsBy: owner, on: &shard)
-            shard.transport.pacer.add(.topic(queue), as: kind, for: payer, atNs: shard.turn.startNs)
+            shard.transport.pacer.enqueue(
+                .topic(queue), as: kind, for: payer, atNs: shard.turn.startNs)
             return 1
         }
-        let used = queue.advance(share: share, wireBytes: quietBytes, on: &shard)
-        bandwidth.chargeShort(used.wireBytes, atNs: shard.turn.startNs)
+        let used = queue.deliverEvents(share: share, wireBytes: quietBytes, on: &shard)
+        bandwidth.chargeShortSend(used.wireBytes, atNs: shard.turn.startNs)
         return used.work
     }
 
@@ -119,7 +120,7 @@ enum PacedTopics {
                 if event.messageBytes > 0 || event.isLost { messages.insert(event.order.number) }
             }
         }
-        if shard.transport.pacer.bandwidth.reserveInDrain(bytes, atNs: shard.turn.startNs) {
+        if shard.transport.pacer.bandwidth.tryReserveForDrain(bytes, atNs: shard.turn.startNs) {
             return true
         }
         guard !messages.isEmpty else { return false }
@@ -141,16 +142,18 @@ enum PacedTopics {
         if subscriber.flags.contains(.sendingPiece) { unsent -= Int(connection.sendCount) }
         let owed = min(unpaid.bytes, unsent)
         let left = max(queue.turnBytes, Bandwidth.shortBytesMax)
-        let paid = shard.transport.pacer.grant(min(owed, left), to: connection.number)
-        queue.spend(Bandwidth.wireBytes(paid))
-        if connection.flags.contains(.awaitsBandwidth) { shard.makeDirty(connection) }
+        let paid = shard.transport.pacer.grantCredit(min(owed, left), to: connection.number)
+        queue.spend(Bandwidth.wireBytes(forPayload: paid))
+        if connection.flags.contains(.awaitsBandwidth) { shard.scheduleFlush(connection) }
         if paid == left, owed > paid { queue.pacing.unpaid = (unpaid.connection, owed - paid) }
     }
 }
 
 extension TopicQueue: PacedTopic {
     /// Gives a topic a turn in which it may send about `wireBytes`.
-    func advance(share: Int, wireBytes: Int, on shard: inout Shard) -> (work: Int, wireBytes: Int) {
+    func deliverEvents(share: Int, wireBytes: Int, on shard: inout Shard) -> (
+        work: Int, wireBytes: Int
+    ) {
         turnBytes = wireBytes
         let work = FanOut.advance(self, share: share, on: &shard)
         return (work, wireBytes - turnBytes)

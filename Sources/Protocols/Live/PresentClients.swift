@@ -36,14 +36,14 @@ public enum PresentClients {
     ) throws(RequestRefusal) -> StreamPresence {
         guard let number = shard.store.resolveTable(table, for: caller, writes: true) else {
             let work = unsafe TableWork(kind: .put, caller: caller, key: key.unsafeBuffer)
-            throw unsafe RequestRefusal(shard.tableRefusal(Array(table), work))
+            throw unsafe RequestRefusal(shard.tableCreationRefusal(Array(table), work: work))
         }
         let reach = unsafe shard.store.writeAccess(to: number, for: caller).writableOwners(at: key)
         guard reach != .nothing else {
             let reason = ErrorText(
                 Store.writeRefusalReason(under: shard.store.rules(of: number), for: caller))
-            let topic = shard.store.text(in: number, key: Array(key), isKey: true)
-            throw RequestRefusal(status: .forbidden, message: reason.naming(topic))
+            let topic = shard.store.displayText(in: number, key: Array(key), isKey: true)
+            throw RequestRefusal(status: .forbidden, message: reason.addingTopic(topic))
         }
         return StreamPresence(
             name: RecordName(table: number, key: Array(key)),
@@ -71,9 +71,9 @@ public enum PresentClients {
     ) {
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         guard let handler = shard.streamHandler(of: connection) else {
-            return shard.requestServer.refuse(stream, with: refusal, on: &shard)
+            return shard.requestServer.refuseStream(stream, with: refusal, on: &shard)
         }
-        shard.recordEnding(connection, because: refusal.message.string)
+        shard.recordForcedClose(of: connection, because: refusal.message.string)
         let isPassing = refusal.status == .serviceUnavailable
         handler.endStream(because: "The key can't be held", mayRetry: isPassing, on: &shard)
     }
@@ -85,7 +85,7 @@ public enum PresentClients {
     ) {
         shard[.subscribers][stream].flags.formUnion([.hasPresence, .needsToken])
         let request = shard[.subscribers].nextStreamSerial()
-        let home = shard.number
+        let home = shard.shardIndex
         let name = wanted.name
         let terms = wanted.terms
         let caller = shard[.subscribers][stream].credential.caller(atMs: shard.turn.wallMs)
@@ -99,10 +99,12 @@ public enum PresentClients {
             presences(of: stream, on: &shard) + [
                 StreamPresence(name: name, terms: terms, request: request, held: held)
             ]
-        shard.runLater(on: shardNumber(of: name, on: &shard), for: shard.payer(of: connection)) {
+        shard.runLater(
+            onShard: shardNumber(of: name, on: &shard), for: shard.tenant(of: connection)
+        ) {
             shard in
             let answer: (inout Shard, Outcome?) -> Void = { shard, refusal in
-                shard.run(on: home) { shard in
+                shard.run(onShard: home) { shard in
                     let isWanted = confirmPresence(
                         stream, name, request, isPresent: refusal == nil, on: &shard)
                     then(&shard, refusal, isWanted && connection.state == .open)
@@ -116,7 +118,7 @@ public enum PresentClients {
     /// A client of Server-Sent Events sends nothing, so only an unacknowledged heartbeat shows that
     /// its network is gone. By default the kernel would try for a quarter of an hour.
     private static func noticeSilence(of connection: Connection, on shard: inout Shard) {
-        KernelBuffers.limitStall(
+        KernelBuffers.setStallTimeout(
             of: shard.transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
     }
 
@@ -129,7 +131,7 @@ public enum PresentClients {
             var presence = presences(of: stream, on: &shard).first(where: { $0.request == request })
         else {
             if isPresent {
-                shard.run(on: shardNumber(of: name, on: &shard)) {
+                shard.run(onShard: shardNumber(of: name, on: &shard)) {
                     KeyPresence.removePresentClient(of: name, on: &$0)
                 }
             }
@@ -157,7 +159,7 @@ public enum PresentClients {
         for presence in all where ends(presence) && presence.request == nil {
             // A captured presence would count in the client's share until the other shard has run.
             let name = presence.name
-            shard.run(on: shardNumber(of: name, on: &shard)) {
+            shard.run(onShard: shardNumber(of: name, on: &shard)) {
                 KeyPresence.removePresentClient(of: name, on: &$0)
             }
         }
@@ -183,8 +185,9 @@ public enum PresentClients {
             if caller.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue
             }
-            shard.recordEnding(
-                connection, because: "The stream holds a key that its token may no longer write")
+            shard.recordForcedClose(
+                of: connection, because: "The stream holds a key that its token may no longer write"
+            )
             Streams.endStream(connection, on: &shard)
             return true
         }

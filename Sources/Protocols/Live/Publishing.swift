@@ -60,7 +60,7 @@ enum Publishing {
             shard[.live].publisher.deliveredCursor = shard.store.events.recent.start
         }
         if !shard.store.events.presences.isEmpty { KeyPresence.advancePresences(on: &shard) }
-        let place = shard.storePlace
+        let place = shard.storeBox
         unsafe shard[.live].publisher.forget(at: shard.turn.nowMs, in: &place.unsafeValue.events)
     }
 
@@ -78,10 +78,10 @@ enum Publishing {
             if bit == Feeds.interestBit { unsafe FeedOutlets.sendToOutlets(change, on: &shard) }
             var target = bit
             while target < shard.shardCount {
-                if target == shard.number {
+                if target == shard.shardIndex {
                     unsafe FanOut.enqueue(
                         change.entry, key: change.key.bytes, text: change.text.bytes,
-                        from: shard.number, on: &shard)
+                        from: shard.shardIndex, on: &shard)
                 } else if !shard[.live].publisher.outlets[target].isBehind,
                     unsafe !post(change, to: target, on: &shard)
                 {
@@ -96,7 +96,7 @@ enum Publishing {
     }
 
     private static func deliverPage(_ answer: Publisher.PendingPage, on shard: inout Shard) {
-        if answer.target == shard.number {
+        if answer.target == shard.shardIndex {
             shard[.subscribers].queue.append(.page(answer.page))
         } else if answer.target >= Feeds.firstOutlet {
             FeedOutlets.sendToOutlet(answer, on: &shard)
@@ -108,7 +108,7 @@ enum Publishing {
     }
 
     private static func post(_ answer: Publisher.PendingPage, on shard: inout Shard) {
-        shard.run(on: answer.target) { $0[.subscribers].queue.append(.page(answer.page)) }
+        shard.run(onShard: answer.target) { $0[.subscribers].queue.append(.page(answer.page)) }
     }
 
     /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
@@ -133,7 +133,7 @@ enum Publishing {
             let text = SharedBytes(Int(entry.textCount), countedIn: shard.clientMemory) {
                 unsafe $0.write(change.text.bytes)
             }
-            shard.run(on: target) { [number = shard.number] in
+            shard.run(onShard: target) { [number = shard.shardIndex] in
                 FanOut.enqueue(entry, key: key.bytes, text: text.span, from: number, on: &$0)
             }
         }
@@ -191,11 +191,13 @@ enum Publishing {
         let head = message.head(as: Message.Listen.self)
         var body = message.body(after: head)
         let topic = Topic(
-            head.table, isKey: head.isKey, hash: head.hash, Array(body.take(head.byteCount)))
+            head.table, isKey: head.isKey, hash: head.hash, Array(body.read(count: head.byteCount)))
         listen(
             topic, head.subscription, from: sender, begins: head.begins, isLast: head.isLast,
             on: &shard)
-        if head.begins { shard[.live].shared.subscriptionsInFlight.countReceived(by: shard.number) }
+        if head.begins {
+            shard[.live].shared.subscriptionsInFlight.countReceived(by: shard.shardIndex)
+        }
     }
 
     static func listen(
@@ -208,7 +210,7 @@ enum Publishing {
             shard.store.events.interest.addSubscription(
                 topic, of: bit, after: shard.store.events.recent.lastSeq)
         } else {
-            shard.endWaiting(of: subscription, from: sender)
+            shard.cancelMemoryWaits(of: subscription, from: sender)
             // If a shard shares its bit with another or with feeds, it stays set for them.
             let mayClear = isLast && shard.shardCount < ShardSet.shardsMax
             shard.store.events.interest.removeSubscription(
@@ -219,8 +221,8 @@ enum Publishing {
     static func receiveAsk(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         let head = message.head(as: Message.Ask.self)
         var body = message.body(after: head)
-        let topic = body.take(head.byteCount)
-        let after = body.take(head.afterCount)
+        let topic = body.read(count: head.byteCount)
+        let after = body.read(count: head.afterCount)
         answer(head, Array(topic), after: Array(after), from: sender, on: &shard)
     }
 
@@ -271,7 +273,7 @@ enum Publishing {
         guard hasRoom else {
             // The stream waits for memory. The records may have changed by then.
             return CatchUps.withMessage(ask, bytes, after, on: &shard) {
-                $0.waitForRoom($1, from: sender)
+                $0.queueUntilMemoryIsFree($1, from: sender)
             }
         }
         if let place = ask.place {
@@ -292,7 +294,7 @@ enum Publishing {
     static func head(answering ask: Message.Ask, on shard: borrowing Shard) -> EventPage.Head {
         EventPage.Head(
             connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
-            serial: ask.serial, from: UInt16(truncatingIfNeeded: shard.number),
+            serial: ask.serial, from: UInt16(truncatingIfNeeded: shard.shardIndex),
             missing: ask.missing,
             isKeyUnderPrefix: ask.isKeyUnderPrefix, seq: shard.store.events.recent.lastSeq)
     }

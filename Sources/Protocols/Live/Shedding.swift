@@ -16,7 +16,7 @@ extension Shedding {
     /// The node drains or is not fit to serve: it is not ready, and sends new streams elsewhere.
     public static func takesNoStreams(on shard: inout Shard) -> Bool {
         shard.nodeState.stage.load(ordering: .relaxed) != .serving
-            || (shard.seemsUnfit && shard.unfitness != nil)
+            || (shard.seemsNotReady && shard.notReadyReason != nil)
     }
 
     @inline(never)

@@ -28,7 +28,7 @@ enum SlowSubscribers {
         isWithheld: Bool, on shard: inout Shard
     ) {
         if let translator = Translation.translator(of: stream, on: &shard) {
-            return translator.miss(in: &shard)
+            return translator.didMissEvent(in: &shard)
         }
         shard[.subscribers][stream].skipped &+= event.changeCount
         shard[.subscribers][stream].flags.insert(.lagging)
@@ -62,7 +62,7 @@ enum SlowSubscribers {
         // Stale keys are requested when a send completes. An empty stream has no send in flight,
         // so schedule a flush. For a withheld event, `wakeLater` does that.
         if shard[.subscribers][stream].heldBytes == 0, !isWithheld {
-            shard.makeDirty(shard.transport.connection(shard[.subscribers][stream].connection))
+            shard.scheduleFlush(shard.transport.connection(shard[.subscribers][stream].connection))
         }
         // A message that is not stored is lost, and leaves the record as the client knows it.
         if frame.change.isMessage { return }
@@ -99,8 +99,8 @@ enum SlowSubscribers {
     static func restart(_ stream: SubscriberID, keepsMessages: Bool = false, on shard: inout Shard)
     {
         let translator = Translation.translator(of: stream, on: &shard)
-        if let translator, !keepsMessages { return translator.miss(in: &shard) }
-        translator?.beginListing()
+        if let translator, !keepsMessages { return translator.didMissEvent(in: &shard) }
+        translator?.beginResync()
         shard[.subscribers][stream].logs?.places.removeAll { !$0.isNamed }
         var count: UInt16 = 0
         for subscription in shard[.subscribers].subscriptions(of: stream) {
@@ -150,8 +150,11 @@ enum SlowSubscribers {
                 bytesByWriter: PacedTopics.bytesByWriter(in: queue, on: &shard), atMs: nowMs)
         }
         let verdict = shares.visit(streamOf: payer, queuedMs: queue.oldestMs, nowMs: nowMs) {
-            let sockets = shard.withLimit(.connections) { $0.listeners.amountHeld(by: payer) }
-            return sockets + shard.withLimit(.http2Streams) { $0.listeners.amountHeld(by: payer) }
+            let sockets = shard.withConnectionLimit(.connections) {
+                $0.subscribers.amountHeld(by: payer)
+            }
+            return sockets
+                + shard.withConnectionLimit(.http2Streams) { $0.subscribers.amountHeld(by: payer) }
         }
         let mustSearch = payer != .backend && shares.beginSearch(atMs: nowMs)
         queue.streamShares = shares
@@ -167,7 +170,7 @@ enum SlowSubscribers {
         -> Tenant
     {
         let stream = shard[.subscribers].topics[subscription].stream
-        return shard.payer(of: shard.transport.connection(shard[.subscribers][stream].connection))
+        return shard.tenant(of: shard.transport.connection(shard[.subscribers][stream].connection))
     }
 
     /// Looks on all shards for another tenant who subscribes to the keys of a queue's events. Such
@@ -184,12 +187,12 @@ enum SlowSubscribers {
             queue.streamShares?.noteOtherPayer(atMs: shard.turn.nowMs)
             return
         }
-        let home = shard.number
+        let home = shard.shardIndex
         let topic = queue.topic
         for other in 0..<shard.shardCount where other != home {
-            shard.run(on: other) { shard in
+            shard.run(onShard: other) { shard in
                 guard hasSubscriber(to: keys, besides: payer, on: &shard) else { return }
-                shard.run(on: home) { shard in
+                shard.run(onShard: home) { shard in
                     let queue = shard[.subscribers].queues[topic]
                     queue?.streamShares?.noteOtherPayer(atMs: shard.turn.nowMs)
                 }
@@ -235,7 +238,7 @@ enum SlowSubscribers {
             // The slot may have another stream by now, to which a flush does no harm.
             let connection = shard.transport.connection(index)
             guard connection.state == .open, case .events = connection.stream else { continue }
-            shard.makeDirty(connection)
+            shard.scheduleFlush(connection)
         }
         guard let pauseMs = batch.againAfterMs else { return }
         shard.after(ms: pauseMs) { wakeWithheldStreams(on: &$0) }
@@ -252,13 +255,13 @@ enum SlowSubscribers {
         let nowS = UInt32(truncatingIfNeeded: shard.turn.wallMs / 1000)
         guard nowS &- shard[.subscribers][stream].laggedS >= lagPeriodS else { return }
         shard[.subscribers][stream].laggedS = nowS
-        var event = shard.describeStream(
-            shard.transport.connection(shard[.subscribers][stream].connection))
+        var event = shard.streamActivityEvent(
+            for: shard.transport.connection(shard[.subscribers][stream].connection))
         if let subscription {
             event.topics = [
-                shard.store.text(of: shard[.subscribers].topics.topic(of: subscription))
+                shard.store.displayText(of: shard[.subscribers].topics.topic(of: subscription))
             ]
         }
-        shard.record(.lagged, event, because: "\(reason)")
+        shard.recordActivity(.lagged, event: event, because: "\(reason)")
     }
 }

@@ -24,7 +24,7 @@ enum SlowedPublishers {
         // Without `--bandwidth`, the shard itself is the link: it sends about a byte a nanosecond.
         let pauseNs =
             shard.transport.isPaced
-            ? shard.transport.pacer.bandwidth.ns(of: weighedBytes) : UInt64(weighedBytes)
+            ? shard.transport.pacer.bandwidth.transmitNs(bytes: weighedBytes) : UInt64(weighedBytes)
         shard[.live].slowedUntilNs[slowed] = min(
             (known ?? shard.turn.startNs) + pauseNs,
             shard.turn.startNs + ShardSettings.publisherPauseNsMax)

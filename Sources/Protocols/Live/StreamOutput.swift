@@ -103,7 +103,7 @@ public enum StreamOutput {
         if shard.clientMemory.hasCapacity(for: shard.clientMemory.bytesMax / 2) { return true }
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         return !hasStopped(connection, on: &shard)
-            && shard.clientMemory.admitsBacklog(count, for: shard.payer(of: connection))
+            && shard.clientMemory.admitsBacklog(count, for: shard.tenant(of: connection))
     }
 
     private static func hasStopped(_ connection: Connection, on shard: inout Shard) -> Bool {
@@ -134,14 +134,15 @@ public enum StreamOutput {
         shard[.subscribers].pieces[shard[.subscribers][stream].firstPiece].last = piece
         shard[.subscribers][stream].heldBytes += UInt32(range.count)
         if !shard[.subscribers][stream].flags.contains(.headWaits) {
-            shard.makeDirty(shard.transport.connection(shard[.subscribers][stream].connection))
+            shard.scheduleFlush(shard.transport.connection(shard[.subscribers][stream].connection))
         }
     }
 
     @inline(never)
     private static func closeWithoutRoom(_ stream: SubscriberID, on shard: inout Shard) {
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
-        shard.recordEnding(connection, because: "The node has no room for more unsent events")
+        shard.recordForcedClose(
+            of: connection, because: "The node has no room for more unsent events")
         shard.close(connection)
     }
 
@@ -298,7 +299,7 @@ public enum StreamOutput {
 
     static func sendLagged(_ stream: SubscriberID, _ skipped: UInt64, on shard: inout Shard) {
         if let translator = Translation.translator(of: stream, on: &shard) {
-            return translator.miss(in: &shard)
+            return translator.didMissEvent(in: &shard)
         }
         if shard[.subscribers][stream].format == .webSocket {
             return sendMessage(stream, capacity: 64, on: &shard) { writer in
@@ -484,10 +485,10 @@ public enum StreamOutput {
             if connection.firstBlock != ConnectionSlot.noBlock,
                 !shard[.subscribers][stream].flags.contains(.midPiece)
             {
-                if shard.turn.isPaused, shard.mayPauseOutput(of: connection) {
-                    return shard.postpone(connection, as: .bulk)
+                if shard.turn.isPaused, shard.isNextSendBulkOutput(of: connection) {
+                    return shard.postponeConnection(connection, as: .bulk)
                 }
-                hasLeft = shard.sendBlock(connection)
+                hasLeft = shard.sendFirstBlock(connection)
             } else if shard[.subscribers][stream].firstPiece != .null,
                 !shard[.subscribers][stream].flags.contains(.headWaits)
             {
@@ -497,7 +498,7 @@ public enum StreamOutput {
             }
             share &-= Int32(truncatingIfNeeded: connection.sendCount)
             guard hasLeft else { return }
-            if share <= 0 { return shard.makeDirty(connection) }
+            if share <= 0 { return shard.scheduleFlush(connection) }
         }
     }
 
@@ -596,7 +597,7 @@ public enum StreamOutput {
         if shard[.subscribers][stream].flags.contains(.sendingPiece) {
             pieceSent(connection, stream, on: &shard)
         } else {
-            shard.dropSent(connection)
+            shard.releaseSentOutput(connection)
         }
         if hasExpired(stream, on: shard), !shard[.subscribers][stream].flags.contains(.ended) {
             StreamTokens.expireStream(connection, stream, on: &shard)
@@ -622,8 +623,10 @@ public enum StreamOutput {
             CatchUps.continueCatchUp(of: stream, on: &shard)
         }
         // The client of a WebSocket may send further requests.
-        guard case .http = connection.session else { return shard.outputLeft(connection) }
-        if connection.deadlineMeaning != .beat {
+        guard case .http = connection.session else {
+            return shard.resumeAfterOutputDrained(connection)
+        }
+        if connection.deadlineMeaning != .heartbeat {
             Streams.setStreamDeadline(connection, stream, on: &shard)
         }
     }

@@ -42,8 +42,8 @@ public enum StreamTokens {
     static func expireStream(
         _ connection: Connection, _ stream: SubscriberID, on shard: inout Shard
     ) {
-        shard.recordEnding(
-            connection, because: "The token expired, and the client had not renewed it")
+        shard.recordForcedClose(
+            of: connection, because: "The token expired, and the client had not renewed it")
         askForNewToken(connection, stream, on: &shard)
     }
 
@@ -75,12 +75,12 @@ public enum StreamTokens {
                 shard[.subscribers][stream].flags.contains(.needsToken),
                 isEnded(shard[.subscribers][stream].credential, ends, on: shard)
             {
-                shard.recordEnding(
-                    connection, because: "The token was revoked, or its login has ended")
+                shard.recordForcedClose(
+                    of: connection, because: "The token was revoked, or its login has ended")
             }
             if let handler = shard.handler(of: connection) {
                 guard isEnded(handler.credential, ends, on: shard) else { continue }
-                handler.loginDidEnd(on: &shard)
+                handler.loginWasRevoked(on: &shard)
             }
             if case .events(let stream) = connection.stream {
                 guard isEnded(shard[.subscribers][stream].credential, ends, on: shard) else {

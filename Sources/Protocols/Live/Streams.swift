@@ -78,7 +78,8 @@ public enum Streams {
         _ listener: Listener, mayGrow: Bool = false, on shard: inout Shard
     ) -> Bool {
         let caller = listener.credential.caller(atMs: shard.turn.wallMs)
-        guard shard.mayListen(connection, as: Tenant(caller, network: listener.network)) else {
+        guard shard.admitSubscriber(connection, as: Tenant(caller, network: listener.network))
+        else {
             return false
         }
         var flags: Subscriber.Flags = []
@@ -92,7 +93,7 @@ public enum Streams {
             connection: connection.number, serial: shard[.subscribers].nextStreamSerial(),
             format: format,
             flags: flags, shard: target, credential: listener.credential,
-            payer: shard.payer(of: connection))
+            payer: shard.tenant(of: connection))
         subscriber.served = shard[.subscribers].order
         subscriber.network = listener.network
         subscriber.openedS = UInt32(truncatingIfNeeded: shard.turn.nowMs / 1000)
@@ -120,7 +121,7 @@ public enum Streams {
         }
         let beatMs = shard.turn.nowMs + shard[.subscribers].roll(shard.settings.heartbeatMs) + 1
         if format != .webSocket, listener.dialect != .poll,
-            let carrier = shard.transport.carrier(of: connection),
+            let carrier = shard.transport.parentConnection(of: connection),
             case .http2(let session) = carrier.session
         {
             if unsafe session.heartbeatDueMs == .max { unsafe session.heartbeatDueMs = beatMs }
@@ -149,7 +150,7 @@ public enum Streams {
 
     /// The one shard that all topics are on, or `spansShards`.
     private static func shardOfAll(_ wanted: [Wanted], on shard: inout Shard) -> UInt16 {
-        if shard.shardCount == 1 { return UInt16(shard.number) }
+        if shard.shardCount == 1 { return UInt16(shard.shardIndex) }
         var found: Int? = nil
         for topic in wanted {
             guard topic.isKey else { return Subscriber.spansShards }
@@ -157,7 +158,7 @@ public enum Streams {
             if let found, found != target { return Subscriber.spansShards }
             found = target
         }
-        return UInt16(found ?? shard.number)
+        return UInt16(found ?? shard.shardIndex)
     }
 
     /// Where the replay of each shard's changes begins; nil if not all of them can be replayed.
@@ -253,9 +254,10 @@ public enum Streams {
         _ owner: Int, of subscription: SubscriptionID, _ topic: Topic, begins: Bool, isLast: Bool,
         on shard: inout Shard
     ) {
-        guard owner != shard.number else {
+        guard owner != shard.shardIndex else {
             return Publishing.listen(
-                topic, subscription, from: shard.number, begins: begins, isLast: isLast, on: &shard)
+                topic, subscription, from: shard.shardIndex, begins: begins, isLast: isLast,
+                on: &shard)
         }
         if begins { shard[.live].shared.subscriptionsInFlight.countSent(to: owner) }
         let count = topic.key.count
@@ -269,13 +271,13 @@ public enum Streams {
     /// A client that does not read must not make the kernel keep megabytes for it.
     private static func limitSendBuffer(_ connection: Connection, on shard: inout Shard) {
         if shard.transport.hasSocket(connection) {
-            KernelBuffers.limitAll(
+            KernelBuffers.limitSendBuffer(
                 of: shard.transport.fd(of: connection), to: Subscribers.sendBufferBytes)
-        } else if let carrier = shard.transport.carrier(of: connection),
+        } else if let carrier = shard.transport.parentConnection(of: connection),
             case .http2(let session) = carrier.session, unsafe session.heartbeatDueMs == .max
         {
             // This is the first listener on a socket that may carry downloads too.
-            KernelBuffers.limitUnsent(
+            KernelBuffers.limitUnsentBytes(
                 of: shard.transport.fd(of: connection), to: Subscribers.unsentBytesMax)
         }
     }
@@ -348,7 +350,7 @@ public enum Streams {
         shard[.subscribers][stream].flags.remove(.headWaits)
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         shard.requestServer.writeStreamHead(
-            to: connection, shape: shard[.subscribers][stream].shape, on: &shard)
+            to: connection, format: shard[.subscribers][stream].shape, on: &shard)
     }
 
     // MARK: Time
@@ -356,14 +358,14 @@ public enum Streams {
     static func setStreamDeadline(
         _ connection: Connection, _ stream: SubscriberID, on shard: inout Shard
     ) {
-        guard case .http = connection.session else { return shard.settle(connection) }
+        guard case .http = connection.session else { return shard.updateState(of: connection) }
         var dueMs = shard[.subscribers][stream].beatDueMs(nowMs: shard.turn.nowMs)
         if let tokenDueMs = StreamTokens.tokenIsDueMs(connection, on: &shard) {
             dueMs = min(dueMs, shard.turn.nowMs &+ UInt64(max(0, tokenDueMs - shard.turn.wallMs)))
         }
-        guard dueMs != .max else { return shard.clearDeadline(connection, .beat) }
+        guard dueMs != .max else { return shard.clearDeadline(connection, .heartbeat) }
         shard.setDeadline(
-            connection, .beat, after: dueMs > shard.turn.nowMs ? dueMs - shard.turn.nowMs : 0)
+            connection, .heartbeat, after: dueMs > shard.turn.nowMs ? dueMs - shard.turn.nowMs : 0)
     }
 
     /// Handles the stream's deadline: sends a heartbeat, or ends the stream if its token has
@@ -452,7 +454,7 @@ public enum Streams {
         }
         shard[.subscribers][stream].flags.insert(.ended)
         stopListening(stream, on: &shard)
-        shard.makeDirty(connection)
+        shard.scheduleFlush(connection)
         // A client that does not even read the goodbye must not hold up a drain.
         shard.setDeadline(connection, .send, after: ShardSettings.lingerMs)
     }
@@ -466,7 +468,7 @@ public enum Streams {
         }
         shard[.subscribers][stream].flags.insert(.ended)
         stopListening(stream, on: &shard)
-        shard.makeDirty(shard.transport.connection(shard[.subscribers][stream].connection))
+        shard.scheduleFlush(shard.transport.connection(shard[.subscribers][stream].connection))
     }
 
     /// All output of an ended stream is sent.
@@ -476,7 +478,7 @@ public enum Streams {
         if case .http = connection.session {
             connection.flags.insert(.closeAfterReply)
         }
-        shard.settle(connection)
+        shard.updateState(of: connection)
     }
 
     /// Releases what a stream holds. The driver must be done with the stream's bytes.
@@ -585,8 +587,8 @@ public enum Streams {
     }
 
     static func endDeniedStream(_ connection: Connection, on shard: inout Shard) {
-        shard.recordEnding(
-            connection, because: "A new read rule denies the stream one of its topics")
+        shard.recordForcedClose(
+            of: connection, because: "A new read rule denies the stream one of its topics")
         // Only the refusal of its next request tells an EventSource why the stream has ended.
         if case .events(let stream) = connection.stream,
             shard[.subscribers][stream].format != .webSocket

@@ -57,7 +57,7 @@ public enum Translation {
     {
         guard let translator = Self.translator(of: stream, on: &shard) else { return }
         if frame.change.isMessage {
-            guard frame.change.skipped == 0 else { return translator.miss(in: &shard) }
+            guard frame.change.skipped == 0 else { return translator.didMissEvent(in: &shard) }
             if let id = translator.sharingID,
                 let shared = translation(of: frame, by: translator, on: &shard)
             {
@@ -65,14 +65,14 @@ public enum Translation {
                 return
             }
         }
-        translator.hear(Array(frame.text), of: frame.topic.key, in: &shard)
+        translator.receiveEvent(Array(frame.text), of: frame.topic.key, in: &shard)
     }
 
     private static func translation(
         of frame: EventFrame, by translator: any StreamTranslator, on shard: inout Shard
     ) -> (message: Frame, except: UInt64)? {
         if let known = frame.translation { return known }
-        guard let (text, except) = translator.translate(Array(frame.text), of: frame.topic.key)
+        guard let (text, except) = translator.translateEvent(Array(frame.text), of: frame.topic.key)
         else { return nil }
         let message = StreamOutput.makeMessage(capacity: text.count, on: &shard) { _, writer in
             writer.write(text.bytes)
@@ -91,10 +91,10 @@ public enum Translation {
         let topic = shard[.subscribers].topics.topic(of: subscription)
         let state = shard[.subscribers].topics[subscription].state
         for entry in page.entries {
-            translator.hear(entry.text, of: entry.key, in: &shard)
+            translator.receiveEvent(entry.text, of: entry.key, in: &shard)
         }
         if state.isLive {
-            translator.isListening(to: topic.key, isKey: topic.isKey, in: &shard)
+            translator.didSubscribe(to: topic.key, isKey: topic.isKey, in: &shard)
         }
         CatchUps.askNext(stream, on: &shard)
     }

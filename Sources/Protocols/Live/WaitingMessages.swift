@@ -13,7 +13,7 @@ struct WaitingMessages {
     /// One tenant's messages to one key, in their order.
     final class Queue {
         let name: Name
-        var waiters: ArraySlice<Shard.RoomWaiter> = []
+        var waiters: ArraySlice<Shard.MemoryWaiter> = []
         /// It has waited for its tenant's own earlier messages.
         var isFlood = false
 

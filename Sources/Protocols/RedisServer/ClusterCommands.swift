@@ -60,8 +60,9 @@ enum ClusterCommands {
         if writes, let block = shard.peers.leaseWaiters.block, block.refusesAll {
             return refuseWrite(session, block, on: &shard)
         }
-        if readsFirst, shard.awaitsLogRules(in: shard[.sessions][session].context.table) {
-            shard.pauseForLogRules(connection) { _, _ in }
+        if readsFirst, shard.mustWaitForLogRulesChange(in: shard[.sessions][session].context.table)
+        {
+            shard.pauseForLogRulesChange(connection) { _, _ in }
             return .waits
         }
         if let hooks = StrongCommands.takeStrong(connection, session, facts, words, on: &shard) {
@@ -75,8 +76,8 @@ enum ClusterCommands {
         let leases =
             shard.store.mapView == nil
             ? NeededLeases() : Self.leases(of: facts, words, sentBy: session, on: &shard)
-        switch shard.requestLeases(leases, isPlain: !readsFirst) {
-        case (.here, _):
+        switch shard.requestLeases(leases, isBlindWrite: !readsFirst) {
+        case (.granted, _):
             if writes {
                 if shard[.sessions][session].hasWaited {
                     shard[.sessions][session].writtenGroups = []
@@ -92,7 +93,7 @@ enum ClusterCommands {
         case (.refused(let block), _):
             return writes ? refuseWrite(session, block, on: &shard) : .proceed
         case (.waits, let group):
-            shard.awaitCluster(connection, .lease(group: group))
+            shard.pauseForCluster(connection, until: .lease(group: group))
             return .waits
         }
     }
@@ -113,7 +114,7 @@ enum ClusterCommands {
         _ session: RESPSessionID, _ block: WriteBlock, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         if shard[.sessions][session].queue != nil { shard[.sessions][session].discardTransaction() }
-        Shard.reportRefusal(block)
+        Shard.reportWriteRefusal(block)
         let code =
             switch block {
             case .diskFull, .noJournal: "MISCONF"
@@ -171,17 +172,19 @@ enum ClusterCommands {
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return .isAnswered }
         // The connection's earlier writes may still be on their way to other shards.
-        guard connection.pendingCount == 0, shard.replySlots.admits(.request) else { return .waits }
+        guard connection.pendingCount == 0, shard.replySlots.hasFreeSlots(.request) else {
+            return .waits
+        }
         guard let slot = shard.replySlots.reserve(for: .clusterRequest),
             shard.receiptWaitCount < waitsMax
         else {
             return StrongCommands.refuseCommand(TransactionJournal.busy, on: &shard)
         }
         InfoCommand.countCommand(facts, on: &shard)
-        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         let index = connection.number
         let id = shard[.sessions][session].id
-        shard.afterReceipts(
+        shard.afterReplicaAcks(
             count: Int(count), of: shard[.sessions][session].writtenGroups,
             timeoutMs: timeoutMs == 0 ? waitMsMax : min(timeoutMs, waitMsMax)
         ) { shard, receipts in

@@ -48,14 +48,14 @@ extension Message {
 enum CommandMail {
     // MARK: Sending
 
-    /// Like `awaitAnswer`. A command whose reply is discarded takes a slot too, which limits how
-    /// many commands are in flight.
+    /// Like `enqueuePendingReply`. A command whose reply is discarded takes a slot too, which
+    /// limits how many commands are in flight.
     @inline(__always)
     static func awaitCommandReply(
         _ connection: Connection, in slot: consuming SlotReservation, pauses: Bool = false,
         on shard: inout Shard
     ) -> UInt64 {
-        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: pauses)
+        let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: pauses)
         shard.mail.pending[connection.lastPending].command = ErrorCounting.lastCommand(
             of: connection, on: shard)
         if shard[.redis].mutes {
@@ -76,7 +76,9 @@ enum CommandMail {
         let isInline = packed <= ReplyMemory.inlineBytesMax
         let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
         let mustSend = shard[.redis].mustSend
-        guard mustSend || target == shard.number || shard.mailbox(to: target).hasCapacity(for: size)
+        guard
+            mustSend || target == shard.shardIndex
+                || shard.mailbox(to: target).hasCapacity(for: size)
         else {
             return false
         }
@@ -121,7 +123,7 @@ enum CommandMail {
         func writeBody(_ body: inout ByteWriter) {
             if isInline { unsafe words.pack(to: body.appendUninitialized(packed)) }
         }
-        if target == shard.number {
+        if target == shard.shardIndex {
             head.withMessage(bodyCount: bodyCount, body: { writeBody(&$0) }) {
                 receiveCommand($0, from: target, on: &shard)
             }
@@ -166,7 +168,7 @@ enum CommandMail {
                 return refuseToWait(head, from: sender, RedisError.outOfRoom, on: &shard)
             }
             let lockSet = CommandLocks.lockSet(head.facts, words, head.context, on: &shard)
-            return shard.queueBehindLock(message, lockSet, from: sender)
+            return shard.queueBehindLock(message, lockSet: lockSet, from: sender)
         }
         if head.context.ownsLocks, !isFollower, Followers.hasFollowers(on: &shard),
             Followers.queueAsFollower(
@@ -206,7 +208,7 @@ enum CommandMail {
     private static func run(
         _ head: Message.Command, _ words: RESPArguments, from sender: Int, on shard: inout Shard
     ) {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
         let revealedBefore = shard.store.revealedWrite
         shard.store.revealedWrite = 0
@@ -277,8 +279,8 @@ enum CommandMail {
             return delayReply(
                 bytes, parts, telling: position, last: last, to: target, ticket: ticket, on: &shard)
         }
-        if target == shard.number {
-            return deliverReply(ticket, bytes, parts, last, from: shard.number, on: &shard)
+        if target == shard.shardIndex {
+            return deliverReply(ticket, bytes, parts, last, from: shard.shardIndex, on: &shard)
         }
         let head = Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
         shard.postMessage(head, to: target, revealsWrite: position > 0, bodyCount: Int(head.count))
@@ -293,7 +295,7 @@ enum CommandMail {
         last: CommitPosition = 0, to target: Int, ticket: UInt64, on shard: inout Shard
     ) {
         let head = Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
-        let message = KeptMessage(head, bodyCount: Int(head.count)) {
+        let message = OwnedMessage(head, bodyCount: Int(head.count)) {
             if head.count > 0 { $0.write(bytes) }
         }
         shard.store.commitPoint.hold(message.storage, until: position, for: target)
@@ -326,38 +328,41 @@ enum CommandMail {
                 head.ticket, text.bytes, long.text.parts, head.last, from: sender, on: &shard)
         }
         var body = message.body(after: head)
-        deliverReply(head.ticket, body.take(head.count), [], head.last, from: sender, on: &shard)
+        deliverReply(
+            head.ticket, body.read(count: head.count), [], head.last, from: sender, on: &shard)
     }
 
     private static func deliverReply(
         _ ticket: UInt64, _ bytes: RawSpan, _ parts: [LongText.Part], _ last: CommitPosition,
         from sender: Int, on shard: inout Shard
     ) {
-        guard let place = shard.mail.pending.place(of: ticket) else { return }
-        if case .transaction(let id, let slot) = shard.mail.pending.recipient(place) {
-            shard.mail.pending.give(place)
+        guard let place = shard.mail.pending.index(ofTicket: ticket) else { return }
+        if case .transaction(let id, let slot) = shard.mail.pending.recipient(at: place) {
+            shard.mail.pending.releaseSlot(at: place)
             return deliverToTransaction(
                 SlotID(rawValue: id), slot: Int(slot), bytes, parts, last, from: sender, on: &shard)
         }
         // Replies that have only waited for the disk name no command, and are counted already.
         if bytes.first == UInt8(ascii: "-"),
             let command = shard.mail.pending[place].command,
-            let connection = shard.connection(of: ticket)
+            let connection = shard.connection(ofTicket: ticket)
         {
             ErrorCounting.countError(Array(bytes), of: command, connection, on: &shard)
         }
         let isMuted = shard.mail.pending[place].isMuted
         if parts.isEmpty, !isMuted,
-            shard.connection(of: ticket)?.flags.contains(.logsRefusals) == false
+            shard.connection(ofTicket: ticket)?.flags.contains(.logsRefusals) == false
         {
-            return shard.deliverInOrder(ticket, whole: bytes)
+            return shard.deliverReplyInOrder(ticket, whole: bytes)
         }
-        shard.deliverInOrder(ticket) { shard, connection, _ in
+        shard.deliverReplyInOrder(ticket) { shard, connection, _ in
             if connection.flags.contains(.logsRefusals) {
                 RefusedCommands.logRefusal(connection, ticket, reply: bytes, on: &shard)
             }
             if isMuted { return }
-            if !shard.append(connection, bytes, parts) { shard.close(connection) }
+            if !shard.appendOutput(connection, text: bytes, parts: parts) {
+                shard.close(connection)
+            }
         }
     }
 

@@ -21,7 +21,7 @@ enum Dispatch {
             if shard[.sessions][session].replies != .on, !shard[.redis].mutes {
                 return commandWithoutReply(connection, session, words, on: &shard)
             }
-            if shard[.sessions][session].logsRefusals, !shard.metrics.notes.isOpen {
+            if shard[.sessions][session].logsRefusals, !shard.metrics.loggedRequests.isOpen {
                 return RefusedCommands.notedCommand(connection, session, words, on: &shard)
             }
             wasMonitored = exchange(&shard[.sessions][session].isNextMonitored, with: false)
@@ -153,10 +153,10 @@ enum Dispatch {
             let key = words[Int(facts.firstKey)]
             let context = shard[.sessions][session].context
             let target = shard.store.shard(of: key, in: context.table)
-            if target == shard.number, !shard.hasLocks,
+            if target == shard.shardIndex, !shard.hasLocks,
                 !LongCommands.isLong(facts, words, context, on: &shard)
             {
-                let state = unsafe shard.address(of: .redis)
+                let state = unsafe shard.stateAddress(of: .redis)
                 shard[.redis].out.version = context.version
                 if facts.command == .get, !Durations.isMeasured(facts, on: shard) {
                     unsafe Execution.executeGet(
@@ -173,7 +173,7 @@ enum Dispatch {
         }
         let caller = shard[.sessions][session].context.caller
         let start = Clock.cycleCount()
-        defer { shard.charge(caller, since: start, for: facts.command) }
+        defer { shard.chargeTime(to: caller, since: start, for: facts.command) }
         return runAnywhere(connection, session, facts, words, on: &shard)
     }
 
@@ -323,7 +323,7 @@ enum Dispatch {
                 shard[.redis].out.writeError("ERR a blocking command takes at most 1024 keys")
                 return false
             }
-            if shard.mayLock(words[place], context.table, context.caller) { continue }
+            if shard.mayLock(words[place], in: context.table, user: context.caller) { continue }
             shard[.redis].out.writeError(RedisError.noPermission)
             return false
         }
@@ -368,7 +368,7 @@ enum Dispatch {
     static func refuseForMemory(
         _ session: RESPSessionID, _ facts: CommandMetadata, on shard: inout Shard
     ) -> Bool {
-        guard shard.refusesForMemory(shard[.sessions][session].context.caller),
+        guard shard.isRefusedForMemory(shard[.sessions][session].context.caller),
             !facts.flags.contains(.noAuth)
         else { return false }
         switch facts.command {
@@ -387,7 +387,7 @@ enum Dispatch {
         _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
         on shard: inout Shard
     ) -> Bool {
-        guard let why = shard.unfitness, isRefused(facts, for: why) else {
+        guard let why = shard.notReadyReason, isRefused(facts, for: why) else {
             return refuseForMemory(session, facts, on: &shard)
         }
         breakQueue(session, on: &shard)
@@ -414,12 +414,12 @@ enum Dispatch {
         _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
         _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         shard[.redis].out.version = shard[.sessions][session].context.version
         switch facts.command {
         case .multi, .exec, .discard, .watch, .unwatch:
             InfoCommand.countCommand(facts, on: &shard)
-            defer { shard.watchShare(connection) }
+            defer { shard.endShareIfTimeIsUp(connection) }
             return Multi.transaction(connection, session, facts, words, on: &shard)
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe:
             InfoCommand.countCommand(facts, on: &shard)
@@ -430,7 +430,9 @@ enum Dispatch {
             // Another shard keeps the order of a connection's commands only if they have one
             // tenant.
             let mayChangeUser = [.hello, .auth, .reset].contains(facts.command)
-            if mayChangeUser, !shard[.redis].mustSend, shard.pauseForEarlier(connection) {
+            if mayChangeUser, !shard[.redis].mustSend,
+                shard.pauseIfEarlierRepliesPending(connection)
+            {
                 return false
             }
             InfoCommand.countCommand(facts, on: &shard)
@@ -453,7 +455,9 @@ enum Dispatch {
             return TopicChannels.publishInTurn(connection, session, facts, words, on: &shard)
         case .save:
             // The connection's earlier writes may still be on their way to other shards.
-            if !shard[.redis].mustSend, shard.pauseForEarlier(connection) { return false }
+            if !shard[.redis].mustSend, shard.pauseIfEarlierRepliesPending(connection) {
+                return false
+            }
             InfoCommand.countCommand(facts, on: &shard)
             SaveCommands.save(connection, session, on: &shard)
         case .xread where facts.flags.contains(.blocking) && !facts.mayBlock(words),
@@ -483,7 +487,7 @@ enum Dispatch {
                 if words.count > 2 || !facts.flags.contains(.fast) { shard.turn.isClockDue = true }
             case .here:
                 return CommandMail.sendCommand(
-                    connection, facts, words, context, to: shard.number, on: &shard)
+                    connection, facts, words, context, to: shard.shardIndex, on: &shard)
             case .shard(let target):
                 return CommandMail.sendCommand(
                     connection, facts, words, context, to: target, on: &shard)
@@ -519,14 +523,14 @@ enum Dispatch {
                 words[1].equalsOption("object") || words[1].equalsOption("digest-value")
             else { return .here }
             let target = shard.store.shard(of: words[2], in: context.table)
-            return target == shard.number ? .here : .shard(target)
+            return target == shard.shardIndex ? .here : .shard(target)
         case .memory:
             guard words.count > 2, words[1].equalsOption("usage") else { return .here }
             let target = shard.store.shard(of: words[2], in: context.table)
-            return target == shard.number ? .here : .shard(target)
+            return target == shard.shardIndex ? .here : .shard(target)
         case .function where FunctionCommand.changesLibraries(words):
             let target = FunctionCommand.librariesShard(on: &shard)
-            return target == shard.number ? .here : .shard(target)
+            return target == shard.shardIndex ? .here : .shard(target)
         case .client: return ClientList.asksForClients(words) ? .many : .here
         case .info: return RedisInfo.needsDatabaseMetrics(for: words) ? .many : .here
         case .scan:
@@ -534,13 +538,13 @@ enum Dispatch {
             let cursor = ScanCursor(words[1])
             // Each shard gets a copy, so limit the words: SCAN with all options has eight.
             if cursor == .end, words.count <= 8 { return .many }
-            let index = cursor?.shard ?? shard.number
+            let index = cursor?.shard ?? shard.shardIndex
             let target = min(index, shard.shardCount - 1)
-            return target == shard.number ? .here : .shard(target)
+            return target == shard.shardIndex ? .here : .shard(target)
         case .object:
             guard words.count == 3 else { return .here }
             let target = shard.store.shard(of: words[2], in: context.table)
-            return target == shard.number ? .here : .shard(target)
+            return target == shard.shardIndex ? .here : .shard(target)
         case .sort, .sortRO: if SortingAcross.sortsByOtherKeys(words) { return .many }
         default: if facts.acrossShards == .everyShard { return .many }
         }
@@ -562,7 +566,7 @@ enum Dispatch {
             let index = shard.store.shard(of: words[1], in: table)
             if index != target { return .many }
         }
-        return target == shard.number || target < 0 ? .here : .shard(target)
+        return target == shard.shardIndex || target < 0 ? .here : .shard(target)
     }
 
     // MARK: Errors

@@ -50,7 +50,7 @@ enum Execution {
             CommandParts.executeStep(facts, words, context, into: &out, on: &shard)
         }
         shard.store.commandClient = Store.noCommand
-        shard.charge(context.caller, since: ticks, for: facts.command)
+        shard.chargeTime(to: context.caller, since: ticks, for: facts.command)
         finishCommand(facts, from: start, &out, on: &shard)
     }
 
@@ -71,7 +71,7 @@ enum Execution {
     private static func finishCommand(
         _ facts: CommandMetadata, from start: Int, _ out: inout RESPWriter, on shard: inout Shard
     ) {
-        shard.announceChanges()
+        shard.announceKeyChangesIfAny()
         out.countMax = 0
         if out.count &- start > ReplyMemory.copiedBytesMax || out.isFull {
             shard.turn.isClockDue = true
@@ -119,7 +119,7 @@ enum Execution {
         return unsafe withUnsafeMutablePointer(to: &out) {
             body(
                 unsafe Call(
-                    facts, words, context, shard.storePlace, shard[.redis].scratchMemory, into: $0))
+                    facts, words, context, shard.storeBox, shard[.redis].scratchMemory, into: $0))
         }
     }
 
@@ -129,7 +129,7 @@ enum Execution {
         _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         on shard: borrowing Shard
     ) -> Call {
-        unsafe Call(facts, words, context, shard.storePlace, shard[.redis].scratchMemory)
+        unsafe Call(facts, words, context, shard.storeBox, shard[.redis].scratchMemory)
     }
 
     /// The table that COPY or MOVE writes to; nil: the command fails.

@@ -10,7 +10,7 @@ final class Followers {
     let transaction: UInt64
     /// A long command of the transaction is running.
     var isBlocked = true
-    var commands: ArraySlice<(message: KeptMessage, caller: Int)> = []
+    var commands: ArraySlice<(message: OwnedMessage, caller: Int)> = []
 
     init(of transaction: UInt64) { self.transaction = transaction }
 }
@@ -51,7 +51,7 @@ extension Followers {
         _ message: MessageView, of transaction: UInt64, from sender: Int, on shard: inout Shard
     ) -> Bool {
         guard let queue = followers(of: transaction, on: &shard) else { return false }
-        queue.commands.append((KeptMessage(copying: message), sender))
+        queue.commands.append((OwnedMessage(copying: message), sender))
         return true
     }
 

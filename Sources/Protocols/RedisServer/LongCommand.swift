@@ -201,14 +201,14 @@ enum LongCommands {
         repeat {
             if place >= shard[.redis].runningLongCount { place = 0 }
             let payer = shard[.redis].longCommands[place].payer
-            guard shard.mayTakeStep(for: payer) else {
+            guard shard.mayRunStep(for: payer) else {
                 restingCount += 1
                 place += 1
                 continue
             }
             restingCount = 0
-            shard.beginStep()
-            defer { shard.endStep(of: payer) }
+            shard.beginTimedStep()
+            defer { shard.endTimedStep(of: payer) }
             AbandonedCommands.endIfAbandoned(shard[.redis].longCommands[place], on: &shard)
             shard.metrics.counters.longSteps &+= 1
             let isDone = continueCommand(shard[.redis].longCommands[place], on: &shard)
@@ -254,7 +254,7 @@ enum LongCommands {
         shard.replyMemory.tenant = long.payer
         let head = long.head
         let start = Clock.cycleCount()
-        defer { shard.charge(head.context.caller, since: start, for: head.facts.command) }
+        defer { shard.chargeTime(to: head.context.caller, since: start, for: head.facts.command) }
         guard prepareStep(long, on: &shard) else { return false }
         let revealedBefore = shard.store.revealedWrite
         shard.store.revealedWrite = 0
@@ -270,7 +270,7 @@ enum LongCommands {
         shard.store.markUncommitted(shard.store.journalRange)
         long.last = max(long.last, shard.store.journalRange.last)
         // The reply may resume a transaction, whose next command must not overtake these events.
-        shard.announceChanges()
+        shard.announceKeyChangesIfAny()
         if isDone {
             if !step.isCounted { InfoCommand.countCommand(head.facts, on: &shard) }
             let last = long.last
@@ -418,7 +418,7 @@ enum LongCommands {
     private static func countGathered(_ long: LongCommand, on shard: inout Shard) -> Bool {
         let more = long.gathered.usedBytes - (long.held?.count ?? 0)
         guard more > uncountedBytesMax else { return true }
-        let held = long.held ?? shard.memory(for: long.head.context.caller)
+        let held = long.held ?? shard.makeMemoryReservation(for: long.head.context.caller)
         long.held = held
         shard.replyMemory.dropUnusedTexts(for: more)
         if held.tryGrow(by: more) { return true }

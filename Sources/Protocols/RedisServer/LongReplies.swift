@@ -49,10 +49,10 @@ enum LongReplies {
             }
             guard piece.text.count >= TransactionReplies.pieceBytes else { continue }
             replies.held.shrink(by: piece.text.count)
-            guard shard.append(connection, piece) else { return false }
+            guard shard.appendOutput(connection, text: piece) else { return false }
             piece = LongText()
         }
-        return shard.append(connection, piece)
+        return shard.appendOutput(connection, text: piece)
     }
 
     /// Moves the output from `start` on to counted client memory, so that the writer can go on.

@@ -11,17 +11,19 @@ import Wire
 /// RESP, the protocol of Redis. It takes the runtime's calls, and passes each to the type whose work it is.
 enum RESPConversation: CommandServer {
     @inline(always)
-    static func takeNext(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+    static func consumeNextRequest(_ connection: Connection, bytes: RawSpan, on shard: inout Shard)
+        -> Int
+    {
         guard let session = connection.resp else { return 0 }
         return Sessions.takeCommands(connection, session, bytes, on: &shard)
     }
 
-    static func rest(_ connection: Connection, on shard: inout Shard) {
+    static func updateDeadline(of connection: Connection, on shard: inout Shard) {
         guard let session = connection.resp else { return }
         Sessions.settleSession(connection, session, on: &shard)
     }
 
-    static func expire(_ connection: Connection, on shard: inout Shard) {
+    static func handleTimeout(of connection: Connection, on shard: inout Shard) {
         guard let session = connection.resp else { return }
         Sessions.sessionIsDue(connection, session, on: &shard)
     }
@@ -68,7 +70,7 @@ enum RESPConversation: CommandServer {
         connection.resp.map { shard[.sessions][$0].summary }
     }
 
-    static func loginWasAnswered(
+    static func loginDidComplete(
         _ reply: LoginReply, for connection: Connection, on shard: inout Shard
     ) {
         SessionCommands.logInAnswered(connection, reply, on: &shard)
@@ -78,7 +80,9 @@ enum RESPConversation: CommandServer {
         _ = Blocking.unblock(connection, error: Blocking.sentTooMuch, on: &shard)
     }
 
-    static func forgetBlocked(_ connection: Connection, at place: UInt32, on shard: inout Shard) {
+    static func cancelBlockedCommand(
+        of connection: Connection, at place: UInt32, on shard: inout Shard
+    ) {
         Blocking.forgetWaiting(place, of: connection, on: &shard)
     }
 
@@ -100,14 +104,14 @@ enum RESPConversation: CommandServer {
         PubSub.endSubscriptions(on: &shard)
     }
 
-    static func nextWorkMs(on shard: inout Shard) -> UInt64 {
+    static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
         let canGoOn =
             LongCommands.hasLongCommands(on: &shard) && LongCommands.hasReadyLongCommand(on: &shard)
-            || shard.transactions.continues || Blocking.hasWaitingWork(on: &shard)
+            || shard.transactions.hasUnfinishedWork || Blocking.hasWaitingWork(on: &shard)
             || TransactionJournal.hasDecided(on: &shard) || shard[.redis].channels.hasLeaving
             || Followers.hasFollowers(on: &shard) && Followers.hasReadyFollowers(on: &shard)
         if canGoOn { return 0 }
-        if !shard[.redis].stalled.isEmpty { shard.retryInLaterTurn() }
+        if !shard[.redis].stalled.isEmpty { shard.requestRetryTurn() }
         return Blocking.waitingDueMs(on: &shard) ?? .max
     }
 
@@ -159,7 +163,7 @@ enum RESPConversation: CommandServer {
 
     // MARK: Messages
 
-    static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+    static func handleMessage(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         switch message.kind {
         case .command: CommandMail.receiveCommand(message, from: sender, on: &shard)
         case .commandReply: CommandMail.receiveReply(message, from: sender, on: &shard)
@@ -169,7 +173,7 @@ enum RESPConversation: CommandServer {
         }
     }
 
-    static func line(of message: MessageView) -> WaitingMail.Line? {
+    static func waitingLine(of message: MessageView) -> WaitingMail.Line? {
         let command = message.head(as: Message.Command.self)
         // Notices and notifications have no ticket.
         guard command.ticket != 0 else { return nil }
@@ -177,7 +181,7 @@ enum RESPConversation: CommandServer {
             of: Tenant(command.context.caller), isLocking: command.context.ownsLocks)
     }
 
-    static func withholdReply(at message: UnsafeMutableRawPointer) {
+    static func replaceReplyWithDiskError(at message: UnsafeMutableRawPointer) {
         unsafe message.assumingMemoryBound(to: Message.CommandReply.self).pointee.isWithheld = true
     }
 
@@ -185,7 +189,7 @@ enum RESPConversation: CommandServer {
         !shard[.redis].channels.isEmpty
     }
 
-    static func deliver(
+    static func deliverTopicMessage(
         _ message: TopicMessage, in table: TableNumber, by owner: RecordOwner, on shard: inout Shard
     ) {
         TopicChannels.deliverToChannel(message, in: table, by: owner, on: &shard)
@@ -201,7 +205,7 @@ enum RESPConversation: CommandServer {
         Guests.adoptForRedis(replacing: former, on: &shard)
     }
 
-    static func retryBlocked(_ tickets: [UInt64], on shard: inout Shard) {
+    static func retryBlockedCommands(_ tickets: [UInt64], on shard: inout Shard) {
         shard[.redis].called += tickets
     }
 
@@ -213,20 +217,20 @@ enum RESPConversation: CommandServer {
         ClusterCommands.withholdConfirmations(of: groups, on: &shard)
     }
 
-    static func deliver(
+    static func deliverRemoteMessage(
         _ message: RawSpan, to channel: RawSpan, isSharded: Bool, on shard: inout Shard
     ) {
         PubSub.deliverPublished(channel, message, isSharded: isSharded, on: &shard)
     }
 
-    static func adoptLibraries(_ texts: [[UInt8]], on shard: inout Shard) {
+    static func loadFunctionLibraries(_ texts: [[UInt8]], on shard: inout Shard) {
         FunctionLibraries.adopt(
             texts, into: shard[.redis].shared.scripts, countedIn: shard.clientMemory, shard.log)
     }
 
     // MARK: Memory
 
-    static func excessOfPatterns(on shard: inout Shard) -> Pool.Excess? {
+    static func patternSubscriptionExcess(on shard: inout Shard) -> Pool.Excess? {
         shard[.redis].channels.excessOfPatterns
     }
 
@@ -235,7 +239,7 @@ enum RESPConversation: CommandServer {
         return shard[.sessions].spareBytes
     }
 
-    static func leftovers(on shard: inout Shard) -> [(kind: String, count: Int)] {
+    static func countLeakedResources(on shard: inout Shard) -> [(kind: String, count: Int)] {
         shard[.redis].machines = IdleMachines()
         return [
             ("waiting_writers", shard[.redis].waitingWriters.count),

@@ -123,7 +123,7 @@ struct RESPSession: ~Copyable {
             credential: Credential(caller: context.caller, login: apiKey),
             subscriptionCount: subscriptionCount, bodyBytes: arriving?.capacity ?? 0,
             waitsToPublish: isPaused && publishWaitsSinceMs != nil,
-            payers: (subscriptionMemory?.tenant, watchedBytes?.tenant))
+            tenants: (subscriptionMemory?.tenant, watchedBytes?.tenant))
     }
 
     private mutating func updateIsUnusual() {

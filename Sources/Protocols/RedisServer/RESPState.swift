@@ -87,7 +87,7 @@ import Wire
         sharedState = shared
         lookup = shard.transport.commandNames
         out = RESPWriter(capacity: 16 * 1024, countedIn: shard.clientMemory)
-        nextID = UInt64(shard.number) + 1
+        nextID = UInt64(shard.shardIndex) + 1
         channels = Channels(
             hashing: shard.store.keyspace.hasher, namesOfNode: shared.value.subscribedNames)
         unsafe scratchMemory.initialize(

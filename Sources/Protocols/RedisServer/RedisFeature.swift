@@ -19,8 +19,8 @@ public struct RedisFeature: Feature, @unchecked Sendable {
     }
 
     public func attach(to shard: inout Shard) {
-        shard.install(RESPState(shared, for: shard), as: .redis)
-        shard.install(Slab(countMax: Int(Int32.max)), as: .sessions)
+        shard.installState(RESPState(shared, for: shard), as: .redis)
+        shard.installState(Slab(countMax: Int(Int32.max)), as: .sessions)
         shard.commandServer = RESPConversation.self
         shard.extensions.acceptFlows(of: .redis, with: Guests.acceptRedisGuest)
         shard.extensions.observe(.membersChanged, with: ServerCommands.publishTopology)

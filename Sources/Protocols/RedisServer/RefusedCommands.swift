@@ -25,10 +25,10 @@ enum RefusedCommands {
                 note.path = LoggedRequest.printable(Array(words[key]))
             }
         }
-        shard.beginNote(note, connection)
+        shard.rememberRequestForLog(note, on: connection)
         let isTaken = Dispatch.command(connection, session, words, on: &shard)
         unsafe write(note, connection, reply: shard[.redis].out.written.bytes, on: &shard)
-        shard.endNote(connection)
+        shard.attachLoggedRequestToReply(on: connection)
         return isTaken
     }
 
@@ -37,9 +37,9 @@ enum RefusedCommands {
     static func logRefusal(
         _ connection: Connection, _ ticket: UInt64, reply: RawSpan, on shard: inout Shard
     ) {
-        guard let all = shard.metrics.notes.byConnection[connection.number],
+        guard let all = shard.metrics.loggedRequests.byConnection[connection.number],
             let note = all.first(where: { $0.ticket == ticket })
-                ?? (shard.metrics.notes.isOpen ? all.last : nil)
+                ?? (shard.metrics.loggedRequests.isOpen ? all.last : nil)
         else { return }
         write(note, connection, reply: reply, on: &shard)
     }
@@ -60,6 +60,7 @@ enum RefusedCommands {
             let (code, reason) = RESPText.parseError(Array(reply.extracting(first: 1024))),
             ["NOPERM", "DENIED", "OOM"].contains(code)
         else { return }
-        shard.logRefusal(note, connection, status: code, reason: LoggedRequest.printable(reason))
+        shard.logRefusal(
+            note, on: connection, status: code, reason: LoggedRequest.printable(reason))
     }
 }

@@ -15,7 +15,7 @@ enum SessionCommands {
         _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
         _ words: RESPArguments, on shard: inout Shard
     ) {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         switch facts.command {
         case .select: unsafe select(session, words, into: &state.pointee.out, on: &shard)
         case .readonly, .readwrite:
@@ -87,7 +87,7 @@ enum SessionCommands {
         _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         switch words.count {
         case 2 where APIKey.digest(of: words[1]) != nil:
             unsafe logIn(
@@ -113,12 +113,12 @@ enum SessionCommands {
     ) {
         let authentication = shard.authenticate(token: apiKey)
         guard case .user(let principal) = authentication,
-            let table = shard.ownTable(of: principal.user)
+            let table = shard.privateTable(of: principal.user)
         else {
             return out.writeError(wrongPassword)
         }
         if let met = shard.accounts.authenticator.takeNewOwner() {
-            shard.storeOwner(met.id, met.name)
+            shard.storeOwnerName(id: met.id, name: met.name)
         }
         shard[.sessions][session].user = Array(shard.store.owners.name(of: principal.owner))
         shard[.sessions][session].context.caller = authentication.caller
@@ -157,9 +157,11 @@ enum SessionCommands {
         Sessions.flushReplies(connection, on: &shard)
         shard[.sessions][session].userAsked = Array(name)
         let address = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
-        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
-        if !shard.sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
-            shard.deliverInOrder(ticket) { shard, connection, _ in
+        let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
+        if !shard.sendLogin(
+            name: name, secret: secret, from: address, ticket: ticket, onlyKnown: true)
+        {
+            shard.deliverReplyInOrder(ticket) { shard, connection, _ in
                 logInEnded(connection, .busy, on: &shard)
             }
         }
@@ -171,7 +173,8 @@ enum SessionCommands {
     static func logInAnswered(_ connection: Connection, _ reply: LoginReply, on shard: inout Shard)
     {
         switch reply.status {
-        case .ok: logInEnded(connection, .accepted, shard.authenticate(of: reply), on: &shard)
+        case .ok:
+            logInEnded(connection, .accepted, shard.authenticate(loginReply: reply), on: &shard)
         case .serviceUnavailable: logInEnded(connection, .busy, on: &shard)
         case .tooManyRequests: logInEnded(connection, .throttled, on: &shard)
         default: logInEnded(connection, .refused, on: &shard)

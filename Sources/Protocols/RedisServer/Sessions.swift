@@ -21,7 +21,7 @@ enum Sessions {
     /// A command gets its own buffer once this many of its bytes have arrived, or are known to be
     /// missing.
     private static var gatherFrom: Int { 4096 }
-    /// How many commands get their records prefetched. At most `fetchedAheadMax`, the size of the
+    /// How many commands get their records prefetched. At most `prefetchedKeysMax`, the size of the
     /// buffer for their hashes.
     private static var prefetchedMax: Int { 32 }
 
@@ -46,7 +46,7 @@ enum Sessions {
                 isTrusted: isTrusted, address: peer?.text ?? "?:0",
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: shard.turn.nowMs))
         guard let session = inserted else { invariantBroken("more sessions than connections") }
-        shard.countSpareSlots()
+        shard.updateSpareSlotBytes()
         shard[.sessions][session].limits.allowsInline = allowsInline
         shard[.sessions][session].logsRefusals = shard.logsRefusals
         applyLogin(connection, session, on: &shard)
@@ -62,12 +62,12 @@ enum Sessions {
         let caller = shard[.sessions][session].context.caller
         let isServed = shard[.sessions][session].isServed
         let fd = shard.transport.fd(of: connection)
-        shard.setPayer(
+        shard.setTenant(
             Tenant(caller, network: PeerAddress.read(ofSocket: fd).network), of: connection)
-        shard.replyMemory.tenant = shard.payer(of: connection)
+        shard.replyMemory.tenant = shard.tenant(of: connection)
         let id = shard[.sessions][session].id
         let place = ClientPlace(
-            shard: shard.number, connection: connection.number, user: caller.principal)
+            shard: shard.shardIndex, connection: connection.number, user: caller.principal)
         shard[.redis].shared.clients.withLock { $0[id] = isServed ? place : nil }
         var limits = isServed ? RESPLimits() : RESPLimits.unauthenticated
         limits.allowsInline = shard[.sessions][session].limits.allowsInline
@@ -96,7 +96,7 @@ enum Sessions {
         }
         connection.session = .unknown
         shard[.sessions].remove(session)
-        shard.countSpareSlots()
+        shard.updateSpareSlotBytes()
         if let place = shard[.redis].sessionConnections.firstIndex(of: connection.number) {
             let last = shard[.redis].sessionConnections.count - 1
             shard[.redis].sessionConnections.swapAt(place, last)
@@ -148,7 +148,7 @@ enum Sessions {
             let left = connection.turnRequests &- 1
             connection.turnRequests = left
             if left & (Shard.clockedRequests - 1) == 0 || shard.turn.isClockDue {
-                shard.watchShare(connection)
+                shard.endShareIfTimeIsUp(connection)
             }
             guard connection.turnRequests > 0, mayContinue(connection, on: &shard) else {
                 break
@@ -164,7 +164,7 @@ enum Sessions {
     private static func prefetchRecords(
         _ bytes: RawSpan, _ table: TableNumber, on shard: inout Shard
     ) {
-        let hashes = shard.aheadHashes
+        let hashes = shard.prefetchHashes
         var at = 0
         var count = 0
         while count < prefetchedMax, let (key, end) = RESPLookahead.peekKey(bytes, at: at) {
@@ -190,8 +190,8 @@ enum Sessions {
         if connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
             return !connection.flags.contains(.closeAfterReply)
         }
-        return shard.mayServe(connection) && shard.hasReplyRoom(connection)
-            && shard.replySlots.admits(.request)
+        return shard.mayServeNextRequest(connection) && shard.hasReplyCapacity(connection)
+            && shard.replySlots.hasFreeSlots(.request)
     }
 
     /// Collects a command that arrives in several pieces. Its bytes count towards the memory limit
@@ -208,8 +208,8 @@ enum Sessions {
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
-            if arriving.capacity == gatherFrom * 4 { arriving.payer = shard.payer(of: connection) }
-            guard shard.reserveBody(more, for: arriving.payer) else {
+            if arriving.capacity == gatherFrom * 4 { arriving.payer = shard.tenant(of: connection) }
+            guard shard.reserveBodyMemory(more, for: arriving.payer) else {
                 refuseArriving(connection, session, arriving, on: &shard)
                 return skipArriving(connection, session, bytes, on: &shard)
             }
@@ -218,7 +218,7 @@ enum Sessions {
         arriving.append(bytes)
         switch arriving.parse(shard[.sessions][session].limits) {
         case .needMore(let missing):
-            shard.exemptFromShare(connection, bytes: count, missing: missing)
+            shard.exemptFromTurnShare(connection, bytes: count, missing: missing)
             return count
         case .violation(let violation):
             violation.write(into: &shard[.redis].out)
@@ -250,7 +250,7 @@ enum Sessions {
 
     /// An empty reservation in the share of the connection's user or address.
     static func memory(forRedis connection: Connection, on shard: inout Shard) -> HeldBytes {
-        HeldBytes(countedIn: shard.clientMemory, keptBy: shard.payer(of: connection))
+        HeldBytes(countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
     }
 
     /// Refuses a command for lack of memory, and frees the bytes received so far.
@@ -285,7 +285,7 @@ enum Sessions {
         }
         switch arriving.skip(bytes) {
         case .needMore:
-            shard.exemptFromShare(
+            shard.exemptFromTurnShare(
                 connection, bytes: count, missing: arriving.skipper?.missingBytes ?? 0)
         case .malformed, nil: connection.flags.insert(.closeAfterReply)
         case .end(let used):
@@ -301,7 +301,7 @@ enum Sessions {
             let arriving = shard[.sessions][session].arriving
         else { return }
         let counted = arriving.capacity - gatherFrom * 4
-        shard.nodeState.releaseBody(counted, of: arriving.payer)
+        shard.nodeState.releaseBodyMemory(counted, of: arriving.payer)
         shard[.sessions][session].arriving = nil
     }
 
@@ -357,7 +357,7 @@ enum Sessions {
         ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
         connection.flags.insert(.closeAfterReply)
         flushReplies(connection, on: &shard)
-        shard.settle(connection)
+        shard.updateState(of: connection)
     }
 
     static func refuse(_ connection: Connection, on shard: inout Shard) {
@@ -376,7 +376,7 @@ enum Sessions {
     /// Hands the collected replies to the connection. Replies that reveal a write are held back
     /// until the write is durable.
     static func flushReplies(_ connection: Connection, on shard: inout Shard) {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         guard shard[.redis].out.count > 0 else { return }
         if !shard[.redis].out.isPlain {
             ErrorCounting.countWrittenError(
@@ -390,24 +390,24 @@ enum Sessions {
         if shard.store.commitPoint.waitsForDisk,
             shard.store.commitPoint.mustDelayReply(revealing: revealed)
         {
-            guard let slot = shard.reserveSlot(orDisconnect: connection) else {
+            guard let slot = shard.reserveReplySlot(orDisconnect: connection) else {
                 shard.store.revealedWrite = 0
                 return shard[.redis].out.removeAll()
             }
-            let ticket = shard.awaitAnswer(connection, [], in: slot)
+            let ticket = shard.enqueuePendingReply(connection, format: [], in: slot)
             unsafe CommandMail.delayReply(
                 shard[.redis].out.written.bytes, LongReplies.parts(shard[.redis].out),
-                telling: revealed, to: shard.number, ticket: ticket, on: &shard)
+                telling: revealed, to: shard.shardIndex, ticket: ticket, on: &shard)
         } else {
             if revealed > 0 {
                 connection.revealedTurn = shard.turn.number
             }
             let isSent =
                 unsafe shard[.redis].out.isPlain
-                ? shard.append(connection, shard[.redis].out.written.bytes, isNeeded: true)
-                : shard.append(
-                    connection, shard[.redis].out.written.bytes,
-                    LongReplies.parts(shard[.redis].out))
+                ? shard.appendOutput(connection, shard[.redis].out.written.bytes, isNeeded: true)
+                : shard.appendOutput(
+                    connection, text: shard[.redis].out.written.bytes,
+                    parts: LongReplies.parts(shard[.redis].out))
             if !isSent { shard.close(connection) }
         }
         shard.store.revealedWrite = 0

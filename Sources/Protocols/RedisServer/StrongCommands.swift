@@ -105,8 +105,8 @@ enum StrongCommands {
         _ context: RESPContext,
         on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        guard shard.replySlots.admits(.request) else { return waitForSlot(on: &shard) }
-        let state = unsafe shard.address(of: .redis)
+        guard shard.replySlots.hasFreeSlots(.request) else { return waitForSlot(on: &shard) }
+        let state = unsafe shard.stateAddress(of: .redis)
         if facts.command.runsScript,
             unsafe !Scripting.hasScript(facts, words, into: &state.pointee.out, on: &shard)
         {
@@ -135,7 +135,7 @@ enum StrongCommands {
         }
         let logUse = hasStrong ? .none : StrongStreams.strongLogUse(of: queue, watched, on: &shard)
         guard hasStrong || logUse != .none else { return nil }
-        guard shard.replySlots.admits(.request) else { return waitForSlot(on: &shard) }
+        guard shard.replySlots.hasFreeSlots(.request) else { return waitForSlot(on: &shard) }
         shard[.sessions][session].discardTransaction()
         InfoCommand.countCommand(facts, on: &shard)
         if logUse == .unsupported {
@@ -156,9 +156,10 @@ enum StrongCommands {
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         let index = connection.number
-        let wait = ClusterWait.agreement(session: shard[.sessions][session].id)
-        let isWaiting = shard.afterAgreement { shard, isAgreed in
-            guard let connection = shard.endWait(of: index, wait), let session = connection.resp
+        let wait = ClusterWait.readBarrier(session: shard[.sessions][session].id)
+        let isWaiting = shard.afterReadBarrier { shard, isAgreed in
+            guard let connection = shard.endClusterWait(ofConnection: index, wait: wait),
+                let session = connection.resp
             else { return }
             // If the connection's earlier writes are still in flight, leave the result unset. The
             // command then waits for another round.
@@ -167,7 +168,7 @@ enum StrongCommands {
             }
         }
         guard isWaiting else { return refuseCommand(TransactionJournal.busy, on: &shard) }
-        shard.awaitCluster(connection, wait)
+        shard.pauseForCluster(connection, until: wait)
         return .waits
     }
 
@@ -179,7 +180,7 @@ enum StrongCommands {
         guard let reservation = shard.replySlots.reserve(for: .clusterRequest) else {
             return refuseCommand(TransactionJournal.busy, on: &shard)
         }
-        guard shard.mayPropose(bytes: queue.bytes) else {
+        guard shard.hasMemoryToCopy(bytes: queue.bytes) else {
             return refuseCommand(RedisError.outOfRoom, on: &shard)
         }
         var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
@@ -206,15 +207,15 @@ enum StrongCommands {
         for entry in queue.entries { InfoCommand.countCommand(entry.facts, on: &shard) }
         let ticket = CommandMail.awaitCommandReply(connection, in: reservation, on: &shard)
         let request = strongRequest(
-            queue, watched, names, context, for: shard.number, ticket: ticket, on: &shard)
+            queue, watched, names, context, for: shard.shardIndex, ticket: ticket, on: &shard)
         if isOfLogs {
             request.role = .logWrite
             connection.flags.insert(.writesStrongLog)
         }
         let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
         // A diverted command has this tenant too, so the two keep their order.
-        let payer = isOfLogs ? Tenant(context.caller) : shard.payer(of: connection)
-        shard.propose(request, bytes: queue.bytes, for: payer, on: target)
+        let payer = isOfLogs ? Tenant(context.caller) : shard.tenant(of: connection)
+        shard.proposeStrongRequest(request, bytes: queue.bytes, for: payer, on: target)
         return .isAnswered
     }
 
@@ -322,7 +323,7 @@ enum StrongCommands {
         // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
         case .unconfirmed: "-UNCONFIRMED \(Shard.unconfirmed)\r\n"
         case .notHere: Shard.notHereReply
-        case .lacksHead: "-TRYAGAIN A part of the stream has not reached this node yet\r\n"
+        case .missingHead: "-TRYAGAIN A part of the stream has not reached this node yet\r\n"
         case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
         case .tooSlow:
             "-ERR a script on a strong table is limited to 256 commands and 64 ms: nothing was changed\r\n"

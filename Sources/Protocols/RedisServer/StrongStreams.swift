@@ -101,7 +101,7 @@ enum StrongStreams {
         .HookVerdict?
     {
         guard shard.hasPendingLogWrite(connection) else { return nil }
-        if shard.pauseForEarlier(connection) { return .waits }
+        if shard.pauseIfEarlierRepliesPending(connection) { return .waits }
         connection.flags.remove(.writesStrongLog)
         return nil
     }
@@ -113,11 +113,12 @@ enum StrongStreams {
     ) -> Monitors.HookVerdict {
         guard let session = connection.resp else { return .isAnswered }
         let index = connection.number
-        let wait = ClusterWait.agreement(session: shard[.sessions][session].id)
-        shard.awaitCluster(connection, wait)
-        shard.runLater(on: shard.number) { shard in
+        let wait = ClusterWait.readBarrier(session: shard[.sessions][session].id)
+        shard.pauseForCluster(connection, until: wait)
+        shard.runLater(onShard: shard.shardIndex) { shard in
             shard.runOnAllShards(LogSearch(walk: PrefixWalk(table))) { shard, found in
-                guard let session = shard.endWait(of: index, wait)?.resp else { return }
+                guard let session = shard.endClusterWait(ofConnection: index, wait: wait)?.resp
+                else { return }
                 shard[.sessions][session].agreement = !found.contains(true)
             }
         }
@@ -134,14 +135,14 @@ enum StrongStreams {
             let place = facts.keyIndices(in: words).first,
             facts.keyIndices(in: words).allSatisfy({ $0 == place }),
             words[place].count <= Key.bytesMax,
-            shard.store.shard(of: words[place], in: context.table) == shard.number,
+            shard.store.shard(of: words[place], in: context.table) == shard.shardIndex,
             runsOnItsKeys(facts, words), !facts.mayBlock(words)
         else { return false }
         let key = unsafe Key(
             context.table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
         let writes = StrongCommands.writes(facts)
         guard
-            unsafe shard.mustDivert(key, writes: writes)
+            unsafe shard.mustDivertToStrongLog(key, writes: writes)
                 || strongLogUse(facts, words, context, on: &shard) == .keys
         else {
             return false
@@ -181,7 +182,8 @@ enum StrongStreams {
         let request = StrongCommands.strongRequest(
             queue, nil, names, context, for: sender, ticket: ticket, on: &shard)
         request.role = .diverted
-        shard.propose(request, bytes: queue.bytes, for: Tenant(context.caller), on: shard.number)
+        shard.proposeStrongRequest(
+            request, bytes: queue.bytes, for: Tenant(context.caller), on: shard.shardIndex)
     }
 }
 

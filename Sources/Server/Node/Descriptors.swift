@@ -11,7 +11,7 @@ struct Descriptors {
     let connectionsMax: Int
 
     /// Raises the soft limit to the hard limit. The soft limit is low only because of select(2).
-    static func raise(shards: Int) -> Descriptors {
+    static func raiseLimit(shards: Int) -> Descriptors {
         var limit = rlimit()
         let resource = __rlimit_resource_t(RLIMIT_NOFILE.rawValue)
         guard unsafe getrlimit(resource, &limit) == 0 else {

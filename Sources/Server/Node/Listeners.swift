@@ -18,7 +18,7 @@ struct Listeners {
             configuration.listen, configuration.respListen, configuration.operationsListen,
             configuration.ftpListen,
         ].map { try $0.map { try SocketAddress.resolve(host: $0.host, port: $0.port) } }
-        var stored = Self.stored(at: wanted.compactMap { $0?.text })
+        var stored = Self.inheritedSockets(at: wanted.compactMap { $0?.text })
         areInherited = !stored.isEmpty
         func listen(on address: SocketAddress) throws -> Socket {
             if let fd = stored.removeValue(forKey: address.text) {
@@ -40,7 +40,7 @@ struct Listeners {
 
     /// Discards the sockets at other addresses: one at 0.0.0.0 would be in the way of 127.0.0.1.
     /// Their descriptors stay open, so that `Systemd.storedListeners` never names another file.
-    private static func stored(at addresses: [String]) -> [String: Int32] {
+    private static func inheritedSockets(at addresses: [String]) -> [String: Int32] {
         var found: [String: Int32] = [:]
         for fd in Systemd.storedListeners {
             if let address = SocketAddress.local(of: fd)?.text, addresses.contains(address) {

@@ -19,13 +19,13 @@ import Synchronization
 public struct Node {
     private let setup: Setup
     /// What the shards are given.
-    private let parts: ShardStart
+    private let shardStart: ShardStart
     private let database: DatabaseThread?
     private let adminPassword: AdminPassword
-    private let report: ShardReport
+    private let latch: ShardLatch
 
     private var log: Logger { setup.log }
-    private var state: Immortal<NodeState> { parts.state }
+    private var state: Immortal<NodeState> { shardStart.state }
 
     /// Serves until a signal ends it. The result is the process's exit status.
     public static func run(
@@ -37,7 +37,7 @@ public struct Node {
         Memory.releaseLargeBlocksOnFree()
         let signals = Signals.block()
         do {
-            return try serve(configuration, features, signals, log)
+            return try startAndServe(configuration, features: features, signals: signals, log: log)
         } catch {
             // systemd may retry for hours. Meanwhile clients must be refused, and not hang.
             for fd in Systemd.storedListeners { Systemd.shutDown(listener: fd) }
@@ -45,51 +45,53 @@ public struct Node {
         }
     }
 
-    private static func serve(
-        _ configuration: Configuration, _ features: [any Feature.Type], _ signals: Signals,
-        _ log: Logger
+    private static func startAndServe(
+        _ configuration: Configuration, features: [any Feature.Type], signals: Signals,
+        log: Logger
     ) throws -> Int32 {
         let shardCount = try ShardMemory.shardCount(configuration)
-        let descriptors = Descriptors.raise(shards: shardCount)
+        let descriptors = Descriptors.raiseLimit(shards: shardCount)
         let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
-        let setup = try Setup(configuration, directory, shardCount: shardCount, descriptors, log)
-        let node = try Node(setup, features, postgres)
+        let setup = try Setup(
+            configuration, directory: directory, shardCount: shardCount, descriptors: descriptors,
+            log: log)
+        let node = try Node(setup, features: features, postgres: postgres)
         try node.startShards()
-        try node.load(signals)
-        try node.open()
+        try node.loadStoredData(signals)
+        try node.openToCluster()
         try node.startFeatures()
         node.notifySystemd()
-        let signal = node.releaseClients(signals) ?? node.wait(signals)
-        return node.stop(after: signal, signals)
+        let signal = node.releaseHeldClients(signals) ?? node.waitForStopSignal(signals)
+        return node.stop(after: signal, signals: signals)
     }
 
     /// Makes what the shards share.
-    private init(_ setup: Setup, _ features: [any Feature.Type], _ postgres: Postgres?) throws {
+    private init(_ setup: Setup, features: [any Feature.Type], postgres: Postgres?) throws {
         let configuration = setup.configuration
         let keyspace = setup.keyspace
         let log = setup.log
         let shardCount = setup.shardCount
         let limits = setup.limits
-        let settings = try setup.settings()
+        let settings = try setup.makeShardSettings()
         let features = try features.map {
             try $0.init(configuration, shardCount: shardCount, log: log)
         }
         let files = FileStore(
-            directory: setup.facts.directory, fileBytesMax: configuration.fileBytesMax,
+            directory: setup.info.directory, fileBytesMax: configuration.fileBytesMax,
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
         let state = try NodeState.make(
             shardCount: shardCount, socketsMax: setup.connectionsMax,
             clientBytesMax: setup.clientBytes - settings.capacities.blockPoolBytes * shardCount,
             mailboxBytes: settings.capacities.mailboxBytes,
             bodyBytesMax: settings.bodyBudgetBytes, valueBytesMax: limits.valueBytesMax,
-            facts: setup.facts, files: files,
+            info: setup.info, files: files,
             limitBytes: limits.memoryBytesMax + setup.clientBytes)
-        setup.logDecisions()
+        setup.logStartupSettings()
 
         let registry = TableRegistry(
             seed: keyspace.seed, memoryBytes: limits.memoryBytesMax, quota: keyspace.quota?.limit)
-        state.value.options.begin(with: configuration, registry)
+        state.value.options.initialize(with: configuration, registry: registry)
         unsafe state.unsafeValue.bandwidth = configuration.bandwidthBitsPerS.map {
             Bandwidth(
                 bitsPerS: $0,
@@ -100,7 +102,7 @@ public struct Node {
         registry.addChannelsTable(named: ChannelKey.table)
         let owners = OwnerNumbers.make()
         let usage = UsageCounters(shards: shardCount)
-        let accounts = try setup.accounts(isLocalMode: settings.isLocalMode)
+        let accounts = try setup.makeAccountSettings(isLocalMode: settings.isLocalMode)
         adminPassword = try AdminPassword(accounts, directory: setup.path, log: log)
         let wakers = (0..<shardCount).map { state.value.wakers[$0] }
         let database = try postgres.map {
@@ -114,14 +116,15 @@ public struct Node {
         let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
         unsafe state.unsafeValue.hooks = HookExchange(
             configuration, credentials: accounts.shared, cluster: exchange, log: log)
-        unsafe state.unsafeValue.problemCheck = ProblemCheck(state, durability, exchange)
+        unsafe state.unsafeValue.problemCheck = ProblemCheck(
+            state, durability: durability, exchange: exchange)
         unsafe state.unsafeValue.features = features
         durability.lastBackup.loadLastBackupTime()
 
         self.setup = setup
         self.database = database
-        report = ShardReport(expecting: shardCount)
-        parts = ShardStart(
+        latch = ShardLatch(expecting: shardCount)
+        shardStart = ShardStart(
             settings: settings, limits: limits, state: state, choice: setup.choice,
             slotCount: setup.connectionsMax + state.value.http2StreamsMax
                 + settings.refusalsMax, log: log,
@@ -131,39 +134,44 @@ public struct Node {
             database: database?.exchange, durability: durability, exchange: exchange)
     }
 
-    /// From here on the node answers, at first only that it is loading. See also `releaseClients`.
+    /// From here on the node answers, at first only that it is loading. See also
+    /// `releaseHeldClients`.
     private func startShards() throws(SystemError) {
         state.value.holdsClients.store(setup.listeners.areInherited, ordering: .relaxed)
         for number in 0..<setup.shardCount {
-            var start = parts
-            start.number = number
+            var start = shardStart
+            start.shardIndex = number
             if number == 0 { start.listenerFDs = setup.listeners.fds }
-            // The thread is not joined: `report` says when it has ended.
-            _ = try Thread.start(name: "shard-\(number)") { [start, report] in start.run(report) }
+            // The thread is not joined: `latch` says when it has ended.
+            _ = try Thread.start(name: "shard-\(number)") { [start, latch] in
+                start.runShard(reportingTo: latch)
+            }
         }
-        if let failure = report.waitUntilReady() { throw failure }
+        if let failure = latch.waitUntilReady() { throw failure }
     }
 
     /// Reads what earlier runs have left, and hands it to the shards.
-    private func load(_ signals: Signals) throws {
+    private func loadStoredData(_ signals: Signals) throws {
         var configuration = setup.configuration
         let dump = DumpFile(
-            path: parts.durability.dumpPath, valueBytesMax: configuration.valueBytesMax)
+            path: shardStart.durability.dumpPath, valueBytesMax: configuration.valueBytesMax)
         try DumpImport(disk: setup.disk, directory: setup.path, file: dump, log: log)
             .runAtFirstStart()
         var loading = Loading(
             setup.disk, in: setup.path, shardCount: setup.shardCount, keyspace: setup.keyspace,
-            registry: parts.registry, owners: parts.owners, contentTypes: parts.contentTypes,
+            registry: shardStart.registry, owners: shardStart.owners,
+            contentTypes: shardStart.contentTypes,
             parseSettings: TableSettingsBody.readStored, log: log)
         loading.signals = signals
         loading.memberEnds = setup.cluster?.journalEnds
         let loaded = try loading.load(
             policy: configuration.fsync,
             stampMin: (setup.cluster ?? setup.bootstrap.alone)?.reserved ?? Stamp(rawValue: 0))
-        parts.accounts.shared.restore(from: loaded)
+        shardStart.accounts.shared.restore(from: loaded)
         if adminPassword.revokeLoginsIfChanged(nowS: Clock.wallMs() / 1000) {
-            let store = state.value.inboxes[0].later { (shard, revocation: AdminRevocation) in
-                revocation.store(on: &shard)
+            let store = state.value.inboxes[0].makeCallback {
+                (shard, revocation: AdminRevocation) in
+                revocation.persist(on: &shard)
             }
             store(AdminRevocation(password: adminPassword))
         }
@@ -172,7 +180,7 @@ public struct Node {
         {
             throw LoadFailure(conflict)
         }
-        state.value.options.begin(with: configuration, parts.registry)
+        state.value.options.initialize(with: configuration, registry: shardStart.registry)
         try database?.load(into: &loaded.shards[0].value.accounts)
         let keyEvents =
             configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
@@ -181,34 +189,34 @@ public struct Node {
             feature.didLoad(loaded.found, memory: state.value.clientMemory)
         }
         state.value.loaded.withLock { $0 = loaded.shards }
-        try parts.durability.publishLoadedFiles(
-            loaded, startedS: setup.facts.startedMs / 1000,
+        try shardStart.durability.publishLoadedFiles(
+            loaded, startedS: setup.info.startedMs / 1000,
             wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log: log)
         try database?.start()
-        state.value.wakeAll()
+        state.value.wakeAllShards()
     }
 
     /// Opens the node to the other members, and logs that it is ready.
-    private func open() throws {
+    private func openToCluster() throws {
         let options = state.value.options
-        let registry = parts.registry
+        let registry = shardStart.registry
         try setup.bootstrap.prepareThread(
-            parts.exchange, cluster: setup.cluster, signingKey: parts.accounts.jwtKey,
-            turnNsMax: parts.settings.testTurnNs ?? TimeCheck.usualTurnNsMax,
-            journalEpoch: { [files = parts.durability.runFiles] in files?.existingEpoch },
+            shardStart.exchange, cluster: setup.cluster, signingKey: shardStart.accounts.jwtKey,
+            turnNsMax: shardStart.settings.testTurnNs ?? TimeCheck.usualTurnNsMax,
+            journalEpoch: { [files = shardStart.durability.runFiles] in files?.existingEpoch },
             options: { options.current }, spreadExceptions: { registry.spreadExceptions })
-        setup.logWhoGetsIn(parts.settings, options)
-        setup.logWhatStrangersRead(registry)
+        setup.logSignupPolicy(shardStart.settings, options: options)
+        setup.logAnonymousReadAccess(registry)
         setup.logListeners()
     }
 
     private func startFeatures() throws {
         let check: ProblemCheck = state.value.problemCheck
-        let exchange = parts.exchange
+        let exchange = shardStart.exchange
         let wasMember = setup.cluster != nil
         let node = RunningNode(
-            id: setup.facts.nodeID, lineage: setup.bootstrap.lineage,
-            isReady: { check.whyNotReady == nil },
+            id: setup.info.nodeID, lineage: setup.bootstrap.lineage,
+            isReady: { check.notReadyError == nil },
             isInCluster: { wasMember || exchange.view.withLock { $0 != nil } },
             inbox: state.value.inboxes[0])
         for feature in state.value.features { try feature.start(in: node) }
@@ -217,28 +225,30 @@ public struct Node {
     private func notifySystemd() {
         guard Systemd.isSupervising else { return }
         // Each shard takes its records over in its next turn. Until then /ready answers 503.
-        while !parts.durability.isReady { usleep(200) }
+        while !shardStart.durability.isReady { usleep(200) }
         for case let fd? in setup.listeners.fds { Systemd.addToFDStore(listener: fd, log: log) }
         Systemd.notifyReady(status: "Listening on \(setup.listeners.main.address.text)", log: log)
     }
 
     /// After a restart under systemd, clients have waited instead of getting 503. A member lets them
     /// wait a little longer, while it catches up. Returns a signal that has ended the wait.
-    private func releaseClients(_ signals: Signals) -> Int32? {
+    private func releaseHeldClients(_ signals: Signals) -> Int32? {
         guard setup.listeners.areInherited else { return nil }
         let check: ProblemCheck = state.value.problemCheck
-        let signal = wait(signals, atMostMs: Self.catchingUpMsMax) {
+        let signal = waitForSignal(signals, atMostMs: Self.catchingUpMsMax) {
             // Without a journal a member cannot catch up.
-            check.whyNotReady == nil
-                || (parts.durability.isReady && parts.durability.runFiles?.exist == false)
+            check.notReadyError == nil
+                || (shardStart.durability.isReady && shardStart.durability.runFiles?.exist == false)
         }
         state.value.holdsClients.store(false, ordering: .sequentiallyConsistent)
-        state.value.wakeAll()
+        state.value.wakeAllShards()
         return signal
     }
 
     /// Returns a signal that has ended the wait.
-    private func wait(_ signals: Signals, atMostMs: UInt64, until isOver: () -> Bool) -> Int32? {
+    private func waitForSignal(_ signals: Signals, atMostMs: UInt64, until isOver: () -> Bool)
+        -> Int32?
+    {
         let endMs = Clock.monotonicMs() + atMostMs
         while !isOver(), Clock.monotonicMs() < endMs {
             if let signal = signals.wait(timeoutMs: Self.pollMs) { return signal }
@@ -247,9 +257,9 @@ public struct Node {
     }
 
     /// Drains the shards and ends the other threads. The result is the process's exit status.
-    private func stop(after signal: Int32, _ signals: Signals) -> Int32 {
+    private func stop(after signal: Int32, signals: Signals) -> Int32 {
         let bound = setup.listeners.main.address.text
-        let exchange = parts.exchange
+        let exchange = shardStart.exchange
         log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
         var drainMs = UInt64(setup.configuration.drainTimeoutMs)
         // A long drain still accepts writes. A removed member cannot replicate them, so it drains
@@ -258,11 +268,11 @@ public struct Node {
             drainMs = min(drainMs, Self.finishingMsMax)
         }
         for feature in state.value.features { feature.stop() }
-        drain(signals, timeoutMs: drainMs)
+        drainShards(signals, timeoutMs: drainMs)
         exchange.stopThread(withinMs: ClusterBootstrap.stopMs)
         state.value.hooks.stopSender()
         database?.stop()
-        parts.durability.snapshotter?.closeJournals()
+        shardStart.durability.snapshotter?.closeJournals()
         state.value.backendAddresses.saveIfChanged(log)
         log.info("stopped", ("addr", bound))
         return exchange.isRemoved.load(ordering: .sequentiallyConsistent) ? 1 : 0
@@ -273,7 +283,7 @@ public struct Node {
     /// The first seconds run start-up code that is rarely needed again, such as OpenSSL's initialisation at the
     /// first login, or the first snapshot. Its memory pages are released a few times, at growing intervals, and
     /// then no more.
-    private func wait(_ signals: Signals) -> Int32 {
+    private func waitForStopSignal(_ signals: Signals) -> Int32 {
         let certificates = setup.certificates
         var releaseMs: UInt64? = 200
         while true {
@@ -288,24 +298,26 @@ public struct Node {
                 signal = signals.waitIncludingReloadAndWake(
                     timeoutMs: dueMs == .max ? nil : max(dueMs, nowMs) - nowMs)
                 if let signal, signal != SIGHUP, signal != SIGALRM { return signal }
-                state.value.quota.refresh()
-                state.value.problemCheck.run()
-                state.value.extendHistory()
+                state.value.quota.reloadCgroupQuota()
+                state.value.problemCheck.checkForProblems()
+                state.value.sampleMetricsHistory()
             } while signal != SIGHUP && Clock.monotonicMs() < endMs
-            certificates?.refresh(isAsked: signal == SIGHUP)
+            certificates?.refresh(isForced: signal == SIGHUP)
             releaseMs = releaseMs.flatMap { $0 < 60_000 ? 2 * $0 : nil }
         }
     }
 
     /// Lets the shards finish. After `timeoutMs`, or at a second signal, waits no longer.
-    private func drain(_ signals: Signals, timeoutMs: UInt64) {
-        if timeoutMs > Self.finishingMsMax { shed(signals, forMs: timeoutMs - Self.finishingMsMax) }
+    private func drainShards(_ signals: Signals, timeoutMs: UInt64) {
+        if timeoutMs > Self.finishingMsMax {
+            shedStreams(signals, forMs: timeoutMs - Self.finishingMsMax)
+        }
         let end = Clock.monotonicMs() + min(timeoutMs, Self.finishingMsMax)
         if Systemd.isSupervising {
             closeListeners(signals, withinMs: min(timeoutMs / 2, Self.closingMsMax))
         }
-        state.value.enter(.draining)
-        while !report.allEnded {
+        state.value.enterStage(.draining)
+        while !latch.allEnded {
             let now = Clock.monotonicMs()
             let signal = signals.wait(timeoutMs: now < end ? min(end - now, Self.pollMs) : 0)
             if now < end, signal == nil { continue }
@@ -318,9 +330,9 @@ public struct Node {
     /// Leaves new clients to the next process, and waits for the first requests of those that this
     /// one has accepted. Another signal ends the wait.
     private func closeListeners(_ signals: Signals, withinMs: UInt64) {
-        state.value.enter(.closing)
-        _ = wait(signals, atMostMs: withinMs) {
-            state.value.wakeAll()
+        state.value.enterStage(.closing)
+        _ = waitForSignal(signals, atMostMs: withinMs) {
+            state.value.wakeAllShards()
             return state.value.shardsClosed.load(ordering: .relaxed) == setup.shardCount
         }
     }
@@ -334,15 +346,15 @@ public struct Node {
     private static let finishingMsMax: UInt64 = 10_000
 
     /// Waits while the shards end their streams. Another signal ends the wait.
-    private func shed(_ signals: Signals, forMs: UInt64) {
+    private func shedStreams(_ signals: Signals, forMs: UInt64) {
         let end = Clock.monotonicMs() + forMs
         state.value.shedUntilMs.store(end, ordering: .sequentiallyConsistent)
-        state.value.enter(.shedding)
+        state.value.enterStage(.shedding)
         while Clock.monotonicMs() < end,
             state.value.shardsShed.load(ordering: .relaxed) < state.value.shardCount,
             signals.wait(timeoutMs: ShardSettings.sheddingStepMs) == nil
         {
-            state.value.wakeAll()
+            state.value.wakeAllShards()
         }
     }
 

@@ -9,13 +9,13 @@ import Storage
 extension Setup {
     private var bound: String { listeners.main.address.text }
 
-    func logDecisions() {
+    func logStartupSettings() {
         log.info(
-            "starting", ("version", OptionsText.versionNumber), ("node", facts.nodeID),
+            "starting", ("version", OptionsText.versionNumber), ("node", info.nodeID),
             ("shards", shardCount), ("connections", connectionsMax),
             ("memory", "\((keyspace.memoryBytesMax * shardCount) >> 20)MiB"),
             ("client_memory", "\(clientBytes >> 20)MiB"), ("dir", path))
-        logIO()
+        logIOBackend()
         warnOfLargeQuota()
         warnOfNoTLS(listeners.main.address)
         if configuration.clusterSecret != nil, configuration.listen.isUnspecified,
@@ -29,7 +29,7 @@ extension Setup {
     }
 
     func logListeners() {
-        let home = Self.homePage(at: bound, scheme: configuration.requiresTLS ? "https" : "http")
+        let home = Self.homePageURL(at: bound, scheme: configuration.requiresTLS ? "https" : "http")
         log.info("listening", ("addr", bound), ("open", home))
         let others = [
             ("RESP", listeners.resp), ("operations", listeners.operations), ("FTP", listeners.ftp),
@@ -40,25 +40,25 @@ extension Setup {
     }
 
     /// The URL to open in a local browser. A wildcard address is replaced by the loopback address.
-    private static func homePage(at address: String, scheme: String) -> String {
+    private static func homePageURL(at address: String, scheme: String) -> String {
         for every in ["0.0.0.0:", "[::]:"] where address.hasPrefix(every) {
             return "\(scheme)://127.0.0.1:\(address.dropFirst(every.utf8.count))"
         }
         return "\(scheme)://\(address)"
     }
 
-    private func logIO() {
+    private func logIOBackend() {
         switch choice {
         case .uring(let features):
             let names = IOFeatures.names.filter { features.contains($0.feature) }.map(\.name)
             log.info("io", ("driver", "uring"), ("features", names.joined(separator: ",")))
-        case .epoll(let why): log.info("io", ("driver", "epoll"), ("why", why))
+        case .epoll(let reason): log.info("io", ("driver", "epoll"), ("why", reason))
         }
     }
 
     /// Logs one line that tells the operator how to get write access.
-    func logWhoGetsIn(_ settings: ShardSettings, _ options: LiveOptions) {
-        switch (options.signup(isLocalMode: settings.isLocalMode), settings.hasAdmin) {
+    func logSignupPolicy(_ settings: ShardSettings, options: LiveOptions) {
+        switch (options.signupPolicy(isLocalMode: settings.isLocalMode), settings.hasAdmin) {
         case (.open, _):
             log.info("accounts", ("made_by", "everybody who reaches the node"))
             guard options.current.quotaBytes == nil else { break }
@@ -83,7 +83,7 @@ extension Setup {
         }
     }
 
-    func logWhatStrangersRead(_ registry: TableRegistry) {
+    func logAnonymousReadAccess(_ registry: TableRegistry) {
         let others =
             registry.inherited.read == .open
             ? "all records, except those created over RESP by the admin or without a login"

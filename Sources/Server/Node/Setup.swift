@@ -32,11 +32,11 @@ struct Setup {
     let keyspace: Keyspace.Settings
     let choice: IOProbe.Choice
     let certificates: Certificates?
-    let facts: NodeInfo
+    let info: NodeInfo
 
     init(
-        _ given: Configuration, _ directory: borrowing DataDirectory, shardCount: Int,
-        _ descriptors: Descriptors, _ log: Logger
+        _ initial: Configuration, directory: borrowing DataDirectory, shardCount: Int,
+        descriptors: Descriptors, log: Logger
     ) throws {
         self.shardCount = shardCount
         self.log = log
@@ -47,11 +47,11 @@ struct Setup {
                 "\(path) has uploaded files but no journal: restore the journal, or move "
                     + "\(path)/files away")
         }
-        var configuration = given
+        var configuration = initial
         try RestoredOptions.apply(disk, in: path, to: &configuration)
         listeners = try Listeners(configuration)
         // Before the wait for other nodes, so that a mistake fails the start at once.
-        choice = try Self.chooseIO(configuration)
+        choice = try Self.chooseIOBackend(configuration)
         certificates = try Certificates.open(configuration, log: log)
         var bootstrap = try ClusterBootstrap(
             configuration, nodeID: directory.nodeID, listener: listeners.main.fd,
@@ -79,12 +79,12 @@ struct Setup {
             ? .scarce(shardCount: shardCount, valueBytesMax: configuration.valueBytesMax)
             : .standard
         let affordableBytes = ClientMemory.defaultBytesMax(
-            available: ShardMemory.bytesLeft(shards: shardCount), records: recordBytes,
+            available: ShardMemory.bytesLeftOnMachine(shards: shardCount), records: recordBytes,
             valueBytesMax: configuration.valueBytesMax)
         let defaultBytes = min(affordableBytes, capacities.clientBytes)
         clientBytes = configuration.clientBytesMax ?? defaultBytes
         let bound = listeners.main.address.text
-        facts = NodeInfo(
+        info = NodeInfo(
             version: OptionsText.versionNumber, nodeID: directory.nodeID, driver: choice.name,
             address: configuration.advertise.map { "\($0)" } ?? bound,
             startedMs: Int64(Clock.wallMs()), directory: directory.fullPath)
@@ -101,7 +101,7 @@ struct Setup {
         return limits
     }
 
-    func settings() throws -> ShardSettings {
+    func makeShardSettings() throws -> ShardSettings {
         var settings = ShardSettings()
         settings.limits.headBytesMax = configuration.headerBytesMax
         settings.http2.headBytesMax = configuration.headerBytesMax
@@ -131,15 +131,15 @@ struct Setup {
         settings.isLocalMode = listeners.areLoopback && !settings.hasAdmin
         settings.capacities = capacities
         settings.capacities.blockPoolBytes = min(
-            capacities.blockPoolBytes, clientBytes / ShardSettings.poolsPart / shardCount)
+            capacities.blockPoolBytes, clientBytes / ShardSettings.poolsDivisor / shardCount)
         settings.refusalsMax = max(1, ShardSettings.refusalsOfNodeMax / shardCount)
         let scheme = certificates == nil ? "http" : "https"
-        unsafe settings.nodeAddress = Self.kept("\"\(scheme)://\(facts.address)\"")
+        unsafe settings.nodeAddress = Self.makeImmortalCopy(of: "\"\(scheme)://\(info.address)\"")
         return settings
     }
 
     /// Also starts to read `--token-keys`.
-    func accounts(isLocalMode: Bool) throws -> AccountSettings {
+    func makeAccountSettings(isLocalMode: Bool) throws -> AccountSettings {
         let file = cluster ?? (configuration.jwtSecret == nil ? bootstrap.alone : nil)
         let key =
             try file?.signingKey
@@ -153,7 +153,7 @@ struct Setup {
         return accounts
     }
 
-    private static func chooseIO(_ configuration: Configuration) throws(SystemError)
+    private static func chooseIOBackend(_ configuration: Configuration) throws(SystemError)
         -> IOProbe.Choice
     {
         let masked = configuration.ioMask.map(\.rawValue)
@@ -186,7 +186,7 @@ struct Setup {
         }
         let memory =
             configuration.memoryBytesMax
-            ?? ShardMemory.bytesLeft(shards: shardCount).map { $0 / 4 * 3 }
+            ?? ShardMemory.bytesLeftOnMachine(shards: shardCount).map { $0 / 4 * 3 }
         guard let memory else { return settings }
         settings.memoryBytesMax = memory / shardCount
         // Reserve only a moderate surplus of address space, because that can be limited, too.
@@ -203,7 +203,7 @@ struct Setup {
     }
 
     /// Copies text to memory that is never freed.
-    private static func kept(_ text: String) -> UnsafeRawBufferPointer {
+    private static func makeImmortalCopy(of text: String) -> UnsafeRawBufferPointer {
         let utf8 = Array(text.utf8)
         let bytes = UnsafeMutableRawBufferPointer.allocate(byteCount: utf8.count, alignment: 8)
         unsafe bytes.copyBytes(from: utf8)

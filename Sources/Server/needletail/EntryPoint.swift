@@ -10,19 +10,19 @@ import Glibc
 /// `setenv`.
 @c(needletail_main)
 public func begin(
-    _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
+    _ count: Int32, _ argv: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
 ) -> Int32 {
     // Exit instead of returning, so that unfinished work (a shard that a drain cut short) ends with
     // the process.
-    exit(Command.run(unsafe arguments(count, words)))
+    exit(Command.run(unsafe arguments(count, argv)))
 }
 
 /// The arguments after the program's name.
 private func arguments(
-    _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
+    _ count: Int32, _ argv: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
 ) -> [String] {
-    guard let words = unsafe words else { return [] }
-    return (1..<max(1, Int(count))).compactMap { place in
-        unsafe words[place].map { unsafe String(cString: $0) }
+    guard let argv = unsafe argv else { return [] }
+    return (1..<max(1, Int(count))).compactMap { index in
+        unsafe argv[index].map { unsafe String(cString: $0) }
     }
 }

@@ -12,27 +12,31 @@ enum Libraries {
     /// One line for each library: its name, its version and how it is linked.
     static var text: String {
         let lines = unsafe [
-            line("OpenSSL", OpenSSL_version(OPENSSL_VERSION_STRING), file: "libcrypto.so.3"),
-            line("nghttp2", nghttp2_version(0).pointee.version_str, file: "libnghttp2.so.14"),
-            line("zlib", zlibVersion(), file: "libz.so.1"),
-            line("zstd", ZSTD_versionString(), file: "libzstd.so.1"),
+            versionLine(
+                name: "OpenSSL", version: OpenSSL_version(OPENSSL_VERSION_STRING),
+                file: "libcrypto.so.3"),
+            versionLine(
+                name: "nghttp2", version: nghttp2_version(0).pointee.version_str,
+                file: "libnghttp2.so.14"),
+            versionLine(name: "zlib", version: zlibVersion(), file: "libz.so.1"),
+            versionLine(name: "zstd", version: ZSTD_versionString(), file: "libzstd.so.1"),
             "\(String(cString: script_lua_release())) (static)",
             "liburing \(String(cString: nt_liburing_version())) (static)",
-            curl(), postgres(),
+            curlVersionLine(), postgresVersionLine(),
         ]
         return lines.joined(separator: "\n")
     }
 
     /// The same code is linked in both ways, so only the loader knows which one this is. Call this
     /// before libcurl or libpq is loaded: they bring the same shared libraries.
-    private static func line(_ name: String, _ version: UnsafePointer<CChar>, file: String)
+    private static func versionLine(name: String, version: UnsafePointer<CChar>, file: String)
         -> String
     {
         let isShared = unsafe dlopen(file, RTLD_LAZY | RTLD_NOLOAD) != nil
         return "\(name) \(unsafe String(cString: version)) (\(isShared ? "shared" : "static"))"
     }
 
-    private static func curl() -> String {
+    private static func curlVersionLine() -> String {
         typealias Version = @convention(c) () -> UnsafePointer<CChar>
         guard let library = unsafe dlopen("libcurl.so.4", RTLD_LAZY),
             let function = unsafe dlsym(library, "curl_version")
@@ -43,7 +47,7 @@ enum Libraries {
         return "libcurl \(version) (shared, loaded when needed)"
     }
 
-    private static func postgres() -> String {
+    private static func postgresVersionLine() -> String {
         typealias Version = @convention(c) () -> Int32
         guard let library = unsafe dlopen("libpq.so.5", RTLD_LAZY),
             let function = unsafe dlsym(library, "PQlibVersion")

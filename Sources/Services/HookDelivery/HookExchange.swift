@@ -102,7 +102,7 @@ public final class HookExchange: @unchecked Sendable {
         isInUse ? min(nowMs, missedSinceMs.load(ordering: .relaxed)) - Self.tombstoneLifeMs : .max
     }
 
-    /// Makes shard 0 run `runHooks`.
+    /// Makes shard 0 run `runHookService`.
     public func wakeService() {
         guard !isServiceWoken.exchange(true, ordering: .sequentiallyConsistent) else { return }
         cluster.send(.hooks, to: 0)

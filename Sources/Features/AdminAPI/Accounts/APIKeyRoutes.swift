@@ -63,7 +63,10 @@ enum APIKeyRoutes {
         guard let database = shard.accounts.database else {
             return store(key, secret: secret, connection, shape, on: &shard)
         }
-        if !shard.ask(database, .addKey(key, secret: secret), for: key.user, connection, shape) {
+        if !shard.trySubmitToDatabase(
+            database, work: .addKey(key, secret: secret), user: key.user, for: connection,
+            format: shape)
+        {
             shard.accounts.keyRing.releaseKeySlot(for: key.user)
         }
     }
@@ -81,7 +84,9 @@ enum APIKeyRoutes {
         guard let id = Identifier(request.path.extracting(start..<request.path.byteCount))
         else { return connection.replyError(shape, .notFound, .noSuchAPIKey, on: &shard) }
         if let database = shard.accounts.database {
-            shard.ask(database, .deleteKey(id), for: principal.user, connection, shape)
+            shard.trySubmitToDatabase(
+                database, work: .deleteKey(id), user: principal.user, for: connection, format: shape
+            )
             return
         }
         guard let key = shard.accounts.keyRing.remove(id, of: principal.user) else {
@@ -109,9 +114,13 @@ enum APIKeyRoutes {
         _ key: StoredKey, secret: [UInt8], _ connection: Connection, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        shard.store(Array(key.id.text.utf8), key.encoded, in: ReservedTable.apiKeys, onlyNew: true)
-        {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
+        shard.putInternalRecord(
+            key: Array(key.id.text.utf8), value: key.encoded, in: ReservedTable.apiKeys,
+            onlyNew: true
+        ) {
             shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
                 shard.accounts.keyRing.releaseKeySlot(for: key.user)
@@ -119,7 +128,7 @@ enum APIKeyRoutes {
             }
             shard.accounts.keyRing.add(key, isReserved: true)
             let text = key.publicJSON(secret: secret)
-            shard.deliverAfterReceipts(ticket) { shard, connection, shape in
+            shard.deliverReplyOnceReplicated(ticket) { shard, connection, shape in
                 connection.replyBody(shape, .created, .uncached, .json(text), on: &shard)
             }
         }
@@ -128,17 +137,20 @@ enum APIKeyRoutes {
     private static func delete(
         _ key: StoredKey, _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        shard.remove(Array(key.id.text.utf8), from: ReservedTable.apiKeys) { shard, answer in
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
+        shard.deleteInternalRecord(key: Array(key.id.text.utf8), from: ReservedTable.apiKeys) {
+            shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
                 // The key is still in the store, and would be back after a restart.
                 shard.accounts.keyRing.add(key)
                 return TableRoutes.deliverStoreBusy(ticket, on: &shard)
             }
-            shard.deliverAfterReceipts(ticket) { shard, connection, shape in
+            shard.deliverReplyOnceReplicated(ticket) { shard, connection, shape in
                 var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
                 HTTPReplyHead.writeEnd(into: &writer)
-                shard.commit(connection, writer)
+                shard.commitOutput(connection, from: writer)
             }
         }
     }

@@ -36,15 +36,18 @@ enum AccountRoutes {
         }
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         warnOfProxy(request, peer, on: &shard)
-        let address = shard.client(of: request, from: peer)
+        let address = shard.clientAddress(of: request, from: peer)
 
         let mayCreate = maySignUp(connection, request, on: &shard)
         let isNear = address.isLoopback && !request.isForwarded
         // From here on the login has its own copy of the secret.
         defer { unsafe explicit_bzero(shard.requestScratchMemory + name.count, secret.count) }
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
         if unsafe !shard.sendLogin(
-            name.bytes, secret.bytes, from: address, ticket: ticket, onlyKnown: !mayCreate,
+            name: name.bytes, secret: secret.bytes, from: address, ticket: ticket,
+            onlyKnown: !mayCreate,
             isLocal: isNear)
         {
             deliverBusy(ticket, on: &shard)
@@ -52,7 +55,7 @@ enum AccountRoutes {
     }
 
     static func deliverBusy(_ ticket: UInt64, on shard: inout Shard) {
-        shard.deliverInOrder(ticket) { shard, connection, shape in
+        shard.deliverReplyInOrder(ticket) { shard, connection, shape in
             connection.replyError(
                 shape, .serviceUnavailable,
                 "Too many logins are pending: try again in a few seconds", on: &shard)
@@ -105,7 +108,7 @@ enum AccountRoutes {
                 "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page",
                 on: &shard)
         }
-        shard.order(.admitLocalAdmin, connection, shape)
+        shard.submitAccountOperation(.admitLocalAdmin, for: connection, format: shape)
     }
 
     // MARK: One's own
@@ -155,13 +158,13 @@ enum AccountRoutes {
                     on: &shard)
             }
         }
-        shard.order(
+        shard.submitAccountOperation(
             .logOut(
                 LogOut(
                     login: principal.login, user: principal.user,
                     expiresAtS: principal.expiresAtS, everywhere: everywhere,
                     revocationsSeen: endsSeen)),
-            connection, shape)
+            for: connection, format: shape)
     }
 
     /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all
@@ -190,10 +193,12 @@ enum AccountRoutes {
                 on: &shard)
         }
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
-        let address = shard.client(of: request, from: peer)
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        let address = shard.clientAddress(of: request, from: peer)
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
         let isAsked = unsafe shard.sendLogin(
-            shard.store.owners.name(of: principal.owner), secret.bytes, from: address,
+            name: shard.store.owners.name(of: principal.owner), secret: secret.bytes, from: address,
             ticket: ticket, onlyKnown: true, newSecret: newSecret.bytes)
         if !isAsked { deliverBusy(ticket, on: &shard) }
     }
@@ -220,8 +225,9 @@ enum AccountRoutes {
         else { return }
         if let database = shard.accounts.database {
             let owner = caller.principal.rawValue
-            shard.ask(
-                database, .showUsage(Shard.view(form), owner: owner), for: user, connection, shape)
+            shard.trySubmitToDatabase(
+                database, work: .showUsage(Shard.usageView(for: form), owner: owner), user: user,
+                for: connection, format: shape)
             return
         }
         var id: [UInt8] = []
@@ -250,7 +256,8 @@ enum AccountRoutes {
             }
             if isLimit { limit = number } else { place = number }
         }
-        shard.order(.list(from: place, limit: limit), connection, shape)
+        shard.submitAccountOperation(
+            .list(from: place, limit: limit), for: connection, format: shape)
     }
 
     static func changeUser(
@@ -271,6 +278,6 @@ enum AccountRoutes {
             return connection.replyError(
                 shape, .notFound, "There is no user with this name", on: &shard)
         }
-        shard.order(.change(name, state), connection, shape)
+        shard.submitAccountOperation(.change(name, state), for: connection, format: shape)
     }
 }

@@ -37,13 +37,15 @@ enum HookRoutes {
             return unsafe connection.replyOutcome(shape, refusal, on: &shard)
         }
         // Later requests of the connection must see the result.
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape, pauses: true) else {
+        guard
+            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape, pauses: true)
+        else {
             return
         }
-        let home = shard.number
-        shard.run(on: 0) { shard in
+        let home = shard.shardIndex
+        shard.run(onShard: 0) { shard in
             carryOut(order, on: &shard) { shard, answer in
-                shard.run(on: home) { replyHooks(answer, ticket: ticket, on: &$0) }
+                shard.run(onShard: home) { replyHooks(answer, ticket: ticket, on: &$0) }
             }
         }
     }
@@ -156,14 +158,14 @@ enum HookRoutes {
     private static func replyHooks(
         _ answer: HookOperation.HTTPReply, ticket: UInt64, on shard: inout Shard
     ) {
-        shard.deliverInOrder(ticket) { shard, connection, shape in
+        shard.deliverReplyInOrder(ticket) { shard, connection, shape in
             guard answer.status == .noContent else {
-                let extras = AnswerExtras.uncached
+                let extras = ReplyExtras.uncached
                 return connection.replyBody(shape, answer.status, extras, answer.body, on: &shard)
             }
             var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
             HTTPReplyHead.writeEnd(into: &writer)
-            shard.commit(connection, writer)
+            shard.commitOutput(connection, from: writer)
         }
     }
 
@@ -185,7 +187,7 @@ enum HookRoutes {
             }
         }
         guard order.continuePreparing(with: shard.hooks.service, in: &shard.store) else {
-            return shard.runLater(on: 0) { carryOut(order, on: &$0, then) }
+            return shard.runLater(onShard: 0) { carryOut(order, on: &$0, then) }
         }
         let answer = order.run(with: shard.hooks.service, in: &shard.store)
         if order.writes { shard.hooks.wakeService() }
@@ -193,10 +195,10 @@ enum HookRoutes {
         func finish(_ shard: inout Shard) {
             // A new hook begins with the next millisecond, and the client's next write belongs to it.
             if answer.status == .created, shard.turn.wallMs == wroteMs {
-                return shard.runLater(on: 0, finish)
+                return shard.runLater(onShard: 0, finish)
             }
             guard order.writes, answer.status.rawValue < 300 else { return then(&shard, answer) }
-            shard.afterReceipts { shard, _ in then(&shard, answer) }
+            shard.afterReplicaAcks { shard, _ in then(&shard, answer) }
         }
         shard.whenCommitted { shard, isCommitted in
             if isCommitted || !order.writes { return finish(&shard) }
@@ -211,13 +213,13 @@ enum HookRoutes {
     private static func makePushKey(
         on shard: inout Shard, _ then: @escaping (inout Shard, StaticString?) -> Void
     ) {
-        shard.withMajority { shard, hasMajority in
+        shard.acquireLeaseFromMajority { shard, hasMajority in
             guard hasMajority else { return then(&shard, Shard.noMajority) }
             guard shard.store.createPushKeyIfMissing() else {
                 return then(&shard, "The key for Web Push could not be stored: see /ready")
             }
             shard.store.holdRepliesUntilSynced()
-            shard.afterReceipts { then(&$0, $1.isMajority ? nil : Shard.unconfirmed) }
+            shard.afterReplicaAcks { then(&$0, $1.isMajority ? nil : Shard.unconfirmed) }
         }
     }
 }

@@ -70,15 +70,17 @@ enum RevocationRoute {
         let nowS = asked.issuedUpToS
         let revocation = shard.accounts.authenticator.mergedWithExisting(asked)
         let end = EndedLogins.End.application(revocation)
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        let home = shard.number
-        shard.applyEnd(end)
-        shard.store(
-            Array(end.identifier.text.utf8), end.encoded, in: ReservedTable.logins,
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
+        let home = shard.shardIndex
+        shard.applyRevocation(end)
+        shard.putInternalRecord(
+            key: Array(end.identifier.text.utf8), value: end.encoded, in: ReservedTable.logins,
             ttlMs: Int64(revocation.untilS - nowS) * 1000, usesReserve: true
         ) { shard, answer in
             if answer?.status == .insufficientStorage {
-                return shard.deliverInOrder(ticket) {
+                return shard.deliverReplyInOrder(ticket) {
                     $1.replyError(
                         $2, .insufficientStorage,
                         "The node is full, so the revocation is not stored: free memory and repeat it",
@@ -88,10 +90,10 @@ enum RevocationRoute {
             guard answer?.status == .created else {
                 return TableRoutes.deliverStoreBusy(ticket, on: &shard)
             }
-            shard.run(on: 0) { shard in
+            shard.run(onShard: 0) { shard in
                 shard.hooks.service.deleteRevokedHooks(of: revocation.user, in: &shard.store)
-                shard.afterReceipts { shard, receipts in
-                    shard.run(on: home) { shard in
+                shard.afterReplicaAcks { shard, receipts in
+                    shard.run(onShard: home) { shard in
                         guard receipts.isMajority else {
                             return replyUnconfirmed(ticket, on: &shard)
                         }
@@ -103,9 +105,10 @@ enum RevocationRoute {
     }
 
     private static func replyUnconfirmed(_ ticket: UInt64, on shard: inout Shard) {
-        shard.sendAnswer(
-            .serviceUnavailable, .retrySoon,
-            .error("No majority of the nodes confirmed the revocation: repeat it on another node"),
+        shard.sendReply(
+            status: .serviceUnavailable, extras: .retrySoon,
+            body: .error(
+                "No majority of the nodes confirmed the revocation: repeat it on another node"),
             ticket: ticket)
     }
 
@@ -120,7 +123,7 @@ enum RevocationRoute {
         let text = JSONText([
             "message": "Revoked", "known": shard.store.owners.contains(revocation.user),
         ])
-        shard.deliverInOrder(ticket) {
+        shard.deliverReplyInOrder(ticket) {
             $1.replyBody($2, .ok, .none, .json(text.bytes), on: &$0)
         }
     }

@@ -82,7 +82,7 @@ enum SignupRoutes {
         }
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         AccountRoutes.warnOfProxy(request, peer, on: &shard)
-        let address = shard.client(of: request, from: peer)
+        let address = shard.clientAddress(of: request, from: peer)
         let isNear = address.isLoopback && !request.isForwarded
         var name: [UInt8] = []
         asked.name?.append(to: &name)
@@ -92,9 +92,12 @@ enum SignupRoutes {
                 unsafe wipe($0.baseAddress.unsafelyUnwrapped, count: $0.count)
             }
         }
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
         let isAsked = shard.sendLogin(
-            name.bytes, password.bytes, from: address, ticket: ticket, onlyKnown: form == .session,
+            name: name.bytes, secret: password.bytes, from: address, ticket: ticket,
+            onlyKnown: form == .session,
             isLocal: isNear, email: asked.email, form: form)
         if !isAsked { AccountRoutes.deliverBusy(ticket, on: &shard) }
     }
@@ -122,6 +125,6 @@ enum SignupRoutes {
                     ? "The refresh token has expired: log in with POST /login"
                     : "This refresh token is not valid here: log in with POST /login", on: &shard)
         }
-        shard.order(.renew(claims), connection, shape)
+        shard.submitAccountOperation(.renew(claims), for: connection, format: shape)
     }
 }

@@ -27,9 +27,9 @@ final class BackupResponse: ResponseProducer {
         self.didEnd = didEnd
     }
 
-    func produce(for connection: Connection, on shard: inout Shard) {
+    func produceOutput(for connection: Connection, on shard: inout Shard) {
         guard connection.wantsOutput else { return }
-        guard owedHead == nil || shard.hasReplyRoom(connection) else {
+        guard owedHead == nil || shard.hasReplyCapacity(connection) else {
             return shard.makeRunnable(connection)
         }
         switch gathered?.nextBlock(on: &shard) ?? backup.takeNextBlock() {
@@ -46,7 +46,7 @@ final class BackupResponse: ResponseProducer {
                 Self.writeHead(
                     connection, shape, bytes: totalBytes, lost: backup.lostFiles, on: &shard)
             }
-            guard shard.append(connection, bytes.bytes, isNeeded: true) else {
+            guard shard.appendOutput(connection, bytes.bytes, isNeeded: true) else {
                 return shard.close(connection)
             }
             if gathered != nil { backup.recordProgress() }
@@ -59,7 +59,9 @@ final class BackupResponse: ResponseProducer {
 
     /// Also ends a backup that is complete.
     func cancel(for connection: Connection, on shard: inout Shard) {
-        for flow in gathered?.parts.compactMap(\.flow) ?? [] where flow.isOpen { shard.close(flow) }
+        for flow in gathered?.parts.compactMap(\.flow) ?? [] where flow.isOpen {
+            shard.closeFlow(flow)
+        }
         backup.heldFiles = nil
         backup.end()
         if !connection.isOpen {
@@ -93,6 +95,6 @@ final class BackupResponse: ResponseProducer {
         }
         if let bytes { HTTPReplyHead.writeFramingField(.length(UInt64(bytes)), into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
     }
 }

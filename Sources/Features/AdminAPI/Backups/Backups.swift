@@ -66,7 +66,7 @@ final class Backups {
     }
 
     private static func start(_ backup: LiveBackup, on shard: inout Shard) {
-        shard.afterAllWrites { shard, hasAll in
+        shard.afterCatchingUp { shard, hasAll in
             if hasAll { return takeSnapshot(for: backup, on: &shard) }
             backup.fail("this node cannot confirm that it has the writes of the other nodes")
         }
@@ -74,7 +74,7 @@ final class Backups {
 
     private static func takeSnapshot(for backup: LiveBackup, on shard: inout Shard) {
         backup.heldFiles = shard.fileStore.holdAllVersions(
-            then: shard.inbox.later { shard, lost in
+            then: shard.inbox.makeCallback { shard, lost in
                 if lost > 0 {
                     shard.log.warn("backup lacks files that no living node has", ("files", lost))
                 }
@@ -105,7 +105,7 @@ final class Backups {
     private func watch(on shard: inout Shard) {
         guard !isWatching else { return }
         isWatching = true
-        shard.watchWakeUps { [self] shard in
+        shard.observeWakeUps { [self] shard in
             resume(on: &shard)
             isWatching = !responses.isEmpty || !servedParts.isEmpty
             return isWatching
@@ -124,14 +124,14 @@ final class Backups {
             label.groups.isSubset(of: mapView.served), label.exceptions == mapView.map.exceptions,
             let snapshotter = shard.store.durability.snapshotter, shard.store.durability.isReady,
             shard.clusterRefusal == nil
-        else { return shard.refuse(flow) }
+        else { return shard.refuseFlow(flow) }
         let waker = shard.waker
         guard let backup = LiveBackup(snapshotter, rules: [], filesOf: label.groups, waking: waker)
         else {
-            shard.send(
+            shard.sendFlowMessage(
                 Array("another backup is in progress".utf8), tag: PartMessage.failure.rawValue,
                 on: flow)
-            return shard.close(flow)
+            return shard.closeFlow(flow)
         }
         let part = BackupPart(label, backup: backup)
         part.flow = flow
@@ -146,7 +146,7 @@ final class Backups {
             case .message:
                 part.isWanted = true
                 self.continuePart(part, on: &shard)
-            case .room: break
+            case .writable: break
             case .ended: self.drop(part)
             }
         }
@@ -158,17 +158,17 @@ final class Backups {
         switch part.take() {
         case .waiting: return
         case .failed(let reason):
-            shard.send(Array(reason.utf8), tag: PartMessage.failure.rawValue, on: flow)
+            shard.sendFlowMessage(Array(reason.utf8), tag: PartMessage.failure.rawValue, on: flow)
         case .block(let bytes, let totalBytes, let isLast):
             var packer = Packer()
             packer.put(totalBytes)
             packer.put(bytes)
-            shard.send(
+            shard.sendFlowMessage(
                 packer.bytes, tag: (isLast ? PartMessage.lastBlock : .block).rawValue, on: flow)
             part.isWanted = false
             guard isLast else { return }
         }
-        shard.close(flow)
+        shard.closeFlow(flow)
         drop(part)
     }
 

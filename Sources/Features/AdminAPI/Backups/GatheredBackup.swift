@@ -35,18 +35,18 @@ final class BackupPart {
 
     func receive(_ event: FlowEvent, _ flow: Flow, on shard: inout Shard) {
         switch event {
-        case .room: break
+        case .writable: break
         case .ended: next = .failed("a replica does not respond, or is not ready")
         case .message(let text, PartMessage.failure.rawValue):
             next = .failed("at a replica, " + String(decoding: text, as: UTF8.self))
-            shard.close(flow)
+            shard.closeFlow(flow)
         case .message(let bytes, let tag):
             var read = Unpacker(bytes)
             let total = read.read(Int.self)
             let isLast = tag == PartMessage.lastBlock.rawValue
             totalBytes = total
             next = .block(read.readBytes(), totalBytes: total, isLast: isLast)
-            if isLast { shard.close(flow) }
+            if isLast { shard.closeFlow(flow) }
         }
     }
 }
@@ -88,7 +88,7 @@ final class GatheredBackup {
             left.subtract(served)
             gathered.parts.append(part)
             part.flow = shard.openFlow(
-                to: node, shard: shard.number, kind: .backup, first: part.label.encoded
+                to: node, shard: shard.shardIndex, kind: .backup, first: part.label.encoded
             ) {
                 shard, flow, event in
                 part.receive(event, flow, on: &shard)
@@ -105,7 +105,7 @@ final class GatheredBackup {
         if parts[0].totalBytes != nil, !haveOthersBegun {
             haveOthersBegun = true
             for flow in parts.compactMap(\.flow) {
-                shard.send([], tag: PartMessage.begin.rawValue, on: flow)
+                shard.sendFlowMessage([], tag: PartMessage.begin.rawValue, on: flow)
             }
         }
         if frames.isEmpty {
@@ -125,7 +125,7 @@ final class GatheredBackup {
         } else if endsPart {
             current += 1
         } else if let flow = part.flow {
-            shard.send([], tag: PartMessage.wantBlock.rawValue, on: flow)
+            shard.sendFlowMessage([], tag: PartMessage.wantBlock.rawValue, on: flow)
         }
         return .block(bytes, totalBytes: totalBytes, isLast: isLast)
     }

@@ -22,14 +22,17 @@ enum RestoreRoute {
         guard !request.bodySpan.isEmpty else { return admitRestore(connection, shape, on: &shard) }
         let restore: PendingRestore
         do throws(RequestRefusal) {
-            restore = try shard.admitRestore(of: Array(request.bodySpan))
+            restore = try shard.validateRestore(of: Array(request.bodySpan))
         } catch {
             return connection.replyError(shape, error.status, error.message, on: &shard)
         }
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        shard.run(restore) { shard, refusal in
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
+        shard.runRestore(restore) { shard, refusal in
             let body = refusal.map { .error($0.message) } ?? ReplyBody(json: "{\"restored\":true}")
-            shard.sendAnswer(refusal?.status ?? .ok, .none, body, ticket: ticket)
+            shard.sendReply(
+                status: refusal?.status ?? .ok, extras: .none, body: body, ticket: ticket)
         }
     }
 
@@ -41,7 +44,9 @@ enum RestoreRoute {
             return connection.replyError(
                 shape, .conflict, "A restore needs all nodes: start the missing ones", on: &shard)
         }
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
         let options = shard.configuration
         let rules = RestoredOptions.required.map { $0.rule(forValue: options[$0]) }
         shard.runOnAllShards(
@@ -57,9 +62,10 @@ enum RestoreRoute {
                         .conflict, "A restore needs a cluster without records and accounts")
                 case .success:
                     let body = JSONText(["options": rules]).bytes
-                    return shard.sendAnswer(.ok, .none, .json(body), ticket: ticket)
+                    return shard.sendReply(
+                        status: .ok, extras: .none, body: .json(body), ticket: ticket)
                 }
-                unsafe shard.sendAnswer(refusal, to: shard.number, ticket: ticket)
+                unsafe shard.sendOutcomeNow(refusal, to: shard.shardIndex, ticket: ticket)
             }
         }
     }

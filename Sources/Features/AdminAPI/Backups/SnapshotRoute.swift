@@ -12,21 +12,21 @@ enum SnapshotRoute {
         guard let snapshotter = shard.store.durability.snapshotter else {
             return connection.replyLoading(shape, on: &shard)
         }
-        guard let slot = shard.reserveSlot() else {
+        guard let slot = shard.reserveReplySlot() else {
             return connection.replyError(shape, .serviceUnavailable, .tooBusy, on: &shard)
         }
         guard snapshotter.requestSnapshot(at: shard.turn.nowMs) else {
             return connection.replyError(
                 shape, .conflict, "A snapshot is being taken, or failed a moment ago", on: &shard)
         }
-        let ticket = shard.awaitAnswer(connection, shape, in: slot)
+        let ticket = shard.enqueuePendingReply(connection, format: shape, in: slot)
         let endedBefore = shard.store.durability.signals.ended.load(ordering: .relaxed)
-        shard.watchWakeUps { shard in
+        shard.observeWakeUps { shard in
             let hasEnded =
                 shard.store.durability.signals.ended.load(ordering: .acquiring) != endedBefore
-            guard hasEnded || shard.hasDiskTrouble else { return true }
+            guard hasEnded || shard.hasDiskProblem else { return true }
             let metrics = snapshotter.metrics
-            shard.deliverInOrder(ticket) { shard, connection, shape in
+            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
                 if !hasEnded || metrics.lastFailed {
                     return connection.replyError(
                         shape, .serviceUnavailable, "The snapshot failed: the node's log says why",

@@ -26,7 +26,7 @@ enum OperatorRoutes {
     /// `GET /stats`
     static func replyStats(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard) {
         replyText(
-            connection, shape, "application/json", OperationsJSON(shard.snapshot()).stats,
+            connection, shape, "application/json", OperationsJSON(shard.metricsSnapshot()).stats,
             on: &shard)
     }
 
@@ -34,7 +34,7 @@ enum OperatorRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
-        let answer = OperationsJSON(shard.snapshot())
+        let answer = OperationsJSON(shard.metricsSnapshot())
         let text =
             asks(request, for: "map")
             ? answer.map : asks(request, for: "detail") ? answer.membersInDetail : answer.members
@@ -50,7 +50,7 @@ enum OperatorRoutes {
             return replyText(connection, shape, "application/json", history.json, on: &shard)
         }
         let form = MetricsFormat(accept: request.copiedValue(of: .accept))
-        var snapshot = shard.snapshot()
+        var snapshot = shard.metricsSnapshot()
         snapshot.problems = shard.currentProblems
         let text =
             switch form {
@@ -74,10 +74,10 @@ enum OperatorRoutes {
         if varies { HTTPReplyHead.writeField("Vary", "Accept", into: &writer) }
         HTTPReplyHead.writeFramingField(.length(UInt64(text.utf8.count)), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         if shape.contains(.headOnly) { return }
         let isWhole = text.withUTF8 {
-            unsafe shard.append(connection, UnsafeRawBufferPointer($0).bytes, isNeeded: true)
+            unsafe shard.appendOutput(connection, UnsafeRawBufferPointer($0).bytes, isNeeded: true)
         }
         if !isWhole { shard.close(connection) }
     }
@@ -94,19 +94,21 @@ enum OperatorRoutes {
     /// `GET /admin/problems`
     static func replyProblems(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard)
     {
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
         let others = shard.clusterNodes.filter { !$0.isMe }
         let finish = { (shard: inout Shard, answers: [Origin: ConnectionRows]) in
             let node = shard.ownAddress
             var rows = Array(Problems.jsonRows(shard.currentProblems, node: node).utf8)
             for other in others { rows += answers[other.origin]?.text ?? [] }
             let body = JSONText(["problems": array(of: rows.dropLast())]).bytes
-            shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
+            shard.sendReply(status: .ok, extras: .uncached, body: .json(body), ticket: ticket)
         }
         if others.isEmpty {
             finish(&shard, [:])
         } else {
-            shard.askPeers(forRows: .problems, finish)
+            shard.queryPeers(forRows: .problems, finish)
         }
     }
 
@@ -122,7 +124,9 @@ enum OperatorRoutes {
                 return connection.replyError(shape, .badRequest, "all must be 1 or 0", on: &shard)
             }
             let question = AdminQuestion.connections(ClientSearch(request, scratch: scratch))
-            guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+            guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+                return
+            }
             return reply(to: question, ofAll: all == "1", ticket: ticket, on: &shard) { rows in
                 JSONText(["count": rows.count, "connections": array(of: rows.text.dropLast())])
             }
@@ -136,15 +140,21 @@ enum OperatorRoutes {
         let address = String(decoding: writer.bytes())
         guard let node = request.parameter("node", scratch: scratch), node != shard.ownAddress
         else {
-            guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-            return shard.answer(.close(address)) { replyClosed($1, ticket: ticket, on: &$0) }
+            guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+                return
+            }
+            return shard.handleAdminQuery(.close(address)) {
+                replyClosed($1, ticket: ticket, on: &$0)
+            }
         }
         guard let member = shard.clusterNodes.first(where: { $0.address == node })?.origin else {
             return connection.replyError(
                 shape, .notFound, "There is no such node: see GET /membership", on: &shard)
         }
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        shard.askPeers(forRows: .clients(of: member, .close(address))) {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
+        shard.queryPeers(forRows: .clients(of: member, .close(address))) {
             replyClosed($1[member], ticket: ticket, on: &$0)
         }
     }
@@ -159,7 +169,7 @@ enum OperatorRoutes {
             case 0: .error(.notFound, "There is no such connection")
             default: .ok(json: "{\"message\":\"Closed\"}")
             }
-        shard.deliverInOrder(ticket) { unsafe $1.replyOutcome($2, outcome, on: &$0) }
+        shard.deliverReplyInOrder(ticket) { unsafe $1.replyOutcome($2, outcome, on: &$0) }
     }
 
     /// `GET /admin/activity`
@@ -174,7 +184,9 @@ enum OperatorRoutes {
             return connection.replyError(shape, .badRequest, "limit must be 1 to 1000", on: &shard)
         }
         let question = AdminQuestion.activity(ClientSearch(request, scratch: scratch), limit: limit)
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
         reply(to: question, ofAll: true, ticket: ticket, on: &shard) { rows in
             JSONText(["events": array(of: Activity.mergeLines(rows.text, limit: limit)[...])])
         }
@@ -192,19 +204,19 @@ enum OperatorRoutes {
     ) {
         let others = ofAll ? shard.clusterNodes.filter { !$0.isMe } : []
         let finish = { (shard: inout Shard, answers: [Origin: ConnectionRows]) in
-            shard.answer(question) { shard, own in
+            shard.handleAdminQuery(question) { shard, own in
                 let rows = others.compactMap { answers[$0.origin] }.reduce(own, +)
                 let silent = others.filter { answers[$0.origin] == nil }
                 let body = fields(rows).addingFields(
                     of: JSONText(["silent": silent.map(\.address)])
                 ).bytes
-                shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
+                shard.sendReply(status: .ok, extras: .uncached, body: .json(body), ticket: ticket)
             }
         }
         if others.isEmpty {
             finish(&shard, [:])
         } else {
-            shard.askPeers(forRows: .clients(of: nil, question), finish)
+            shard.queryPeers(forRows: .clients(of: nil, question), finish)
         }
     }
 }

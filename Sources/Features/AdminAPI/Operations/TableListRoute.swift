@@ -36,7 +36,9 @@ extension Store {
 enum TableListRoute {
     static func serve(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard) {
         if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
         shard.runOnAllShards(SingleStep { StreamTopics.countSubscribersByTable(on: &$0) }) {
             shard, parts in
             let listeners = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
@@ -45,13 +47,14 @@ enum TableListRoute {
                 case .success(let sizes):
                     // Other nodes may have tables that are new to this one.
                     for name in sizes.tables.keys {
-                        _ = shard.table(name, in: .shared, adding: true)
+                        _ = shard.tableNumber(named: name, in: .shared, adding: true)
                     }
                     let body = shard.store.tableList(sizes, listeners).bytes
-                    shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
+                    shard.sendReply(
+                        status: .ok, extras: .uncached, body: .json(body), ticket: ticket)
                 case .failure(let failure):
-                    unsafe shard.sendAnswer(
-                        .error(.serviceUnavailable, failure.message), to: shard.number,
+                    unsafe shard.sendOutcomeNow(
+                        .error(.serviceUnavailable, failure.message), to: shard.shardIndex,
                         ticket: ticket)
                 }
             }

@@ -27,7 +27,7 @@ extension FTPSession {
             control: connection.number, peer: PeerAddress.read(ofSocket: fd),
             loginDueMs: shard.turn.nowMs + loginTimeouts * shard.settings.headerTimeoutMs,
             settings: settings)
-        shard.install(session, on: connection)
+        shard.installHandler(session, on: connection)
         shard.counters.ftpSessionsOpen &+= 1
         guard !connection.isOverLimit else {
             return session.end(
@@ -48,7 +48,7 @@ extension FTPSession {
             connection.isInputHeld = true
             return 0
         }
-        connection.charge(requests: 8)
+        connection.chargeTurnShare(requests: 8)
         switch parsed {
         case .needMore: return 0
         case .violation(let reason):
@@ -59,7 +59,7 @@ extension FTPSession {
             return byteCount
         case .command(let command, let byteCount):
             if command.verb == .pass, name != nil,
-                shard.awaitsSignature(connection, ofToken: command.argument.bytes)
+                shard.mustWaitForSignatureCheck(connection, ofToken: command.argument.bytes)
             {
                 return 0
             }
@@ -68,13 +68,14 @@ extension FTPSession {
             let start = Clock.cycleCount()
             if !command.verb.isPublic, !caller.isSignedIn {
                 reply(530, "Log in with USER and PASS", on: &shard)
-            } else if !command.verb.isPublic, command.verb != .abor, shard.refusesForMemory(caller)
+            } else if !command.verb.isPublic, command.verb != .abor,
+                shard.isRefusedForMemory(caller)
             {
                 reply(451, "\(Admission.unexplainedMemory)", on: &shard)
             } else {
                 carryOut(command, connection, on: &shard)
             }
-            shard.chargeIfLong(
+            shard.chargeTimeIfLong(
                 "ftp:\(command.verb)", of: connection, since: start, to: caller, at: peer)
             return byteCount
         }
@@ -89,7 +90,7 @@ extension FTPSession {
         let connection = shard.transport.connection(control)
         guard !isOver, connection.isOpen else { return }
         let text = reply.bytes
-        guard shard.append(connection, text.bytes, isNeeded: true) else {
+        guard shard.appendOutput(connection, text.bytes, isNeeded: true) else {
             return shard.close(connection)
         }
         connection.isInputHeld = false
@@ -103,7 +104,9 @@ extension FTPSession {
         if shard.turn.wallMs >= credential.endsAtMs { return .revoked }
         if isBusy { return nil }
         if shard.acceptsNoMoreRequests { return .draining }
-        if let why = shard.unfitness, why == .wrongData { return FTPReply(421, "\(why.message)") }
+        if let why = shard.notReadyReason, why == .wrongData {
+            return FTPReply(421, "\(why.message)")
+        }
         let isLate = !credential.hasSignedIn && shard.turn.nowMs >= loginDueMs
         return isLate ? FTPReply(421, "Login timed out") : nil
     }
@@ -236,17 +239,17 @@ extension FTPSession {
             return refuseLogin(on: &shard)
         }
         isAsking = true
-        if !shard.logIn(name.bytes, secret.bytes, from: peer, on: connection) {
+        if !shard.beginLogin(name: name.bytes, secret: secret.bytes, from: peer, on: connection) {
             end(because: .busy, on: &shard)
         }
     }
 
-    func loginWasAnswered(_ reply: LoginReply, on shard: inout Shard) {
+    func loginDidComplete(_ reply: LoginReply, on shard: inout Shard) {
         isAsking = false
         switch reply.status {
         case .ok:
             // The session outlasts the token of this login. It ends with the password or the user.
-            let caller = shard.credential(of: shard.authenticate(of: reply)).caller(
+            let caller = shard.credential(of: shard.authenticate(loginReply: reply)).caller(
                 atMs: shard.turn.wallMs)
             admit(as: Credential(caller: caller), on: &shard)
         case .serviceUnavailable: end(because: .busy, on: &shard)
@@ -261,7 +264,7 @@ extension FTPSession {
             return refuseLogin(on: &shard)
         }
         self.credential = credential
-        shard.setPayer(payer, of: shard.transport.connection(control))
+        shard.setTenant(payer, of: shard.transport.connection(control))
         folder = home
         reply(230, "Logged in", on: &shard)
     }

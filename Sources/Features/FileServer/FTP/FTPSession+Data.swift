@@ -60,7 +60,7 @@ extension FTPSession {
             return reply(425, "You have reached your limit of passive ports: try again", on: &shard)
         }
         passive = listener.number
-        shard.transport.awaitClient(listener)
+        shard.transport.watchForIncomingClient(listener)
         if command.verb == .epsv { return reply(.extendedPassive(port: port), on: &shard) }
         let address = settings.address ?? IPAddress(local)
         reply(.passive(v4: UInt32(truncatingIfNeeded: address?.low ?? 0), port: port), on: &shard)
@@ -76,9 +76,9 @@ extension FTPSession {
     }
 
     private func adopt(_ fd: Int32, on shard: inout Shard) -> Connection? {
-        guard let connection = shard.adopt(fd) else { return nil }
-        shard.setPayer(payer, of: connection)
-        shard.install(self, on: connection)
+        guard let connection = shard.adoptSocket(fd) else { return nil }
+        shard.setTenant(payer, of: connection)
+        shard.installHandler(self, on: connection)
         shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
         return connection
     }
@@ -97,7 +97,7 @@ extension FTPSession {
             closeData(on: &shard)
             return beginData(with: fd, on: &shard)
         }
-        shard.transport.awaitClient(listener)
+        shard.transport.watchForIncomingClient(listener)
     }
 
     /// Active mode: connects from the address that the client knows.
@@ -122,7 +122,7 @@ extension FTPSession {
         if protectsData, !shard.addTLS(to: connection, for: .ftpData) {
             return shard.close(connection)
         }
-        shard.transport.receive(connection)
+        shard.transport.startReceiving(connection)
         continueTransfer(on: &shard)
     }
 

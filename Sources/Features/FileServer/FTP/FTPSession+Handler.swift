@@ -6,20 +6,20 @@ import ShardRuntime
 extension FTPSession: ConnectionHandler {
     var keepsInputMemory: Bool { true }
 
-    func receive(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
+    func consumeInput(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
         guard !isOver else { return bytes.count }
         if connection.number == control { return takeCommand(connection, bytes, on: &shard) }
         if connection.number == data?.connection { return takeData(connection, bytes) }
         return bytes.count
     }
 
-    func rest(_ connection: Connection, on shard: inout Shard) {
+    func updateDeadline(of connection: Connection, on shard: inout Shard) {
         guard !isOver else { return }
         if connection.number == control { return settleControl(connection, on: &shard) }
         if connection.number == data?.connection { continueTransfer(on: &shard) }
     }
 
-    func expire(_ connection: Connection, on shard: inout Shard) {
+    func handleTimeout(of connection: Connection, on shard: inout Shard) {
         guard !isOver else { return shard.close(connection) }
         if connection.number == control { return controlIsDue(connection, on: &shard) }
         if connection.number == data?.connection { return dataIsDue(connection, on: &shard) }
@@ -30,14 +30,14 @@ extension FTPSession: ConnectionHandler {
         if !isOver, connection.number == control { settleControl(connection, on: &shard) }
     }
 
-    func loginDidEnd(on shard: inout Shard) { end(because: .revoked, on: &shard) }
+    func loginWasRevoked(on shard: inout Shard) { end(because: .revoked, on: &shard) }
 
-    func client(of connection: Connection) -> ClientDescription {
+    func describeClient(of connection: Connection) -> ClientDescription {
         let name = connection.number == control ? "ftp" : "ftp-data"
         return ClientDescription(protocolName: connection.number == passive ? nil : name)
     }
 
-    func share(of pool: PoolName, heldBy connection: Connection) -> Int {
+    func usage(of pool: PoolName, heldBy connection: Connection) -> Int {
         pool == .ftpPorts && connection.number == passive ? 1 : 0
     }
 }

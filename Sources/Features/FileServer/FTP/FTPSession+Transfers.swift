@@ -124,7 +124,7 @@ extension FTPSession {
         var count = 0
         if case .upload(let upload) = transfer { count = upload.write(bytes) }
         data?.receivedCount += count
-        connection.discount(copiedBytes: count)
+        connection.refundTurnShare(copiedBytes: count)
         if count < bytes.count { connection.isInputHeld = true }
         return count
     }
@@ -178,7 +178,7 @@ extension FTPSession {
         connection.phase = .streaming
         if !run.text.isEmpty {
             let text = run.text
-            guard shard.append(connection, text.bytes, isNeeded: true) else {
+            guard shard.appendOutput(connection, text.bytes, isNeeded: true) else {
                 return shard.close(connection)
             }
             run.text = []
@@ -237,9 +237,9 @@ extension FTPSession {
     /// Ends a data connection cleanly. The kernel may still hold much of a download.
     private func retire(_ connection: Connection, on shard: inout Shard) {
         let ends = data.take()?.ends ?? 0
-        if ends > (shard.transport.isSecure(connection) ? 1 : 0) { connection.notePeerEnded() }
+        if ends > (shard.transport.isSecure(connection) ? 1 : 0) { connection.markPeerEnded() }
         connection.phase = .head
-        shard.linger(connection, forMs: ShardSettings.sendStallMs)
+        shard.beginLingeringClose(connection, forMs: ShardSettings.sendStallMs)
     }
 
     private func endTransfer(refusing failure: FileFailure, on shard: inout Shard) {

@@ -73,7 +73,7 @@ final class Download {
         else {
             return
         }
-        let held = shard.inbox.later { (shard, result: Result<HeldVersion, FileFailure>) in
+        let held = shard.inbox.makeCallback { (shard, result: Result<HeldVersion, FileFailure>) in
             let replaced = FileFailure.unavailable("The file has just changed: try again")
             let download = result.flatMap { version -> Result<Download, FileFailure> in
                 memory.reserve(min(version.bufferBytes, entry.size)).map { .failure($0) }
@@ -98,7 +98,9 @@ final class Download {
     func send(to connection: Connection, on shard: inout Shard) -> Download.Progress {
         if hasFailed { return .failed }
         if connection.wantsOutput, let part = ready.take() {
-            guard mayGoOn(on: &shard), shard.append(connection, part) else { return .failed }
+            guard mayGoOn(on: &shard), shard.appendOutput(connection, part: part) else {
+                return .failed
+            }
         }
         guard ready == nil, !isReading else { return .more }
         if range.isEmpty { return .done }
@@ -108,7 +110,7 @@ final class Download {
         range = range.dropFirst(count)
         moved = moved + count
         isReading = true
-        let done = shard.inbox.later { (shard, isRead: Bool) in
+        let done = shard.inbox.makeCallback { (shard, isRead: Bool) in
             self.isReading = false
             self.hasFailed = !isRead
             self.ready = LongPart(piece, 0..<count)

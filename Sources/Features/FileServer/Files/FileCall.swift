@@ -59,7 +59,7 @@ extension FileCall {
     static func begin(as who: Credential, _ then: @escaping FileReply<Value>, on shard: inout Shard)
         -> FileCall<Value>?
     {
-        let reply = shard.inbox.later(then)
+        let reply = shard.inbox.makeCallback(then)
         if shard.turn.wallMs >= who.endsAtMs {
             reply(.failure(.signedOut))
         } else if shard.isLoading {
@@ -107,7 +107,7 @@ extension FileCall {
     func whenCurrent(on shard: inout Shard, _ step: @escaping (inout Shard) -> Void) {
         guard shard.store.isStrong(table) else { return step(&shard) }
         let refusal = FileFailure.unavailable("\(Shard.noMajority)")
-        if !shard.afterAgreement({ $1 ? step(&$0) : fail(refusal) }) { fail(refusal) }
+        if !shard.afterReadBarrier({ $1 ? step(&$0) : fail(refusal) }) { fail(refusal) }
     }
 
     func lookUp(
@@ -124,7 +124,7 @@ extension FileCall {
     func apply(
         _ change: FileChange, on shard: inout Shard, then: @escaping FileReply<(UInt64, Stamp)?>
     ) {
-        let reply = shard.inbox.later(then)
+        let reply = shard.inbox.makeCallback(then)
         if let why = unsafe shard.writeRefusal?.error {
             return reply(.failure(.unavailable(why.string)))
         }
@@ -144,7 +144,7 @@ extension FileCall {
     ) {
         let busy = FileFailure.unavailable("The node is too busy: try again")
         guard shard.mayWaitForCluster else { return reply(.failure(busy)) }
-        let then = { (_: inout Shard, answer: WorkAnswer?) in
+        let then = { (_: inout Shard, answer: WorkReply?) in
             guard let answer else { return reply(.failure(busy)) }
             unsafe reply(Self.failure(answer).map { .failure($0) } ?? .success(answer.tag))
         }
@@ -159,7 +159,7 @@ extension FileCall {
             }
             var work = unsafe TableWork(
                 change.entry == nil ? .delete : .put, as: caller, key: part(0).bytes)
-            unsafe work.address(to: table, on: shard)
+            unsafe work.setTable(table, on: shard)
             unsafe work.value = part(1)
             if change.ifMatch != nil { unsafe work.ifMatch = part(2) }
             if change.ifNoneMatch != nil { unsafe work.ifNoneMatch = part(3) }
@@ -167,12 +167,12 @@ extension FileCall {
                 work.ttlMs = max(1, change.expiresAtMs - shard.turn.wallMs)
             }
             work.needsSync = change.needsSync
-            if isStrong { return unsafe shard.propose(work, then: then) }
-            unsafe shard.submit(work, then: then)
+            if isStrong { return unsafe shard.proposeWork(work, then: then) }
+            unsafe shard.submitWork(work, then: then)
         }
     }
 
-    @unsafe private static func failure(_ answer: WorkAnswer) -> FileFailure? {
+    @unsafe private static func failure(_ answer: WorkReply) -> FileFailure? {
         let message = unsafe answer.error?.string ?? ""
         return switch answer.status {
         case .ok, .created: nil

@@ -36,7 +36,7 @@ enum FileTable {
         guard let table = shard.store.table(Tables.filesName, adding: true) else { return nil }
         let files = shard.fileStore
         guard !files.hasStarted else { return table }
-        let sync = shard.inbox.later { (shard, reply: @escaping @Sendable (Bool) -> Void) in
+        let sync = shard.inbox.makeCallback { (shard, reply: @escaping @Sendable (Bool) -> Void) in
             shard.runOnAllShards(JournalSync()) { _, answers in reply(!answers.contains(false)) }
         }
         if files.start(

@@ -78,7 +78,7 @@ enum FileTree {
         guard shard.turn.wallMs < who.endsAtMs else { return call.fail(.signedOut) }
         let scan = FolderScan(
             table: call.table, caller: call.caller, prefix: prefix, isDeep: false, after: after)
-        let next = shard.inbox.later { (shard, parts: [FolderScan.Found]) in
+        let next = shard.inbox.makeCallback { (shard, parts: [FolderScan.Found]) in
             var page = page
             let found = FolderScan.merge(parts)
             let taken = found.records.prefix(limit - page.entries.count)
@@ -227,7 +227,7 @@ enum FileTree {
             table: call.table, caller: call.caller, prefix: from.folderKey, isDeep: true,
             after: after
         )
-        let next = shard.inbox.later { (shard, parts: [FolderScan.Found]) in
+        let next = shard.inbox.makeCallback { (shard, parts: [FolderScan.Found]) in
             let found = FolderScan.merge(parts)
             // So many moves share one sync, and fit one turn.
             let records = found.records.prefix(64)

@@ -29,7 +29,7 @@ final class TransferMemory {
     func reserve(_ bytes: Int) -> FileFailure? {
         if bytes == 0 || own.tryGrow(by: bytes, isIndivisible: true) { return nil }
         let overShare = "Your transfers use your whole share of --client-memory: try again later"
-        return .unavailable(own.isOverShare ? overShare : "\(Outcome.tooMuchHeld)")
+        return .unavailable(own.isOverShare ? overShare : "\(Outcome.outOfClientMemory)")
     }
 
     func pieceSize(after moved: Int) -> Int {
@@ -61,7 +61,7 @@ final class TransferMemory {
         shard.replyMemory.dropUnusedTexts(for: 2 * memory.pieceBytes + extra)
         guard let refusal = memory.reserve(2 * memory.pieceBytes + extra) else { return memory }
         if !memory.own.isOverShare { shard.replyMemory.signalMemoryPressure() }
-        shard.inbox.later { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
+        shard.inbox.makeCallback { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
         return nil
     }
 }

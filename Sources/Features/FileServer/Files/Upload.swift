@@ -66,7 +66,7 @@ final class Upload {
         handOver()
         guard tasks == 0 else { return }
         tasks = 1
-        inbox.later { [self] (shard, _: Void) in finishTask(nil, on: &shard) }(())
+        inbox.makeCallback { [self] (shard, _: Void) in finishTask(nil, on: &shard) }(())
     }
 
     private func nextPiece() -> SharedBytes {
@@ -82,7 +82,7 @@ final class Upload {
         tasks = 2
         filled = 0
         moved = moved + count
-        let done = inbox.later { [self] (shard, failure: FileFailure?) in
+        let done = inbox.makeCallback { [self] (shard, failure: FileFailure?) in
             if tasks == 1 { spare = piece }
             finishTask(failure, on: &shard)
         }
@@ -185,7 +185,8 @@ final class Upload {
                 self.endUnfinished()
                 return call.fail(failure)
             }
-            self.file.commitVersion(then: shard.inbox.later { self.writeRecord($1, call, on: &$0) })
+            self.file.commitVersion(
+                then: shard.inbox.makeCallback { self.writeRecord($1, call, on: &$0) })
         }
     }
 

@@ -65,10 +65,10 @@ final class FileExchange: UploadReceiver {
         }
     }
 
-    func produce(for connection: Connection, on shard: inout Shard) {
+    func produceOutput(for connection: Connection, on shard: inout Shard) {
         guard !connection.hasPendingReplies else { return }
         if next != nil {
-            guard shard.hasReplyRoom(connection) else { return shard.makeRunnable(connection) }
+            guard shard.hasReplyCapacity(connection) else { return shard.makeRunnable(connection) }
             next.take()?(&shard, connection)
         }
         if let download {
@@ -128,13 +128,13 @@ final class FileExchange: UploadReceiver {
             early = Array(bytes.extracting(data.dropFirst(taken)))[...]
         }
         received += used
-        connection.discount(copiedBytes: taken)
+        connection.refundTurnShare(copiedBytes: taken)
         if taken < data.count { connection.phase = .streaming }
         if hasWholeBody { resume(on: &shard) }
         return used
     }
 
-    func checkProgress(of connection: Connection, on shard: inout Shard) -> Bool {
+    func checkBodyProgress(of connection: Connection, on shard: inout Shard) -> Bool {
         defer { received = 0 }
         if received < shard.settings.bodyBytesDue { cancel(for: connection, on: &shard) }
         return !isOver
@@ -150,7 +150,7 @@ final class FileExchange: UploadReceiver {
         if let length { HTTPReplyHead.writeFramingField(.length(UInt64(length)), into: &writer) }
         if shape.contains(.withToken) { KeyRoute.writeToken(shape, into: &writer, on: &shard) }
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
     }
 
     @unsafe @_lifetime(immortal)
@@ -176,7 +176,7 @@ final class FileExchange: UploadReceiver {
     ) {
         beginHead(
             connection, status, [("Content-Type", type)] + fields, length: body.count, on: &shard)
-        if !shape.contains(.headOnly), !shard.append(connection, LongText(body)) {
+        if !shape.contains(.headOnly), !shard.appendOutput(connection, text: LongText(body)) {
             shard.close(connection)
         }
         end(connection, on: &shard)
@@ -199,8 +199,8 @@ final class FileExchange: UploadReceiver {
             connection, status, status == .serviceUnavailable ? [("Retry-After", "1")] : [],
             on: &shard)
         let message = failure == .signedOut ? tokenRefusal : nil
-        if status.isTrouble, let request {
-            shard.expectRefusal(of: request, on: connection)
+        if status.isReportable, let request {
+            shard.describePendingRefusal(as: request, on: connection)
         }
         connection.finishError(
             shape, status, message ?? ErrorText(failure.message), writer, on: &shard)

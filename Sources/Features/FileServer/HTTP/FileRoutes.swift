@@ -41,7 +41,7 @@ enum FileRoutes {
         shard.beginResponse(exchange, on: connection)
         var address = IPAddress(high: 0, low: 0)
         if !who.hasSignedIn {
-            address = shard.client(of: request, on: connection)
+            address = shard.clientAddress(of: request, on: connection)
         }
         let client = TransferClient(
             who, Tenant(who.caller(atMs: shard.turn.wallMs), network: address.network), on: &shard)
@@ -102,7 +102,7 @@ enum FileRoutes {
         let text = memory.makePiece(json.count)
         unsafe UnsafeMutableRawBufferPointer(mutating: text.bytes).copyBytes(from: json)
         if !exchange.shape.contains(.headOnly),
-            !shard.append(connection, LongPart(text, 0..<json.count))
+            !shard.appendOutput(connection, part: LongPart(text, 0..<json.count))
         {
             shard.close(connection)
         }
@@ -198,9 +198,9 @@ enum FileRoutes {
         let proceed: FileReply<Upload> = exchange.replying { shard, connection, upload in
             upload.onReady = { exchange.resume(on: &$0) }
             guard asks else { return }
-            var writer = unsafe shard.writer(connection)
+            var writer = unsafe shard.outputWriter(for: connection)
             writer.write(HTTPReplyHead.continueLine)
-            shard.commit(connection, writer)
+            shard.commitOutput(connection, from: writer)
         }
         Upload.begin(path, options, for: client, on: &shard) { shard, result in
             if case .success(let upload) = result {
@@ -236,11 +236,11 @@ enum FileRoutes {
         }
         guard memory.tryAcquire(FileStore.pieceBytes, for: .backend) else {
             return connection.replyError(
-                shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld), on: &shard)
+                shape, .serviceUnavailable, ErrorText(Outcome.outOfClientMemory), on: &shard)
         }
         let exchange = FileExchange(connection, shape)
         shard.beginResponse(exchange, on: connection)
-        let reply = shard.inbox.later(
+        let reply = shard.inbox.makeCallback(
             exchange.replying { (shard, connection, sealed: [UInt8]) in
                 exchange.end(connection, .ok, sealed, type: "application/octet-stream", on: &shard)
             })

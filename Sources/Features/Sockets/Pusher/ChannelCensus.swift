@@ -26,7 +26,7 @@ struct ChannelCensus: ShardJob {
         if var walk = walks.popLast() {
             // The records of a group that has left are no longer kept up to date.
             let groups = shard.store.isSpread(walk.table) ? shard.store.mapView?.served : nil
-            let isServed = unsafe shard.store.filter(groups, in: walk.table)
+            let isServed = unsafe shard.store.recordFilter(for: groups, in: walk.table)
             unsafe walk.advance(in: &shard.store, steps: Self.stepsMax) {
                 if unsafe isServed($0) { census.addMember(unsafe ChannelKey(Array($0.key))) }
             }
@@ -61,7 +61,9 @@ struct ChannelCensus: ShardJob {
             then(&shard, answers.count == parts.count ? Census(joining: answers) : nil)
         }
         for node in others {
-            shard.call(node.origin, shard: shard.number, kind: .channels, query.packed) {
+            shard.callPeer(
+                node.origin, shard: shard.shardIndex, kind: .channels, request: query.packed
+            ) {
                 shard, result in
                 switch result {
                 case .success(let bytes): add(&shard, Census(packed: bytes))
@@ -77,10 +79,10 @@ struct ChannelCensus: ShardJob {
     static func serve(_ flow: Flow, _ request: [UInt8], on shard: inout Shard) {
         var read = Unpacker(request)
         let query = Census.Query(from: &read)
-        guard read.isValid else { return shard.close(flow) }
+        guard read.isValid else { return shard.closeFlow(flow) }
         takeOwn(query, on: &shard) { shard, census in
-            shard.send(census.packed, on: flow)
-            shard.close(flow)
+            shard.sendFlowMessage(census.packed, on: flow)
+            shard.closeFlow(flow)
         }
     }
 

@@ -45,11 +45,13 @@ struct PusherCall {
     private static func begin(
         _ call: APICall, _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
     ) {
-        if let why = shard.unfitness, why == .wrongData || !call.messages.isEmpty {
+        if let why = shard.notReadyReason, why == .wrongData || !call.messages.isEmpty {
             return UnfitNode.replyUnfit(why, connection, shape, on: &shard)
         }
         // The pause keeps a connection's events in order, and bounds what it holds to one request.
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape, pauses: true) else {
+        guard
+            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape, pauses: true)
+        else {
             return
         }
         let pending = PusherCall(ticket: ticket)
@@ -65,7 +67,7 @@ struct PusherCall {
             let reply = try call.replyBody(with: census)
             submitAll(.put, call.records, on: &shard) { shard in
                 submitAll(.publish, call.messages, on: &shard) {
-                    $0.sendAnswer(.ok, .uncached, .json(reply), ticket: ticket)
+                    $0.sendReply(status: .ok, extras: .uncached, body: .json(reply), ticket: ticket)
                 }
             }
         } catch {
@@ -94,13 +96,17 @@ struct PusherCall {
                 guard left == 0 else { return }
                 if let refusal { return refuse(refusal.status, refusal.message, on: &shard) }
                 if rest.isEmpty { return then(&shard) }
-                shard.runLater(on: shard.number) { submitAll(kind, rest, on: &$0, then: then) }
+                shard.runLater(onShard: shard.shardIndex) {
+                    submitAll(kind, rest, on: &$0, then: then)
+                }
             }
         }
     }
 
     private func refuse(_ status: HTTPStatus, _ message: ErrorText, on shard: inout Shard) {
         let isPassing = status == .tooManyRequests || status == .serviceUnavailable
-        shard.sendAnswer(status, isPassing ? .retrySoon : .none, .error(message), ticket: ticket)
+        shard.sendReply(
+            status: status, extras: isPassing ? .retrySoon : .none, body: .error(message),
+            ticket: ticket)
     }
 }

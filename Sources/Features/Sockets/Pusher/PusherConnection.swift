@@ -53,38 +53,41 @@ final class PusherConnection: StreamTranslator {
             Translation.openStream(connection, translatedBy: self, listener, on: &shard)
         else {
             if !shard.isLoading {
-                shard.recordRefusal(connection, .serviceUnavailable, .noRoomForStream)
+                shard.recordRefusal(
+                    connection, status: .serviceUnavailable, error: .noRoomForStream)
             }
             return session.end(.tryAgainLater, PusherClose.overCapacity.reason, on: &shard)
         }
         step(on: &shard) { [refusal.map(PusherClient.Action.close) ?? $0.greeting] }
     }
 
-    /// Whether the client must read its answers before the node reads on. `outputLeft` resumes it.
+    /// Whether the client must read its answers before the node reads on.
+    /// `resumeAfterOutputDrained` resumes it.
     func hasUnreadAnswers(on shard: inout Shard) -> Bool {
-        shard.holdsEvents(connection) && unsentBytes >= Self.unsentBytesMax
+        shard.hasUnsentEvents(connection) && unsentBytes >= Self.unsentBytesMax
     }
 
     func receive(_ message: RawSpan, on shard: inout Shard) {
         let start = Clock.cycleCount()
         let nowMs = shard.turn.nowMs
         step(on: &shard) { $0.receive(Array(message), at: nowMs) }
-        shard.chargeIfLong("pusher", of: connection, since: start, to: .nobody, at: session.address)
+        shard.chargeTimeIfLong(
+            "pusher", of: connection, since: start, to: .nobody, at: session.address)
     }
 
     // MARK: Events
 
     var sharingID: UInt64? { client.hasJoinedAll && !isClosing ? client.socket.rawValue : nil }
 
-    func translate(_ text: [UInt8], of key: [UInt8]) -> (text: [UInt8], except: UInt64)? {
+    func translateEvent(_ text: [UInt8], of key: [UInt8]) -> (text: [UInt8], except: UInt64)? {
         PusherClient.translateEvent(text, of: key).map { ($0.frame, $0.except?.rawValue ?? 0) }
     }
 
-    func hear(_ text: [UInt8], of key: [UInt8], in shard: inout Shard) {
+    func receiveEvent(_ text: [UInt8], of key: [UInt8], in shard: inout Shard) {
         step(on: &shard) { $0.receiveEvent(text, of: key) }
     }
 
-    func isListening(to topic: [UInt8], isKey: Bool, in shard: inout Shard) {
+    func didSubscribe(to topic: [UInt8], isKey: Bool, in shard: inout Shard) {
         guard let key = ChannelKey(topic) else { return }
         step(on: &shard) { client in
             guard case .member(let channel, _) = key else {
@@ -94,9 +97,9 @@ final class PusherConnection: StreamTranslator {
         }
     }
 
-    func beginListing() { client.beginMemberResync() }
+    func beginResync() { client.beginMemberResync() }
 
-    func miss(in shard: inout Shard) { step(on: &shard) { _ in [.close(.missedEvents)] } }
+    func didMissEvent(in shard: inout Shard) { step(on: &shard) { _ in [.close(.missedEvents)] } }
 
     // MARK: Actions
 
@@ -108,7 +111,7 @@ final class PusherConnection: StreamTranslator {
         let actions = input(&client)
         // The client has shown a signature.
         if client.tenant != payer {
-            shard.setPayer(client.tenant, of: connection)
+            shard.setTenant(client.tenant, of: connection)
             held = nil
             StreamMemory.moveTopicMemory(of: stream, on: &shard)
         }
@@ -138,7 +141,7 @@ final class PusherConnection: StreamTranslator {
         }
         switch action {
         case .send(let text):
-            if !shard.holdsEvents(connection) { unsentBytes = 0 }
+            if !shard.hasUnsentEvents(connection) { unsentBytes = 0 }
             guard let bytes = Translation.sendTranslated(text, to: stream, on: &shard) else {
                 return close(.missedEvents, stream, on: &shard)
             }
@@ -200,10 +203,10 @@ final class PusherConnection: StreamTranslator {
     }
 
     private func close(_ why: PusherClose, _ stream: SubscriberID, on shard: inout Shard) {
-        shard.recordEnding(connection, because: "\(why.reason)")
+        shard.recordForcedClose(of: connection, because: "\(why.reason)")
         isClosing = true
         if let frame = why.frame { _ = Translation.sendTranslated(frame, to: stream, on: &shard) }
-        shard.runLater(on: shard.number) { [session] shard in
+        shard.runLater(onShard: shard.shardIndex) { [session] shard in
             guard session.isActive else { return }
             session.end(WebSocketCode(rawValue: why.code), why.reason, on: &shard)
         }

@@ -32,7 +32,9 @@ final class PusherPaths: PathHandler {
             PusherCall.serve(for: app, connection, request, shape, on: &shard)
             return true
         }
-        guard request.path.begins(with: "/app/"), !connection.isOfOperators else { return false }
+        guard request.path.begins(with: "/app/"), !connection.isOnOperationsListener else {
+            return false
+        }
         let isKnown = Array(request.path).dropFirst("/app/".utf8.count).elementsEqual(app.key)
         // With another key, only a WebSocket learns why it is refused.
         switch request.webSocketHandshake {

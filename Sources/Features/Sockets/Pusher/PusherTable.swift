@@ -17,13 +17,13 @@ enum PusherTable {
     static func submit(
         _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
         as caller: Caller = .nodeComponent(.pusher), on shard: inout Shard,
-        then: @escaping (inout Shard, WorkAnswer?) -> Void
+        then: @escaping (inout Shard, WorkReply?) -> Void
     ) {
         guard let table = number(on: &shard) else { return then(&shard, nil) }
         unsafe shard.withWork(kind, as: caller, in: table, key: key.bytes, value: value.bytes) {
             shard, work in
             work.ttlMs = ttlMs
-            _ = unsafe shard.submit(work, then: then)
+            _ = unsafe shard.submitWork(work, then: then)
         }
     }
 }

@@ -24,7 +24,7 @@ enum SocketOpening {
             if !credential.hasSignedIn, let place = request.tokenRange {
                 let reason = Authorization.tokenRefusal(
                     request, Array(request.span.extracting(place)), on: &shard)
-                shard.recordRefusal(connection, .unauthorized, reason)
+                shard.recordRefusal(connection, status: .unauthorized, error: reason)
             }
             _ = upgrade(connection, request, shape, for: purpose, as: credential, on: &shard)
         } else {
@@ -48,7 +48,7 @@ enum SocketOpening {
         guard let topics,
             Streams.openStream(connection, format: .webSocket, topics, listener, on: &shard)
         else {
-            shard.recordRefusal(connection, .serviceUnavailable, .noRoomForStream)
+            shard.recordRefusal(connection, status: .serviceUnavailable, error: .noRoomForStream)
             return session.end(.tryAgainLater, "There are too many streams", on: &shard)
         }
         Streams.startStream(connection, listener, on: &shard)
@@ -71,26 +71,26 @@ enum SocketOpening {
                 on: &shard)
             return nil
         }
-        let address = shard.client(of: request, on: connection)
+        let address = shard.clientAddress(of: request, on: connection)
         let payer = Tenant(credential.caller(atMs: shard.turn.wallMs), network: address.network)
-        guard shard.mayListen(connection, as: payer) else {
+        guard shard.admitSubscriber(connection, as: payer) else {
             connection.replyFull(shape, on: &shard)
             return nil
         }
-        var writer = unsafe shard.writer(connection)
+        var writer = unsafe shard.outputWriter(for: connection)
         shard.counters.countReply(.switchingProtocols)
         HTTPReplyHead.writeStatusAndCommonFields(
             .switchingProtocols, keepAlive: true, date: shard.turn.date, into: &writer)
         WebSocketHandshake.writeAcceptFields(key: request.span.slice(key), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
 
         let session = WebSocketSession(
             connection, for: purpose, as: credential, at: address, on: shard)
-        shard.install(session, on: connection)
+        shard.installHandler(session, on: connection)
         shard.counters.webSocketsOpened &+= 1
         shard.counters.webSocketsOpen &+= 1
-        if shard.seemsUnfit { Interruptions.dismissCarrier(of: connection, on: &shard) }
+        if shard.seemsNotReady { Interruptions.dismissCarrier(of: connection, on: &shard) }
         if Shedding.takesNoStreams(on: &shard) { session.drain(connection, on: &shard) }
         return session.isEnding ? nil : session
     }

@@ -14,28 +14,31 @@ extension WebSocketSession {
         _ answer: SocketReply, error: @autoclosure () -> ErrorText?, long: SharedBytes? = nil,
         on shard: inout Shard
     ) {
-        if answer.status.isTrouble { shard.recordRefusal(connection, answer.status, error()) }
-        if connection.logsRefusals {
-            shard.endNote(ofOperation: answer.id, on: connection, answer.status, error())
+        if answer.status.isReportable {
+            shard.recordRefusal(connection, status: answer.status, error: error())
         }
-        var writer = unsafe shard.writer(connection)
+        if connection.logsRefusals {
+            shard.logOperationIfRefused(
+                id: answer.id, on: connection, status: answer.status, error: error())
+        }
+        var writer = unsafe shard.outputWriter(for: connection)
         WebSocketFrame.writeHead(.text, payloadCount: answer.byteCount, into: &writer)
         answer.writeHead(into: &writer)
         let rest = answer.rest
         if writer.hasCapacity(rest.count + 1) {
             writer.write(rest)
             writer.write(SocketReply.tail)
-            return shard.commit(connection, writer)
+            return shard.commitOutput(connection, from: writer)
         }
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         let tail = SocketReply.tail
         let isSent: Bool
         if let long, !rest.isEmpty, let place = long.span.byteOffsets(of: rest) {
-            isSent = shard.append(connection, LongPart(long, place))
+            isSent = shard.appendOutput(connection, part: LongPart(long, place))
         } else {
-            isSent = shard.append(connection, rest)
+            isSent = shard.appendOutput(connection, rest)
         }
-        let isWhole = isSent && shard.append(connection, tail.bytes)
+        let isWhole = isSent && shard.appendOutput(connection, tail.bytes)
         if !isWhole { shard.close(connection) }
     }
 
@@ -67,7 +70,8 @@ extension WebSocketSession {
         guard caller.isSignedIn else {
             return sendError(id: id, .unauthorized, tokenRefusal, on: &shard)
         }
-        let why = shard.mayNotRead(topic.table, key: topic.key, isKey: topic.isKey, caller)
+        let why = shard.readDeniedError(
+            in: topic.table, key: topic.key, isKey: topic.isKey, caller: caller)
         sendError(id: id, .forbidden, why, on: &shard)
     }
 
@@ -80,18 +84,18 @@ extension WebSocketSession {
         if let last = page.last {
             count += cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1
         }
-        var writer = unsafe shard.writer(connection)
+        var writer = unsafe shard.outputWriter(for: connection)
         WebSocketFrame.writeHead(.text, payloadCount: count, into: &writer)
         writer.write(head.bytes)
-        shard.commit(connection, writer)
-        guard shard.append(connection, keys.bytes) else { return shard.close(connection) }
-        writer = unsafe shard.writer(connection)
+        shard.commitOutput(connection, from: writer)
+        guard shard.appendOutput(connection, keys.bytes) else { return shard.close(connection) }
+        writer = unsafe shard.outputWriter(for: connection)
         if let last = page.last {
             writer.write(cursorName)
             Cursor.write(last.bytes, into: &writer)
             writer.write(byte: UInt8(ascii: "\""))
         }
         writer.write(SocketReply.tail)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
     }
 }

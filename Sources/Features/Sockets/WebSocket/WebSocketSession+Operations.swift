@@ -25,7 +25,7 @@ extension WebSocketSession {
         let caller = credential.caller(atMs: shard.turn.wallMs)
         let start = Clock.cycleCount()
         var operation: StaticString = "-"
-        shard.beginServing(connection)
+        shard.beginTrackingRefusal(on: connection)
         switch SocketRequest.parse(message, scratch: shard.requestScratch) {
         case .request(let request):
             if connection.logsRefusals { note(request, id: request.id, by: caller, on: &shard) }
@@ -39,12 +39,13 @@ extension WebSocketSession {
             if connection.logsRefusals { note(nil, id: id, by: caller, on: &shard) }
             sendError(id: id, .badRequest, message, on: &shard)
         }
-        if shard.wasRefused(connection) { recordRefusal(of: message, on: &shard) }
-        shard.chargeIfLong("ws:\(operation)", of: connection, since: start, to: caller, at: address)
+        if shard.endTrackingRefusal(on: connection) { recordRefusal(of: message, on: &shard) }
+        shard.chargeTimeIfLong(
+            "ws:\(operation)", of: connection, since: start, to: caller, at: address)
     }
 
     private func run(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
-        if shard.turn.isRestricted, shard.refusesForMemory(caller),
+        if shard.turn.isRestricted, shard.isRefusedForMemory(caller),
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
             return sendError(
@@ -91,7 +92,7 @@ extension WebSocketSession {
         else {
             return unsafe answerWithoutTable(request, work, on: &shard)
         }
-        unsafe work.address(to: table, on: shard)
+        unsafe work.setTable(table, on: shard)
         // A message is checked like a put, but the cluster has nothing to agree on.
         let isMessage = request.operation == .publish
         if isMessage { work.kind = .publish }
@@ -113,9 +114,11 @@ extension WebSocketSession {
     ) {
         let id = request.id
         let name = Array(request.table)
-        if work.grows { return unsafe send(shard.tableRefusal(name, work), id: id, on: &shard) }
-        if shard.isSpread(named: name) {
-            let submitted = unsafe shard.pass(work, inUnknown: name, from: connection) {
+        if work.grows {
+            return unsafe send(shard.tableCreationRefusal(name, work: work), id: id, on: &shard)
+        }
+        if shard.isTableSpread(named: name) {
+            let submitted = unsafe shard.forwardWork(work, inUnknownTable: name, from: connection) {
                 ticket(for: id, in: $1, on: &$0)
             }
             return unsafe answer(id: id, submitted, on: &shard)
@@ -126,7 +129,7 @@ extension WebSocketSession {
     @unsafe private func answer(id: RawSpan, _ submitted: Submitted, on shard: inout Shard) {
         switch submitted {
         case .done(let outcome):
-            shard.noteReply(revealing: outcome, to: connection)
+            shard.markUncommittedReply(revealing: outcome, to: connection)
             unsafe send(outcome, id: id, on: &shard)
         case .pending: break
         case .busy: sendError(id: id, .serviceUnavailable, .tooBusy, on: &shard)
@@ -136,8 +139,10 @@ extension WebSocketSession {
     /// Confirms with the cluster that a table does not exist: with `--consistency strong`, another
     /// node may just have created it. True: this function answers the operation, now or later.
     private func confirmsAbsence(_ request: SocketRequest, on shard: inout Shard) -> Bool {
-        guard shard.needsAgreement(nil, .inherited, isRead: true) else { return false }
-        guard let slot = shard.reserveSlot(waitsForCluster: true) else {
+        guard shard.needsConsensus(table: nil, requested: .inherited, isRead: true) else {
+            return false
+        }
+        guard let slot = shard.reserveReplySlot(waitsForCluster: true) else {
             sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
             return true
         }
@@ -150,11 +155,11 @@ extension WebSocketSession {
             let table = shard.store.table(name.bytes, adding: false)
             let why: StaticString =
                 isAgreed ? "The table is new, and nothing was changed: try again" : Shard.noMajority
-            unsafe shard.sendAnswer(
+            unsafe shard.sendOutcomeNow(
                 isAgreed && table == nil ? absent : .error(.serviceUnavailable, why),
-                to: shard.number, ticket: ticket)
+                to: shard.shardIndex, ticket: ticket)
         }
-        if !shard.afterAgreement(answer) { answer(&shard, false) }
+        if !shard.afterReadBarrier(answer) { answer(&shard, false) }
         return true
     }
 
@@ -162,7 +167,8 @@ extension WebSocketSession {
 
     private func list(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
         let table = shard.store.table(request.table, adding: false)
-        let name = table == nil && shard.mayBeElsewhere(request.table) ? Array(request.table) : nil
+        let name =
+            table == nil && shard.mayTableExistElsewhere(request.table) ? Array(request.table) : nil
         guard table != nil || name != nil else {
             if confirmsAbsence(request, on: &shard) { return }
             return sendError(id: request.id, .notFound, .noSuchTable, on: &shard)
@@ -214,13 +220,13 @@ extension WebSocketSession {
         {
             return
         }
-        shard.settle(connection)
+        shard.updateState(of: connection)
     }
 
     /// The operations of two tenants could overtake each other, so none may be pending.
     private func takeNextPayer(on shard: inout Shard) {
         guard pendingCount == 0, let payer = nextPayer.take() else { return }
-        shard.setPayer(payer, of: connection)
+        shard.setTenant(payer, of: connection)
     }
 
     // MARK: Operations in flight
@@ -230,11 +236,11 @@ extension WebSocketSession {
         -> UInt64
     {
         pendingCount += 1
-        return shard.ticket(in: slot, forOperation: Array(id), of: self, on: connection)
+        return shard.makeTicket(in: slot, forOperation: Array(id), of: self, on: connection)
     }
 
-    func operationWasAnswered(
-        _ id: [UInt8], with answer: WorkAnswer, long: SharedBytes?, on shard: inout Shard
+    func operationDidComplete(
+        _ id: [UInt8], with answer: WorkReply, long: SharedBytes?, on shard: inout Shard
     ) {
         pendingCount -= 1
         guard isActive else { return }
@@ -259,12 +265,12 @@ extension WebSocketSession {
             let parts = [Array(request.table), Array(request.key)].filter { !$0.isEmpty }
             note.path = LoggedRequest.printable(Array(parts.joined(separator: "/".utf8)))
         }
-        shard.noteOperation(note, by: caller, on: connection, isAlone: pendingCount == 0)
+        shard.rememberOperationForLog(note, by: caller, on: connection, isAlone: pendingCount == 0)
     }
 
     /// The answer has overwritten the decoded request, so it is parsed again.
     private func recordRefusal(of message: RawSpan, on shard: inout Shard) {
-        var event = shard.describe(connection)
+        var event = shard.activityEvent(for: connection)
         defer { shard.recordPendingRefusal(of: event) }
         guard
             case .request(let request) = SocketRequest.parse(message, scratch: shard.requestScratch)
@@ -274,7 +280,7 @@ extension WebSocketSession {
         let key = Array(request.key)
         switch request.operation {
         case .ping: break
-        case .auth: shard.identify(refusedToken: request.token, in: &event)
+        case .auth: shard.addIdentity(ofRefusedToken: request.token, to: &event)
         case .subscribe:
             event.topics = request.topics(in: 0).prefix(ActivityEvent.topicsMax).map {
                 TopicText.make(table: table, key: $0.key, isKey: $0.isKey)

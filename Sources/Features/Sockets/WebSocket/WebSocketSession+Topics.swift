@@ -13,7 +13,7 @@ extension WebSocketSession {
     func subscribe(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
         guard
             let table = Streams.awaitedTable(
-                request.table, for: shard.payer(of: connection), on: &shard)
+                request.table, for: shard.tenant(of: connection), on: &shard)
         else {
             return sendError(id: request.id, .insufficientStorage, .tooManyTables, on: &shard)
         }
@@ -98,12 +98,12 @@ extension WebSocketSession {
         guard names.count <= PresenceQuery.keysMax else {
             return sendError(id: request.id, .contentTooLarge, PresenceQuery.tooMany, on: &shard)
         }
-        guard let slot = shard.reserveSlot() else {
+        guard let slot = shard.reserveReplySlot() else {
             return sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
         }
         let ticket = ticket(for: request.id, in: slot, on: &shard)
         PresentClients.beginPresence(stream, wanted, on: &shard) { shard, refusal, _ in
-            unsafe shard.sendAnswer(refusal ?? .ok, to: shard.number, ticket: ticket)
+            unsafe shard.sendOutcomeNow(refusal ?? .ok, to: shard.shardIndex, ticket: ticket)
         }
     }
 

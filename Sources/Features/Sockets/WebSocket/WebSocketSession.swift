@@ -79,22 +79,22 @@ final class WebSocketSession: StreamHandler {
     /// Whether the client may still be sent anything.
     var isActive: Bool { !isClosed && connection.isOpen && !isEnding }
 
-    func client(of connection: Connection) -> ClientDescription {
+    func describeClient(of connection: Connection) -> ClientDescription {
         let pusherUser = pusher?.userID.map { "pusher:" + String(decoding: $0, as: UTF8.self) }
         return ClientDescription(
             protocolName: purpose == .pusher ? "pusher" : "websocket", address: address,
             userName: pusherUser)
     }
 
-    func share(of pool: PoolName, heldBy connection: Connection) -> Int {
+    func usage(of pool: PoolName, heldBy connection: Connection) -> Int {
         pool == .requestBodies ? messageCapacity : 0
     }
 
-    func loginDidEnd(on shard: inout Shard) { credential = Credential() }
+    func loginWasRevoked(on shard: inout Shard) { credential = Credential() }
 
     // MARK: Frames
 
-    func receive(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
+    func consumeInput(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
         let count = bytes.count
         if pendingCount >= Self.pendingMax || Listings.isListingKeys(for: connection, on: shard) {
             return 0
@@ -122,10 +122,10 @@ final class WebSocketSession: StreamHandler {
             return part.consumed
         case .ping(let payload, let consumed):
             if !isEnding {
-                var writer = unsafe shard.writer(connection)
+                var writer = unsafe shard.outputWriter(for: connection)
                 let echo = unmasked.slice(payload)
                 WebSocketFrame.writeControl(.pong, payload: echo, into: &writer)
-                shard.commit(connection, writer)
+                shard.commitOutput(connection, from: writer)
             }
             return consumed
         case .pong(_, let consumed): return consumed
@@ -175,12 +175,12 @@ final class WebSocketSession: StreamHandler {
     }
 
     private func echo(_ message: RawSpan, as kind: WebSocketFrame.Kind, on shard: inout Shard) {
-        var writer = unsafe shard.writer(connection)
+        var writer = unsafe shard.outputWriter(for: connection)
         WebSocketFrame.writeHead(kind, payloadCount: message.count, into: &writer)
         let fits = writer.hasCapacity(message.count)
         if fits { writer.write(message) }
-        shard.commit(connection, writer)
-        if !fits, !shard.append(connection, message) { shard.close(connection) }
+        shard.commitOutput(connection, from: writer)
+        if !fits, !shard.appendOutput(connection, message) { shard.close(connection) }
     }
 
     /// Records since when a frame or message has been incomplete, and how many bytes have arrived
@@ -200,8 +200,8 @@ final class WebSocketSession: StreamHandler {
         let needed = message.count + payload.count
         if needed > messageCapacity {
             let capacity = max(needed, 2 * messageCapacity, Self.messageBytesFirst)
-            if messageCapacity == 0 { messagePayer = shard.payer(of: connection) }
-            guard shard.reserveBody(capacity - messageCapacity, for: messagePayer) else {
+            if messageCapacity == 0 { messagePayer = shard.tenant(of: connection) }
+            guard shard.reserveBodyMemory(capacity - messageCapacity, for: messagePayer) else {
                 fail(.tryAgainLater, "Too much data is arriving at the same time", on: &shard)
                 return false
             }
@@ -213,17 +213,17 @@ final class WebSocketSession: StreamHandler {
     }
 
     private func dropMessage(on shard: inout Shard) {
-        shard.releaseBody(messageCapacity, of: messagePayer)
+        shard.releaseBodyMemory(messageCapacity, of: messagePayer)
         message = []
         messageCapacity = 0
     }
 
     // MARK: Time
 
-    func rest(_ connection: Connection, on shard: inout Shard) {
+    func updateDeadline(of connection: Connection, on shard: inout Shard) {
         // While there is output, the deadline that `flush` has set applies: how long the client may
         // take to read.
-        guard !connection.hasOutput, !shard.holdsEvents(connection) else { return }
+        guard !connection.hasOutput, !shard.hasUnsentEvents(connection) else { return }
         let nowMs = shard.turn.nowMs
         var dueMs = beatMs
         if let endsAtMs = StreamTokens.tokenIsDueMs(connection, on: &shard) {
@@ -232,10 +232,10 @@ final class WebSocketSession: StreamHandler {
         if incompleteSinceMs > 0 {
             dueMs = min(dueMs, incompleteSinceMs + shard.settings.bodyTimeoutMs)
         }
-        shard.setDeadline(connection, .beat, after: dueMs > nowMs ? dueMs - nowMs : 0)
+        shard.setDeadline(connection, .heartbeat, after: dueMs > nowMs ? dueMs - nowMs : 0)
     }
 
-    func expire(_ connection: Connection, on shard: inout Shard) {
+    func handleTimeout(of connection: Connection, on shard: inout Shard) {
         // The client has had its time to answer our Close.
         guard !isEnding else { return shard.close(connection) }
         if StreamTokens.endIfTokenHasExpired(connection, on: &shard) { return }
@@ -244,22 +244,22 @@ final class WebSocketSession: StreamHandler {
             // As with an HTTP body, a minimum number of bytes must arrive in each period.
             guard incompleteBytes >= shard.settings.bodyBytesDue else {
                 fail(.policyViolation, "The message took too long to arrive", on: &shard)
-                return shard.settle(connection)
+                return shard.updateState(of: connection)
             }
             incompleteSinceMs = nowMs
             incompleteBytes = 0
         }
         if nowMs >= beatMs {
             guard ending.tryStartPing() else {
-                shard.recordEnding(connection, because: "The client did not answer pings")
-                return shard.abort(connection)
+                shard.recordForcedClose(of: connection, because: "The client did not answer pings")
+                return shard.abortConnection(connection)
             }
-            var writer = unsafe shard.writer(connection)
+            var writer = unsafe shard.outputWriter(for: connection)
             WebSocketFrame.writeControl(.ping, payload: RawSpan(), into: &writer)
-            shard.commit(connection, writer)
+            shard.commitOutput(connection, from: writer)
             beatMs = nowMs + shard.settings.heartbeatMs
         }
-        shard.settle(connection)
+        shard.updateState(of: connection)
     }
 
     // MARK: Ending
@@ -270,7 +270,7 @@ final class WebSocketSession: StreamHandler {
         sendClose(code, reason, on: &shard)
         let waitMs = shard.acceptsNoMoreRequests ? ShardSettings.hurriedLingerMs : Self.closeMs
         beatMs = shard.turn.nowMs + waitMs
-        shard.settle(connection)
+        shard.updateState(of: connection)
     }
 
     func endStream(because reason: StaticString, mayRetry: Bool, on shard: inout Shard) {
@@ -282,13 +282,13 @@ final class WebSocketSession: StreamHandler {
         if let stream = connection.subscriber, !isEnding {
             StreamOutput.sendControl(stream, "bye", on: &shard)
         }
-        end(.goingAway, shard.unfitness?.message ?? "The node is draining", on: &shard)
+        end(.goingAway, shard.notReadyReason?.message ?? "The node is draining", on: &shard)
     }
 
     /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or
     /// when there is no memory for the input.
     private func fail(_ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard) {
-        shard.recordEnding(connection, because: "\(reason)")
+        shard.recordForcedClose(of: connection, because: "\(reason)")
         if ending.startClosing() { sendClose(code, reason, on: &shard) }
         connection.closeAfterReply()
     }
@@ -303,9 +303,9 @@ final class WebSocketSession: StreamHandler {
                 WebSocketFrame.writeClose(code, reason: reason, into: &$0)
             }
         }
-        var writer = unsafe shard.writer(connection)
+        var writer = unsafe shard.outputWriter(for: connection)
         WebSocketFrame.writeClose(code, reason: reason, into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
     }
 
     func didClose(_ connection: Connection, on shard: inout Shard) {

@@ -13,7 +13,7 @@ enum AppendRoute {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
         _ path: TablePath, on shard: inout Shard
     ) {
-        if shard.seemsUnfit, shard.unfitness == .cutOff {
+        if shard.seemsNotReady, shard.notReadyReason == .cutOff {
             return UnfitNode.replyUnfit(.cutOff, connection, shape, on: &shard)
         }
         var shape = shape
@@ -32,12 +32,12 @@ enum AppendRoute {
         guard let table = shard.store.resolveTable(path.table, for: work.caller, writes: true)
         else {
             return unsafe connection.replyOutcome(
-                shape, shard.tableRefusal(Array(path.table), work), on: &shard)
+                shape, shard.tableCreationRefusal(Array(path.table), work: work), on: &shard)
         }
         unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
         let submitted = unsafe work.with(options) { [shape] work in
-            unsafe shard.submit(work, from: connection) {
-                $0.awaitAnswer(connection, shape, in: $1)
+            unsafe shard.submitWork(work, from: connection) {
+                $0.enqueuePendingReply(connection, format: shape, in: $1)
             }
         }
         unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
@@ -70,7 +70,7 @@ enum AppendRoute {
             guard let text = try LogStart.rawParameter(in: request.queryItems, request.span) else {
                 return nil
             }
-            work.form = .place
+            work.form = .position
             unsafe work.from = text.unsafeBuffer
         } catch {
             return (error.status, error.message)

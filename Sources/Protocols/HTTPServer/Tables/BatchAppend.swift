@@ -88,7 +88,7 @@ final class BatchAppend {
         _ request: borrowing Request, table: RawSpan, to connection: Connection, shape: ReplyFormat,
         on shard: inout Shard
     ) {
-        if shard.seemsUnfit, shard.unfitness == .cutOff {
+        if shard.seemsNotReady, shard.notReadyReason == .cutOff {
             return UnfitNode.replyUnfit(.cutOff, connection, shape, on: &shard)
         }
         do {
@@ -117,12 +117,12 @@ final class BatchAppend {
                 message: .valueTooLong(body.value.count, max: valueBytesMax))
         }
         guard let table = shard.store.resolveTable(name, for: caller, writes: true) else {
-            let outcome = shard.store.tableRefusal(name, caller)
+            let outcome = shard.store.tableCreationRefusal(name, caller: caller)
             let topic = TopicText.make(table: Array(name), key: [], isKey: false)
             let message = unsafe outcome.error ?? ""
-            throw RequestRefusal(status: outcome.status, message: message.naming(topic))
+            throw RequestRefusal(status: outcome.status, message: message.addingTopic(topic))
         }
-        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.payer(of: connection))
+        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
         try Self.grow(held, to: request.bodySpan.count, on: &shard)
         guard let slot = shard.replySlots.reserve(for: .request) else {
             throw RequestRefusal(status: .serviceUnavailable, message: .tooBusy)
@@ -130,7 +130,7 @@ final class BatchAppend {
         var shape = shape
         if shard.store.isInCluster { shape.insert(.withToken) }
         if shard.store.hasStrongLogs(table)
-            || shard.needsAgreement(table, parameters.consistency, isRead: false)
+            || shard.needsConsensus(table: table, requested: parameters.consistency, isRead: false)
         {
             shape.insert(.committed)
         }
@@ -144,13 +144,13 @@ final class BatchAppend {
         rateSubject =
             shard.accounts.rates.countsAll
             ? RateLimits.subject(of: request, connection, on: &shard) : nil
-        ticket = shard.awaitAnswer(connection, shape, in: slot, pauses: true)
+        ticket = shard.enqueuePendingReply(connection, format: shape, in: slot, pauses: true)
     }
 
     // MARK: Steps
 
     private func step(on shard: inout Shard) {
-        guard let connection = shard.connection(of: ticket), refusal == nil else {
+        guard let connection = shard.connection(ofTicket: ticket), refusal == nil else {
             hasStep = false
             if inFlight == 0 { finish(on: &shard) }
             return
@@ -168,7 +168,7 @@ final class BatchAppend {
     private func scheduleStep(on shard: inout Shard) {
         hasStep = true
         items.beginStep()
-        shard.schedule(.job(step), as: .bulk, for: held.tenant)
+        shard.scheduleWork(.job(step), as: .bulk, for: held.tenant)
     }
 
     private func readKeys(on shard: inout Shard) throws(RequestRefusal) {
@@ -222,7 +222,7 @@ final class BatchAppend {
             guard isSubmitted else {
                 items.putBack(item)
                 busySinceMs = busySinceMs ?? shard.turn.nowMs
-                return shard.retry(scheduleStep)
+                return shard.scheduleRetry(scheduleStep)
             }
             keysLeft -= 1
         }
@@ -240,7 +240,7 @@ final class BatchAppend {
 
     private func inFlightLimit(on shard: inout Shard) -> Int {
         // Like deep pipelines, batches leave half of the reply slots to other requests.
-        guard shard.replySlots.hasPlenty else { return Self.inFlightMin }
+        guard shard.replySlots.isUnderHalfFull else { return Self.inFlightMin }
         let answersWait =
             shard.store.isInCluster || shard.store.commitPoint.waitsForDisk
             || parameters.consistency == .strong || shard.store.consistency(of: table) == .strong
@@ -291,7 +291,7 @@ final class BatchAppend {
             return true
         }
         inFlight += 1
-        let isSubmitted = unsafe shard.submit(part: work, from: connection) { shard, result in
+        let isSubmitted = unsafe shard.submitWork(part: work, from: connection) { shard, result in
             self.receive(result, for: key, on: &shard)
         }
         if isSubmitted {
@@ -316,7 +316,7 @@ final class BatchAppend {
         var message = result.error ?? ""
         // A 403 has named its key already.
         if result.status != .forbidden {
-            message = message.naming(shard.store.text(in: table, key: key, isKey: true))
+            message = message.addingTopic(shard.store.displayText(in: table, key: key, isKey: true))
         }
         refusal = RequestRefusal(status: result.status, message: message)
     }
@@ -335,17 +335,17 @@ final class BatchAppend {
 
     private func finish(on shard: inout Shard) {
         // No token covers the writes of several replicas.
-        if shard.store.isSpread(table) { shard.peers.passing.replyToken = Stamp(rawValue: 0) }
-        defer { shard.peers.passing.replyToken = nil }
+        if shard.store.isSpread(table) { shard.peers.forwarding.replyToken = Stamp(rawValue: 0) }
+        defer { shard.peers.forwarding.replyToken = nil }
         // The connection's output counts the reply from here on.
         held.shrink(by: held.count)
-        shard.deliverInOrder(ticket) { shard, connection, shape in
+        shard.deliverReplyInOrder(ticket) { shard, connection, shape in
             guard let refusal else {
                 return connection.replyBody(shape, .ok, .none, .json(reply.text), on: &shard)
             }
-            let topic = shard.store.text(in: table, key: [], isKey: false)
-            shard.expectRefusal(of: caller, topic: topic, on: connection)
-            let extras = AnswerExtras(retryAfterS: retryAfterS)
+            let topic = shard.store.displayText(in: table, key: [], isKey: false)
+            shard.describePendingRefusal(of: caller, topic: topic, on: connection)
+            let extras = ReplyExtras(retryAfterS: retryAfterS)
             connection.replyBody(shape, refusal.status, extras, .error(refusal.message), on: &shard)
         }
     }
@@ -357,6 +357,7 @@ final class BatchAppend {
         shard.replyMemory.dropUnusedTexts(for: bytes - held.count)
         if held.tryGrow(by: bytes - held.count) { return }
         shard.replyMemory.signalMemoryPressure()
-        throw RequestRefusal(status: .serviceUnavailable, message: ErrorText(Outcome.tooMuchHeld))
+        throw RequestRefusal(
+            status: .serviceUnavailable, message: ErrorText(Outcome.outOfClientMemory))
     }
 }

@@ -54,7 +54,9 @@ enum EntryRoute {
         }
         unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
         let submitted = unsafe work.with(query) {
-            unsafe shard.submit($0, from: connection) { $0.awaitAnswer(connection, shape, in: $1) }
+            unsafe shard.submitWork($0, from: connection) {
+                $0.enqueuePendingReply(connection, format: shape, in: $1)
+            }
         }
         unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
     }

@@ -55,7 +55,7 @@ public enum KeyRoute {
         else {
             return unsafe work.kind == .put
                 ? connection.replyOutcome(
-                    shape, shard.tableRefusal(Array(path.table), work), on: &shard)
+                    shape, shard.tableCreationRefusal(Array(path.table), work: work), on: &shard)
                 : serve(work, inUnknown: path.table, connection, request, shape, on: &shard)
         }
         if !work.caller.isSignedIn, lacksValidToken(request, toRead: table, on: &shard) {
@@ -72,8 +72,9 @@ public enum KeyRoute {
         unsafe address(&work, to: table, connection, request, on: &shard)
         work.isHead = shape.contains(.headOnly)
 
-        let submitted = unsafe shard.submit(
-            work, from: connection, ticket: { [shape] in $0.awaitAnswer(connection, shape, in: $1) }
+        let submitted = unsafe shard.submitWork(
+            work, from: connection,
+            ticket: { [shape] in $0.enqueuePendingReply(connection, format: shape, in: $1) }
         )
         unsafe replyUnlessPending(connection, shape, submitted, on: &shard)
     }
@@ -95,10 +96,16 @@ public enum KeyRoute {
         _ request: borrowing Request, _ shape: ReplyFormat, on shard: inout Shard
     ) {
         if unsafe pass(work, inUnknown: table, connection, request, shape, on: &shard) { return }
-        guard shard.needsAgreement(nil, work.consistency, isRead: work.kind == .get) else {
+        guard
+            shard.needsConsensus(table: nil, requested: work.consistency, isRead: work.kind == .get)
+        else {
             return unsafe connection.replyOutcome(shape, .keyNotFound, on: &shard)
         }
-        if unsafe shard.propose(work, inUnknown: table.unsafeBuffer, connection, shape) { return }
+        if unsafe shard.proposeWork(
+            work, inUnknownTable: table.unsafeBuffer, for: connection, format: shape)
+        {
+            return
+        }
         connection.replyError(shape, .serviceUnavailable, .tooBusy, on: &shard)
     }
 
@@ -111,13 +118,13 @@ public enum KeyRoute {
     ) -> Bool {
         guard shard.store.mapView != nil else { return false }
         let name = Array(table)
-        guard shard.isSpread(named: name) else { return false }
+        guard shard.isTableSpread(named: name) else { return false }
         var work = unsafe work
         unsafe Authorization.addLocalRights(&work, connection, request, on: &shard)
         work.isHead = shape.contains(.headOnly)
-        let submitted = unsafe shard.pass(
-            work, inUnknown: name, from: connection,
-            ticket: { $0.awaitAnswer(connection, shape, in: $1) })
+        let submitted = unsafe shard.forwardWork(
+            work, inUnknownTable: name, from: connection,
+            ticket: { $0.enqueuePendingReply(connection, format: shape, in: $1) })
         unsafe replyUnlessPending(connection, shape, submitted, on: &shard)
         return true
     }
@@ -132,7 +139,7 @@ public enum KeyRoute {
                     shard.credential(of: authentication), of: request, on: &shard)
             }
             if let met = shard.accounts.authenticator.takeNewOwner() {
-                shard.storeOwner(met.id, met.name)
+                shard.storeOwnerName(id: met.id, name: met.name)
             }
             return authentication.caller
         }
@@ -144,7 +151,7 @@ public enum KeyRoute {
         _ work: inout TableWork, to table: TableNumber, _ connection: Connection,
         _ request: borrowing Request, on shard: inout Shard
     ) {
-        unsafe work.address(to: table, shard.store.keyspace.hasher)
+        unsafe work.setTable(table, hashing: shard.store.keyspace.hasher)
         unsafe Authorization.addLocalRights(&work, connection, request, on: &shard)
     }
 
@@ -211,8 +218,8 @@ public enum KeyRoute {
         _ work: TableWork, replyingTo connection: Connection, _ shape: ReplyFormat,
         on shard: inout Shard
     ) {
-        let submitted = unsafe shard.submit(
-            work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
+        let submitted = unsafe shard.submitWork(
+            work, ticket: { $0.enqueuePendingReply(connection, format: shape, in: $1) })
         unsafe replyUnlessPending(connection, shape, submitted, on: &shard)
     }
 
@@ -224,27 +231,27 @@ public enum KeyRoute {
         _ shape: ReplyFormat, into writer: inout ByteWriter, on shard: inout Shard
     ) {
         let stamp =
-            shard.peers.passing.replyToken
-            ?? shard.newestWriteStamp(isAgreed: shape.contains(.committed))
+            shard.peers.forwarding.replyToken
+            ?? shard.newestWriteStamp(isStrong: shape.contains(.committed))
         HTTPReplyHead.writeField("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
     }
 
     /// Adds a long body, compressed if `beginAnswer` has said so.
     static func append(
-        _ connection: Connection, _ long: SharedBytes, _ shape: ReplyFormat, _ extras: AnswerExtras,
+        _ connection: Connection, _ long: SharedBytes, _ shape: ReplyFormat, _ extras: ReplyExtras,
         on shard: inout Shard
     ) -> Bool {
         guard extras.isCompressible, shape.coding != .identity else {
-            return shard.append(connection, LongPart(long))
+            return shard.appendOutput(connection, part: LongPart(long))
         }
-        return shard.append(
-            connection, LongPart(long, of: CompressedReply(shape.coding), endsReply: true))
+        return shard.appendOutput(
+            connection, part: LongPart(long, of: CompressedReply(shape.coding), endsReply: true))
     }
 
     @unsafe @_lifetime(immortal)
     static func beginAnswer(
         _ connection: Connection, _ shape: ReplyFormat, _ status: HTTPStatus,
-        tag: (version: UInt64, stamp: Stamp)?, _ extras: AnswerExtras, count: Int,
+        tag: (version: UInt64, stamp: Stamp)?, _ extras: ReplyExtras, count: Int,
         on shard: inout Shard
     ) -> ByteWriter {
         var writer: ByteWriter
@@ -259,7 +266,7 @@ public enum KeyRoute {
         } else if status == .ok || status == .created, !isCoded,
             shape.isDisjoint(with: [.closes, .version10, .crossOrigin])
         {
-            writer = unsafe shard.writer(connection)
+            writer = unsafe shard.outputWriter(for: connection)
             shard.metrics.counters.replies2xx &+= 1
             if status == .ok {
                 shard[.http].okHead.write(contentLength: count, into: &writer)
@@ -291,7 +298,7 @@ public enum KeyRoute {
                 "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
         }
         if shape.contains(.withToken) {
-            writeToken(extras.isAgreed ? shape.union(.committed) : shape, into: &writer, on: &shard)
+            writeToken(extras.isStrong ? shape.union(.committed) : shape, into: &writer, on: &shard)
         }
         if extras.quotaOwner != 0 {
             QuotaFields.writeQuota(of: extras.quotaOwner, into: &writer, on: &shard)

@@ -57,10 +57,10 @@ public enum Listings {
     ) -> Freshness {
         // A token may name a strong write, also for an eventual read.
         let isAgreed =
-            shard.needsAgreement(table, wanted, isRead: true)
+            shard.needsConsensus(table: table, requested: wanted, isRead: true)
             || hasToken
                 && table.map { shard.store.isSpread($0) && shard.store.isStrong($0) } == true
-        return Freshness(isAgreed ? [.agreed] : []).union(hasToken ? .heard : [])
+        return Freshness(isAgreed ? [.committed] : []).union(hasToken ? .acknowledged : [])
     }
 
     private static func startListing(
@@ -76,7 +76,7 @@ public enum Listings {
             let parts = (Array(mapView.sources.values) + [mapView.orphans]).filter { !$0.isEmpty }
             listing.parts = parts
             listing.expectPages(count: parts.count)
-        } else if listing.freshness.contains(.agreed) {
+        } else if listing.freshness.contains(.committed) {
             return awaitAgreement(connection, listing, on: &shard)
         }
         continueListing(connection, listing, on: &shard)
@@ -139,7 +139,7 @@ public enum Listings {
             refuseListing(
                 connection, listing, refusal.status, ErrorText(refusal.message), on: &shard)
         }
-        shard.findTable(name, having: listing.freshness, then: found)
+        shard.findTableOnReplicas(name, having: listing.freshness, then: found)
     }
 
     private static func gatherPage(
@@ -160,7 +160,7 @@ public enum Listings {
             prefix: listing.prefix, after: after, withRecords: listing.withRecords)
         let take = resuming(connection, listing) {
             (shard, connection, listing, page: GatheredPage) in
-            listing.freshness.remove(.heard)
+            listing.freshness.remove(.acknowledged)
             listing.receive(page.page(countedIn: shard.clientMemory), from: part)
             continueListing(connection, listing, on: &shard)
         }
@@ -174,7 +174,7 @@ public enum Listings {
         listing.stage = .awaitsAgreement
         let index = connection.number
         let serial = listing.serial
-        let isWaiting = shard.afterAgreement { shard, isAgreed in
+        let isWaiting = shard.afterReadBarrier { shard, isAgreed in
             let connection = shard.transport.connection(index)
             guard connection.state == .open, let listing = Self.listing(of: connection, on: shard),
                 listing.serial == serial
@@ -217,13 +217,13 @@ public enum Listings {
         let isMessage = listing.receiver != nil
         if listing.stage == .begun {
             // Other replies may have filled the output while a page was in flight.
-            guard isMessage || shard.hasReplyRoom(connection) else {
+            guard isMessage || shard.hasReplyCapacity(connection) else {
                 return shard.makeRunnable(connection)
             }
             guard answerBegins(connection, listing, on: &shard) else { return }
         }
         while isMessage || connection.blockCount < ShardSettings.streamBlocksMax {
-            guard isMessage || shard.hasReplyRoom(connection) else {
+            guard isMessage || shard.hasReplyCapacity(connection) else {
                 return shard.makeRunnable(connection)
             }
             guard fillPages(connection, listing, on: &shard) else { return }
@@ -267,10 +267,10 @@ public enum Listings {
                 if let groups = listing.parts?[index] {
                     gatherPage(
                         connection, listing, part: index, of: groups, after: after, on: &shard)
-                } else if shard.store.lacksGroups(of: listing.table) {
+                } else if shard.store.isMissingGroups(of: listing.table) {
                     fail(connection, listing, .moved, on: &shard)
                     return false
-                } else if index == shard.number {
+                } else if index == shard.shardIndex {
                     let made = makePage(
                         listing.table, prefix: listing.prefix, after: after,
                         withRecords: listing.withRecords,
@@ -341,7 +341,7 @@ public enum Listings {
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         beginCompression(listing, into: &writer, on: &shard)
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         if shape.contains(.headOnly) {
             dropListing(connection, on: &shard)
             return false
@@ -379,7 +379,7 @@ public enum Listings {
     ) -> Bool {
         let text = listing.gathered
         listing.gathered = LongText()
-        return shard.append(connection, text, of: reply, endsReply: endsReply)
+        return shard.appendCompressedOutput(connection, text, of: reply, endsReply: endsReply)
     }
 
     private static func sendPart(
@@ -400,15 +400,15 @@ public enum Listings {
         }
         let isFramed = !connection.flags.contains(.unframed)
         if isFramed {
-            var head = unsafe shard.writer(connection)
+            var head = unsafe shard.outputWriter(for: connection)
             HTTPChunkWriter.writeChunkHead(bytes.count + (long?.count ?? 0), into: &head)
-            shard.commit(connection, head)
+            shard.commitOutput(connection, from: head)
         }
-        guard shard.append(connection, bytes) else { return false }
-        if let long, !shard.append(connection, LongPart(long)) { return false }
+        guard shard.appendOutput(connection, bytes) else { return false }
+        if let long, !shard.appendOutput(connection, part: LongPart(long)) { return false }
         guard isFramed else { return true }
         let tail: StaticString = "\r\n"
-        return shard.append(connection, tail.bytes)
+        return shard.appendOutput(connection, tail.bytes)
     }
 
     private static func endListing(
@@ -430,9 +430,9 @@ public enum Listings {
                 return shard.close(connection)
             }
         } else if !connection.flags.contains(.unframed) {
-            var writer = unsafe shard.writer(connection)
+            var writer = unsafe shard.outputWriter(for: connection)
             HTTPChunkWriter.writeLastChunk(into: &writer)
-            shard.commit(connection, writer)
+            shard.commitOutput(connection, from: writer)
         }
         dropListing(connection, on: &shard)
     }
@@ -462,18 +462,18 @@ public enum Listings {
         }
         if listing.nextSource != nil {
             HTTPReplyHead.writeFieldName("Link", into: &writer)
-            shard.commit(connection, writer)
+            shard.commitOutput(connection, from: writer)
             guard appendLink(connection, listing, on: &shard) else { return false }
-            writer = unsafe shard.writer(connection)
+            writer = unsafe shard.outputWriter(for: connection)
         }
         HTTPReplyHead.writeEnd(into: &writer)
-        shard.commit(connection, writer)
+        shard.commitOutput(connection, from: writer)
         if shape.contains(.headOnly) { return true }
         if isCoded {
             return sendCoded(
                 connection, listing, CompressedReply(shape.coding), endsReply: true, on: &shard)
         }
-        return shard.append(connection, listing.gathered)
+        return shard.appendOutput(connection, text: listing.gathered)
     }
 
     private static func appendLink(
@@ -487,7 +487,7 @@ public enum Listings {
         query.prefix = prefix.bytes
         query.limit = listing.limit
         query.writeLink(path: path.bytes, last: last.bytes, into: &writer)
-        return shard.append(connection, writer.bytes())
+        return shard.appendOutput(connection, writer.bytes())
     }
 
     /// Whether a listing is in progress and has sent nothing yet.
@@ -504,7 +504,7 @@ public enum Listings {
         }
         dropListing(connection, on: &shard)
         connection.replyError(
-            shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld), on: &shard)
+            shape, .serviceUnavailable, ErrorText(Outcome.outOfClientMemory), on: &shard)
     }
 
     /// Ends a listing, whether it is complete or its client has gone.
@@ -532,7 +532,7 @@ public enum Listings {
         of groups: GroupSet? = nil, on shard: inout Shard
     ) -> ListingPage? {
         guard shard.replyMemory.admits(ListingPage.bytesMax) else { return nil }
-        let isAsked = unsafe groups.map { unsafe shard.store.filter($0, in: table) }
+        let isAsked = unsafe groups.map { unsafe shard.store.recordFilter(for: $0, in: table) }
         let access = shard.store.readAccess(to: table, for: caller)
         var page = ListingPage()
         page.tableCount = shard.store.keyspace.recordCount(of: table)
@@ -597,9 +597,9 @@ public enum Listings {
     private static func waitForPage(
         _ connection: Connection, _ listing: Listing, after: [UInt8], on shard: inout Shard
     ) {
-        listing.isAsked[shard.number] = true
+        listing.isAsked[shard.shardIndex] = true
         let message = pageRequest(connection, listing, after: after, on: &shard)
-        shard.waitForRoom(message.view, from: shard.number)
+        shard.queueUntilMemoryIsFree(message.view, from: shard.shardIndex)
     }
 
     private static func postList(
@@ -613,34 +613,34 @@ public enum Listings {
     /// The message that asks a shard for its next page.
     private static func pageRequest(
         _ connection: Connection, _ listing: Listing, after: [UInt8], on shard: inout Shard
-    ) -> KeptMessage {
+    ) -> OwnedMessage {
         let head = Message.List(
             connection: connection.number, serial: listing.serial, table: listing.table,
             withRecords: listing.withRecords,
             caller: listing.credential.caller(atMs: shard.turn.wallMs),
-            payer: shard.payer(of: connection), prefixCount: UInt32(listing.prefix.count),
+            payer: shard.tenant(of: connection), prefixCount: UInt32(listing.prefix.count),
             afterCount: UInt32(after.count))
         let names = listing.prefix + after
-        return KeptMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
+        return OwnedMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
     }
 
     static func receiveList(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         let head = message.head(as: Message.List.self)
         shard.replyMemory.tenant = head.payer
         var body = message.body(after: head)
-        let prefix = body.take(head.prefixCount)
-        let after = body.take(head.afterCount)
+        let prefix = body.read(count: head.prefixCount)
+        let after = body.read(count: head.afterCount)
         let ticks = Clock.cycleCount()
         defer {
-            if shard.tookLong(since: ticks) {
-                shard.charge(head.caller, since: ticks, for: "a list")
+            if shard.tookLong(sinceTicks: ticks) {
+                shard.chargeTime(to: head.caller, since: ticks, for: "a list")
             }
         }
         let made = makePage(
             head.table, prefix: Array(prefix), after: Array(after), withRecords: head.withRecords,
             caller: head.caller, on: &shard)
-        guard let page = made else { return shard.waitForRoom(message, from: sender) }
-        shard.run(on: sender, for: head.payer) { [number = shard.number] in
+        guard let page = made else { return shard.queueUntilMemoryIsFree(message, from: sender) }
+        shard.run(onShard: sender, for: head.payer) { [number = shard.shardIndex] in
             receivePage(page, for: head, from: number, on: &$0)
         }
     }
@@ -659,7 +659,7 @@ public enum Listings {
         let connection = shard.transport.connection(request.connection)
         listing.receive(page, from: sender)
         continueListing(connection, listing, on: &shard)
-        shard.advance(connection)
+        shard.serveBufferedInput(connection)
     }
 
     /// The listing in progress on the connection.

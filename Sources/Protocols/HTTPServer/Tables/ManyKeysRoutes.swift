@@ -87,33 +87,36 @@ enum ManyKeysRoutes {
         work.needsSync = consistency == .strong && kind == .store
         let table = shard.store.resolveTable(name, for: work.caller, writes: kind == .store)
         let unknownTable = table == nil && kind == .read ? Array(name) : nil
-        guard table != nil || unknownTable.map({ shard.isSpread(named: $0) }) == true else {
+        guard table != nil || unknownTable.map({ shard.isTableSpread(named: $0) }) == true else {
             return unsafe kind == .store
                 ? connection.replyOutcome(
-                    shape, shard.store.tableRefusal(name, work.caller), on: &shard)
+                    shape, shard.store.tableCreationRefusal(name, caller: work.caller), on: &shard)
                 : connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
         }
         work.table = table ?? 0
-        let shape = unsafe shard.needsAgreement(work) ? shape.union(.committed) : shape
+        let shape = unsafe shard.needsConsensus(work) ? shape.union(.committed) : shape
         unsafe Authorization.addLocalRights(&work, connection, request, on: &shard)
-        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.payer(of: connection))
+        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
         shard.replyMemory.dropUnusedTexts(for: request.bodySpan.count)
         guard held.tryGrow(by: request.bodySpan.count) else {
             shard.replyMemory.signalMemoryPressure()
             return connection.replyError(
-                shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld), on: &shard)
+                shape, .serviceUnavailable, ErrorText(Outcome.outOfClientMemory), on: &shard)
         }
         let walk: ManyKeysParser =
             kind == .read ? .forKeys(request.bodySpan) : .forRecords(request.bodySpan)
         let items = ManyKeysItems(walk, copying: request.bodySpan)
         let replyShape = shard.store.isInCluster && kind == .store ? shape.union(.withToken) : shape
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, replyShape, pauses: true) else {
+        guard
+            let ticket = shard.enqueuePendingReplyOrRefuse(
+                connection, format: replyShape, pauses: true)
+        else {
             return
         }
         let many = unsafe ManyKeysRequest(
             kind, ticket: ticket, work: work, items: items, held: held)
         many.unknownTable = unknownTable
-        if shard.store.mapView != nil { many.token = shard.clientToken(of: connection) }
+        if shard.store.mapView != nil { many.token = shard.consistencyToken(of: connection) }
         checkManyKeys(
             many, memory: HeldBytes(countedIn: shard.clientMemory, for: held.tenant), on: &shard)
     }
@@ -136,7 +139,7 @@ enum ManyKeysRoutes {
         if items.isChecked { return continueManyKeys(request, on: &shard) }
         guard memory.tryGrow(by: items.checkBytes - bytesBefore) else {
             shard.replyMemory.signalMemoryPressure()
-            request.refusal = (.serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+            request.refusal = (.serviceUnavailable, ErrorText(Outcome.outOfClientMemory))
             return finish(request, on: &shard)
         }
         pause(request, on: &shard) { checkManyKeys(request, memory: memory, on: &$0) }
@@ -148,7 +151,7 @@ enum ManyKeysRoutes {
         then step: @escaping (inout Shard) -> Void
     ) {
         request.items.beginStep()
-        shard.schedule(.job(step), as: .bulk, for: shard.payer(of: request.ticket))
+        shard.scheduleWork(.job(step), as: .bulk, for: shard.tenant(ofTicket: request.ticket))
     }
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
@@ -162,7 +165,7 @@ enum ManyKeysRoutes {
                 guard ask(request, for: item, on: &shard) else {
                     request.items.putBack(item)
                     if request.inFlight == 0 {
-                        shard.retry { continueManyKeys(request, on: &$0) }
+                        shard.scheduleRetry { continueManyKeys(request, on: &$0) }
                     }
                     return
                 }
@@ -223,41 +226,43 @@ enum ManyKeysRoutes {
         let slot = request.window.count
         let target = shard.store.shard(of: key, in: work.table)
         // Requests like this one may hold all slots, and would wait for each other.
-        guard request.inFlight == 0 || shard.replySlots.admits(.request),
+        guard request.inFlight == 0 || shard.replySlots.hasFreeSlots(.request),
             let reservation = shard.replySlots.reserveOrSpare(for: .request)
         else { return false }
         if shard.store.isInCluster, unsafe isPassed(work, of: request, on: &shard) {
             request.window.append(LongText(Self.text(request, key)))
             let ticket = Self.awaitPart(slot, of: request, in: reservation, on: &shard)
-            unsafe shard.pass(
-                work, inUnknown: request.unknownTable, token: request.token, ticket: ticket)
+            unsafe shard.forwardWork(
+                work, inUnknownTable: request.unknownTable, token: request.token, ticket: ticket)
             return true
         }
-        if shard.store.isInCluster, unsafe shard.needsAgreement(work) {
+        if shard.store.isInCluster, unsafe shard.needsConsensus(work) {
             request.window.append(LongText(Self.text(request, key)))
-            unsafe shard.propose(
+            unsafe shard.proposeWork(
                 work, ticket: Self.awaitPart(slot, of: request, in: reservation, on: &shard))
             return true
         }
-        guard target != shard.number else {
+        guard target != shard.shardIndex else {
             request.window.append(LongText(Self.text(request, key)))
-            if shard.hasLocks, shard.mustWait(work.hash) {
+            if shard.hasLocks, shard.mustWaitForLock(work.hash) {
                 // The answer arrives like one from another shard, once the transaction has unlocked
                 // the key.
-                unsafe shard.waitForLock(
+                unsafe shard.queueUntilUnlocked(
                     work, ticket: Self.awaitPart(slot, of: request, in: reservation, on: &shard))
                 return true
             }
             var outcome = unsafe shard.runWork(work)
-            if outcome.status == .forbidden { outcome = unsafe shard.namingKey(of: work, outcome) }
+            if outcome.status == .forbidden {
+                outcome = unsafe shard.addingKeyToRefusal(of: work, outcome)
+            }
             if outcome.mustWait {
                 // The answer comes as from another shard, once there is memory for it.
-                unsafe shard.waitForRoom(
+                unsafe shard.queueUntilMemoryIsFree(
                     work, ticket: Self.awaitPart(slot, of: request, in: reservation, on: &shard))
                 return true
             }
             request.position = max(request.position, outcome.position)
-            let count = unsafe outcome.bodyCount(shard.store.owners)
+            let count = unsafe outcome.bodyByteCount(shard.store.owners)
             if work.kind == .get, let long = unsafe shard.sharedText(outcome, count: count) {
                 partReplied(request, slot, outcome.status, nil, long.span, long, on: &shard)
                 return true
@@ -268,7 +273,7 @@ enum ManyKeysRoutes {
             return true
         }
         guard let space = unsafe shard.reserveMail(for: work, to: target) else { return false }
-        unsafe shard.post(
+        unsafe shard.postWork(
             work, in: space, ticket: Self.awaitPart(slot, of: request, in: reservation, on: &shard))
         request.window.append(LongText(Self.text(request, key)))
         return true
@@ -281,7 +286,7 @@ enum ManyKeysRoutes {
     ) -> UInt64 {
         request.inFlight += 1
         let id = shard[.http].awaitedKeys.insertAssumingCapacity(request)
-        return shard.mail.pending.ticket(
+        return shard.mail.pending.makeTicket(
             in: reservation, for: .part(request: id.rawValue, index: UInt32(slot)))
     }
 
@@ -289,7 +294,7 @@ enum ManyKeysRoutes {
     private static func isPassed(
         _ work: TableWork, of request: ManyKeysRequest, on shard: inout Shard
     ) -> Bool {
-        if unsafe request.unknownTable != nil || shard.isPassed(work) { return true }
+        if unsafe request.unknownTable != nil || shard.mustForward(work) { return true }
         // A reply that waited for this shard's disk would get this node's token.
         return shard.store.isSpread(work.table) && shard.store.commitPoint.waitsForDisk
             && work.kind == .put
@@ -303,7 +308,7 @@ enum ManyKeysRoutes {
 
     /// Another shard has answered the request for one key.
     @unsafe static func manyKeysReplied(
-        _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: WorkAnswer, _ long: SharedBytes?,
+        _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: WorkReply, _ long: SharedBytes?,
         on shard: inout Shard
     ) {
         let request = shard[.http].awaitedKeys.remove(id)
@@ -333,7 +338,7 @@ enum ManyKeysRoutes {
         case (.store, .created): request.stored += 1
         case (.store, .serviceUnavailable)
         where unsafe !request.isChecking
-            && (shard.needsAgreement(request.work)
+            && (shard.needsConsensus(request.work)
                 || shard.store.isSpread(request.work.table)):
             // The write is unconfirmed, but other keys of the request may have been stored.
             request.refusal = (status, ErrorText(Shard.unconfirmed))
@@ -351,7 +356,7 @@ enum ManyKeysRoutes {
         shard.replyMemory.dropUnusedTexts(for: bytes)
         guard request.held.tryGrow(by: bytes) else {
             shard.replyMemory.signalMemoryPressure()
-            request.refusal = (.serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+            request.refusal = (.serviceUnavailable, ErrorText(Outcome.outOfClientMemory))
             return false
         }
         return true
@@ -359,7 +364,7 @@ enum ManyKeysRoutes {
 
     private static func finish(_ request: ManyKeysRequest, on shard: inout Shard) {
         // Later requests need not wait for the disk, as the reply may.
-        shard.endPause(request.ticket)
+        shard.resumeRequests(pausedBy: request.ticket)
         let failure = request.stored == 0 ? request.failure : nil
         let refusal = request.refusal ?? failure
         if request.kind == .store {
@@ -377,23 +382,24 @@ enum ManyKeysRoutes {
             error.withBytes {
                 let outcome = unsafe Outcome(
                     status: status, body: .message($0.unsafeBuffer), position: position)
-                unsafe shard.postAnswer(outcome, to: shard.number, ticket: ticket)
+                unsafe shard.postOutcome(outcome, to: shard.shardIndex, ticket: ticket)
             }
         } else if shard.store.commitPoint.mustDelayReply(revealing: position) {
-            shard.delayAnswer(.ok, request.answer, revealing: position, ticket: ticket)
+            shard.holdReplyUntilCommitted(
+                status: .ok, body: request.answer, revealing: position, ticket: ticket)
         } else {
             if unsafe shard.store.isSpread(request.work.table) {
-                shard.peers.passing.replyToken = Stamp(rawValue: 0)
+                shard.peers.forwarding.replyToken = Stamp(rawValue: 0)
             }
-            defer { shard.peers.passing.replyToken = nil }
-            shard.deliverInOrder(ticket) { shard, connection, shape in
+            defer { shard.peers.forwarding.replyToken = nil }
+            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
                 if position > 0 { connection.revealedTurn = shard.turn.number }
                 guard let (status, error) = refusal else {
                     return connection.replyText(shape, .ok, request.answer, on: &shard)
                 }
                 let work = unsafe request.work
-                let topic = shard.store.text(in: work.table, key: [], isKey: false)
-                shard.expectRefusal(of: work.caller, topic: topic, on: connection)
+                let topic = shard.store.displayText(in: work.table, key: [], isKey: false)
+                shard.describePendingRefusal(of: work.caller, topic: topic, on: connection)
                 connection.replyBody(shape, status, .none, .error(error), on: &shard)
             }
         }

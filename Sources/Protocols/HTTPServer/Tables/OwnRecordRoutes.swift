@@ -39,16 +39,17 @@ public enum OwnRecordRoutes {
         unsafe work.ifMatch = request.field(.ifMatch)
         unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
         if let refusal = unsafe prepareValue(&work, request, on: &shard) {
-            shard.countUse(by: work.caller, isServed: false)
+            shard.countUsage(by: work.caller, isServed: false)
             return connection.replyError(shape, refusal.status, refusal.message, on: &shard)
         }
-        guard let table = shard.ownTable(of: user) else {
+        guard let table = shard.privateTable(of: user) else {
             return connection.replyError(shape, .insufficientStorage, .tooManyTables, on: &shard)
         }
-        unsafe work.address(to: table, shard.store.keyspace.hasher)
+        unsafe work.setTable(table, hashing: shard.store.keyspace.hasher)
         work.isHead = shape.contains(.headOnly)
-        let submitted = unsafe shard.submit(
-            work, from: connection, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
+        let submitted = unsafe shard.submitWork(
+            work, from: connection,
+            ticket: { $0.enqueuePendingReply(connection, format: shape, in: $1) })
         unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
     }
 
@@ -121,7 +122,7 @@ public enum OwnRecordRoutes {
                 shape, .notFound, "There is nothing at this path: try /v1/kv", on: &shard)
         }
         guard let (user, _) = tenant(connection, request, shape, on: &shard) else { return }
-        guard let table = shard.ownTable(of: user) else {
+        guard let table = shard.privateTable(of: user) else {
             return connection.replyError(shape, .insufficientStorage, .tooManyTables, on: &shard)
         }
         TableRoutes.listTable(

@@ -6,7 +6,7 @@ import ShardRuntime
 import Wire
 
 /// The next records of some groups, as the text of a listing and in the order of their keys.
-struct GatheredPage: GatheredAnswer {
+struct GatheredPage: GatherResult {
     private var entries: [(key: [UInt8], text: [UInt8])] = []
     /// The next page begins after this key; nil: there is none.
     private var end: [UInt8]?
@@ -95,16 +95,16 @@ struct PageJob: GatherJob {
     }
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
-        shard.pack(table: table, into: &packer)
-        shard.pack(caller, into: &packer)
+        shard.packTable(table, into: &packer)
+        shard.packCaller(caller, into: &packer)
         packer.put(prefix)
         packer.put(after)
         packer.put(withRecords)
     }
 
-    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
-        guard let table = shard.takeTable(&read, adding: true),
-            let caller = shard.takeCaller(&read, for: flow)
+    static func unpack(from read: inout Unpacker, flow: Flow, on shard: inout Shard) -> Self? {
+        guard let table = shard.unpackTable(from: &read, adding: true),
+            let caller = shard.unpackCaller(from: &read, for: flow)
         else { return nil }
         return Self(
             table: table, caller: caller, prefix: read.readBytes(), after: read.readBytes(),

@@ -35,7 +35,8 @@ enum PrefixRoutes {
         }
         // The query is decoded into the memory that has the table's name.
         let table = shard.store.table(path.table, adding: false)
-        let name = table == nil && shard.mayBeElsewhere(path.table) ? Array(path.table) : nil
+        let name =
+            table == nil && shard.mayTableExistElsewhere(path.table) ? Array(path.table) : nil
         let query: ListQuery
         switch ListQuery.parse(request.queryItems, in: request.span, scratch: shard.requestScratch)
         {
@@ -47,11 +48,11 @@ enum PrefixRoutes {
             let (status, why) = TableRoutes.refusal(
                 ofPrefix: query.prefix, in: table, to: caller, deletes: deletes, on: &shard)
         {
-            let topic = shard.store.text(in: table, key: Array(query.prefix), isKey: false)
+            let topic = shard.store.displayText(in: table, key: Array(query.prefix), isKey: false)
             return connection.replyError(
                 shape, status,
                 caller.isSignedIn
-                    ? ErrorText(why).naming(topic)
+                    ? ErrorText(why).addingTopic(topic)
                     : Authorization.tokenRefusal(request, on: &shard), on: &shard)
         }
         if deletes, !query.hasPrefix {
@@ -60,19 +61,20 @@ enum PrefixRoutes {
                 "Say which keys to delete with ?prefix=P: an empty prefix is the whole table",
                 on: &shard)
         }
-        let isStrong = shard.needsAgreement(table, consistency, isRead: !deletes)
+        let isStrong = shard.needsConsensus(table: table, requested: consistency, isRead: !deletes)
         if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : shard.writeRefusal {
             return unsafe connection.replyOutcome(shape, refusal, on: &shard)
         }
-        let address = shard.client(of: request, on: connection)
+        let address = shard.clientAddress(of: request, on: connection)
         let payer = Tenant(caller, network: address.network)
         guard caller.isSignedIn || shard.mail.prefixRequests.count < placesForStrangers(on: shard),
             let slot = shard.replySlots.reserve(for: .request),
             shard.mail.prefixRequests.tryAcquire(1, for: payer)
         else { return connection.replyError(shape, .serviceUnavailable, .tooBusy, on: &shard) }
         // Later requests of the connection must see the result.
-        let ticket = shard.awaitAnswer(
-            connection, shard.store.isInCluster && deletes ? shape.union(.withToken) : shape,
+        let ticket = shard.enqueuePendingReply(
+            connection,
+            format: shard.store.isInCluster && deletes ? shape.union(.withToken) : shape,
             in: slot,
             pauses: true
         )
@@ -88,7 +90,7 @@ enum PrefixRoutes {
         let run = { (shard: inout Shard, table: TableNumber) in
             let walk = PrefixWalk(table, prefix: prefix)
             guard deletes else {
-                let client = (shard: shard.number, ticket: ticket, askedMs: shard.turn.nowMs)
+                let client = (shard: shard.shardIndex, ticket: ticket, checkedMs: shard.turn.nowMs)
                 let job = PrefixCount(walk: walk, credential: credential, client: client)
                 return shard.gather(job, in: table, having: freshness, then: finish)
             }
@@ -98,7 +100,7 @@ enum PrefixRoutes {
         }
         if let table { return run(&shard, table) }
         guard let name else { return finish(&shard, .success(PrefixResult(count: 0))) }
-        shard.findTable(name, having: freshness) { shard, result in
+        shard.findTableOnReplicas(name, having: freshness) { shard, result in
             guard case .success(let table?) = result else {
                 return finish(&shard, result.map { _ in PrefixResult(count: 0) })
             }
@@ -114,7 +116,7 @@ enum PrefixRoutes {
     ) {
         let count = result.count
         let failure = result.failure
-        shard.deliverInOrder(ticket) { shard, connection, shape in
+        shard.deliverReplyInOrder(ticket) { shard, connection, shape in
             guard let (status, message) = failure else {
                 return connection.replyText(
                     shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)), on: &shard)

@@ -23,11 +23,11 @@ enum PublishRoute {
         guard let table = shard.store.resolveTable(path.table, for: work.caller, writes: true)
         else {
             return unsafe connection.replyOutcome(
-                shape, shard.tableRefusal(Array(path.table), work), on: &shard)
+                shape, shard.tableCreationRefusal(Array(path.table), work: work), on: &shard)
         }
         unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
-        let submitted = unsafe shard.submit(
-            work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
+        let submitted = unsafe shard.submitWork(
+            work, ticket: { $0.enqueuePendingReply(connection, format: shape, in: $1) })
         unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
     }
 }

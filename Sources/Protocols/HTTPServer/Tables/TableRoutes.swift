@@ -15,7 +15,8 @@ public enum TableRoutes {
         _ path: TablePath, withRecords: Bool, on shard: inout Shard
     ) {
         let table = shard.store.table(path.table, adding: false)
-        let name = table == nil && shard.mayBeElsewhere(path.table) ? Array(path.table) : nil
+        let name =
+            table == nil && shard.mayTableExistElsewhere(path.table) ? Array(path.table) : nil
         listTable(
             connection, request, shape, table, withRecords: withRecords, name: name, on: &shard)
     }
@@ -36,23 +37,24 @@ public enum TableRoutes {
         switch ListQuery.parse(request.queryItems, in: request.span, scratch: shard.requestScratch)
         {
         case .malformed(let message):
-            if isOwn { shard.countUse(by: caller, isServed: false) }
+            if isOwn { shard.countUsage(by: caller, isServed: false) }
             connection.replyError(shape, .badRequest, ErrorText(message), on: &shard)
         case .query(let query):
             if let table,
                 unsafe !shard.store.readAccess(to: table, for: caller).mayList(prefix: query.prefix)
             {
-                if isOwn { shard.countUse(by: caller, isServed: false) }
+                if isOwn { shard.countUsage(by: caller, isServed: false) }
                 return caller.isSignedIn
                     ? connection.replyError(
                         shape, .forbidden,
-                        shard.mayNotRead(table, key: Array(query.prefix), isKey: false, caller),
+                        shard.readDeniedError(
+                            in: table, key: Array(query.prefix), isKey: false, caller: caller),
                         on: &shard)
                     : connection.replyError(
                         shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard),
                         on: &shard)
             }
-            if isOwn { shard.countUse(by: caller, isServed: true) }
+            if isOwn { shard.countUsage(by: caller, isServed: true) }
             Listings.beginListing(
                 connection, shape, table, path: Array(request.path), withRecords: withRecords,
                 credential, query, exists: isOwn, consistency: consistency,
@@ -67,7 +69,7 @@ public enum TableRoutes {
     ) {
         guard request.method == .put else {
             guard let table = shard.store.table(path.table, adding: false) else {
-                return shard.mayBeElsewhere(path.table)
+                return shard.mayTableExistElsewhere(path.table)
                     ? replySettings(connection, shape, ofUnknown: Array(path.table), on: &shard)
                     : connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
             }
@@ -108,9 +110,11 @@ public enum TableRoutes {
         _ connection: Connection, _ shape: ReplyFormat, ofUnknown name: [UInt8],
         on shard: inout Shard
     ) {
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        shard.findTable(name, having: []) { shard, result in
-            shard.deliverInOrder(ticket) { shard, connection, shape in
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
+        shard.findTableOnReplicas(name, having: []) { shard, result in
+            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
                 switch result {
                 case .success(let table?): replySettings(connection, shape, table, on: &shard)
                 case .success: connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
@@ -187,7 +191,9 @@ public enum TableRoutes {
         if changesLogs, !shard.clusterNodes.allSatisfy(\.isAlive) {
             return unsafe connection.replyOutcome(shape, Shard.needsAllNodes, on: &shard)
         }
-        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+            return
+        }
         let isStrong = shard.store.isStrong(table)
         let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
         if shard.store.isInCluster,
@@ -197,12 +203,12 @@ public enum TableRoutes {
                 guard let refusal else {
                     return storeSettings(table, settings, ticket: ticket, on: &shard)
                 }
-                shard.deliverInOrder(ticket) { unsafe $1.replyOutcome($2, refusal, on: &$0) }
+                shard.deliverReplyInOrder(ticket) { unsafe $1.replyOutcome($2, refusal, on: &$0) }
             }
         }
-        shard.withMajority { shard, hasMajority in
+        shard.acquireLeaseFromMajority { shard, hasMajority in
             if hasMajority { return storeSettings(table, settings, ticket: ticket, on: &shard) }
-            shard.deliverInOrder(ticket) { shard, connection, shape in
+            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
                 connection.replyError(
                     shape, .serviceUnavailable, ErrorText(Shard.noMajority), on: &shard)
             }
@@ -219,19 +225,22 @@ public enum TableRoutes {
         }
         let name = unsafe shard.store.tables.name(of: table).map { unsafe Array($0) } ?? []
         shard.pinLease()
-        shard.store(name, value, in: ReservedTable.settings) { shard, answer in
+        shard.putInternalRecord(key: name, value: value, in: ReservedTable.settings) {
+            shard, answer in
             shard.unpinLease()
             guard let answer else { return deliverStoreBusy(ticket, on: &shard) }
             if answer.status == .created {
                 return settingsStored(ticket, table, settings, on: &shard)
             }
-            shard.deliverInOrder(ticket) { unsafe $1.replyAnswer($2, answer, nil, on: &$0) }
+            shard.deliverReplyInOrder(ticket) { unsafe $1.replyAnswer($2, answer, nil, on: &$0) }
         }
     }
 
     /// Replies 503 to a request whose internal record was not stored.
     public static func deliverStoreBusy(_ ticket: UInt64, on shard: inout Shard) {
-        shard.deliverInOrder(ticket) { $1.replyError($2, .serviceUnavailable, .tooBusy, on: &$0) }
+        shard.deliverReplyInOrder(ticket) {
+            $1.replyError($2, .serviceUnavailable, .tooBusy, on: &$0)
+        }
     }
 
     /// A table's settings are on the disk, so they take effect now.
@@ -243,15 +252,15 @@ public enum TableRoutes {
         shard.store.registry.changeSettings(of: table, to: settings)
         shard.store.registry.refreshCopy(&shard.store.tables)
         // An idle shard must end the streams that the new rules deny.
-        shard.nodeState.wakeAll()
+        shard.nodeState.wakeAllShards()
         let reply = { (shard: inout Shard, isKnown: Bool) in
-            shard.deliverInOrder(ticket) { shard, connection, shape in
+            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
                 if isKnown { return replySettings(connection, shape, table, on: &shard) }
                 connection.replyError(
                     shape, .serviceUnavailable, ErrorText(Shard.unconfirmed), on: &shard)
             }
         }
-        shard.afterReceipts { shard, receipts in
+        shard.afterReplicaAcks { shard, receipts in
             let isKnown =
                 settings.consistency == .strong || makesLogsStrong
                 ? receipts.count == receipts.others : receipts.isMajority
@@ -259,7 +268,7 @@ public enum TableRoutes {
                 return reply(&shard, isKnown)
             }
             let name = unsafe Array(shard.store.tableName(table))
-            shard.askPeers(.spread(table: name, spread)) { reply(&$0, $1 != nil) }
+            shard.queryPeers(.spread(table: name, spread)) { reply(&$0, $1 != nil) }
         }
     }
 }

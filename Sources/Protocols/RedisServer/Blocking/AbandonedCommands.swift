@@ -29,7 +29,7 @@ enum AbandonedCommands {
         guard head.facts.flags.contains(.readonly), head.ticket != 0 else { return }
         let isOld = shard.turn.nowMs &- long.sinceMs > Shard.halfOpenMsMax
         let caller = long.caller
-        if caller == shard.number {
+        if caller == shard.shardIndex {
             if isAbandoned(head.ticket, isOld, on: &shard) { long.work = .abandoned }
         } else if shard.turn.nowMs &- long.askedMs >= askEveryMs {
             long.askedMs = shard.turn.nowMs
@@ -41,7 +41,7 @@ enum AbandonedCommands {
 
     /// Ends the wait of a blocked command if its client has left.
     static func askWhetherAbandoned(_ ticket: UInt64, of caller: Int, on shard: inout Shard) {
-        guard caller == shard.number else {
+        guard caller == shard.shardIndex else {
             return sendAbandoned(
                 caller, Message.Abandoned(isQuestion: true, ticket: ticket), on: &shard)
         }
@@ -74,14 +74,14 @@ enum AbandonedCommands {
     private static func isAbandoned(_ ticket: UInt64, _ isOld: Bool, on shard: inout Shard) -> Bool
     {
         var ticket = ticket
-        if let place = shard.mail.pending.place(of: ticket),
-            case .transaction(let id, _) = shard.mail.pending.recipient(place)
+        if let place = shard.mail.pending.index(ofTicket: ticket),
+            case .transaction(let id, _) = shard.mail.pending.recipient(at: place)
         {
             let transaction = shard[.redis].coordinated[SlotID(rawValue: id)]
             if transaction.hasBegunWriting { return false }
             ticket = transaction.ticket
         }
-        guard let connection = shard.connection(of: ticket) else { return true }
+        guard let connection = shard.connection(ofTicket: ticket) else { return true }
         return isOld && connection.flags.contains(.peerEnded)
     }
 }

@@ -58,7 +58,7 @@ enum Blocking {
         -> HeldBytes?
     {
         let bytes = 3 * words.packedBytes + words.count * WaitingClients.keyBytes
-        let held = shard.memory(for: caller)
+        let held = shard.makeMemoryReservation(for: caller)
         shard.replyMemory.dropUnusedTexts(for: bytes)
         if held.tryGrow(by: bytes, isNeeded: bytes <= WaitingClients.shortBytesMax) { return held }
         shard.replyMemory.signalMemoryPressure()
@@ -122,7 +122,7 @@ enum Blocking {
         while let key = shard[.redis].waiting.nextChanged() {
             // No client may take a transaction's writes before the transaction has ended.
             let hash = shard.store.keyspace.hasher.hash(key.table, key.name.bytes)
-            guard !(shard.hasLocks && shard.mustWait(hash)), mayServe(key, on: &shard) else {
+            guard !(shard.hasLocks && shard.mustWaitForLock(hash)), mayServe(key, on: &shard) else {
                 locked.append(key)
                 continue
             }
@@ -142,7 +142,7 @@ enum Blocking {
     private static func mayServe(_ key: WaitingClients.WaitingKey, on shard: inout Shard) -> Bool {
         if !shard.store.isInCluster || shard.store.isStrong(key.table) { return true }
         if shard[.redis].waiting.hasOnlyReaders(key) { return true }
-        if case .here = shard.requestLease(
+        if case .granted = shard.requestLease(
             shard.leaseGroup(of: RecordName(table: key.table, key: key.name)))
         {
             return true
@@ -219,7 +219,7 @@ enum Blocking {
     private static func runBlocked(
         _ command: CommandQueue, for client: WaitingClients.Client, on shard: inout Shard
     ) -> Bool {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
         let revealedBefore = shard.store.revealedWrite
         let version = shard[.redis].out.version
@@ -266,7 +266,8 @@ enum Blocking {
         guard let facts = shard[.redis].facts(of: .unwatch) else { return }
         var context = RESPContext(table: 0)
         context.step = step
-        let words = ["wait", "\(home ?? shard.number)", "\(ticket)"].map { Array($0.utf8) } + keys
+        let words =
+            ["wait", "\(home ?? shard.shardIndex)", "\(ticket)"].map { Array($0.utf8) } + keys
         PackedCommand(words).withWords {
             CommandMail.post(facts, $0, context, to: target, ticket: 0, on: &shard)
         }
@@ -280,9 +281,9 @@ enum Blocking {
     ) {
         let words = error.map { [Array($0.utf8)] } ?? []
         sendWaitNotice(.leave, ticket, words, to: target, on: &shard)
-        let home = shard.number
+        let home = shard.shardIndex
         guard target != home else { return }
-        shard.run(on: target, for: shard.payer(of: connection)) {
+        shard.run(onShard: target, for: shard.tenant(of: connection)) {
             sendWaitNotice(.leave, ticket, words, to: target, from: home, on: &$0)
         }
     }
@@ -378,7 +379,7 @@ enum Blocking {
         asked.step = .wait
         let ticket = transaction.ticket
         let name = waitedGroup(facts, words) ?? Array("wait".utf8)
-        let head = [name, Array("\(shard.number)".utf8), Array("\(ticket)".utf8)]
+        let head = [name, Array("\(shard.shardIndex)".utf8), Array("\(ticket)".utf8)]
         for part in parts.indices {
             let names = parts[part].words.map { Array(words[$0]) }
             CommandParts.sendPart(transaction, part, facts, asked, head + names, on: &shard)
@@ -455,11 +456,11 @@ enum Blocking {
         guard let parked = shard[.redis].parked[ticket] else { return }
         if parked.queue.writes {
             switch shard.requestLeases(
-                ClusterCommands.leases(of: parked.queue, on: &shard), isPlain: false)
+                ClusterCommands.leases(of: parked.queue, on: &shard), isBlindWrite: false)
             {
-            case (.here, _): break
+            case (.granted, _): break
             case (.waits, let group):
-                return shard.asLeader(group) { shard, _ in tryAgain(ticket, on: &shard) }
+                return shard.whenWriteLeader(of: group) { shard, _ in tryAgain(ticket, on: &shard) }
             case (.refused, _): return shard.peers.leaseWaiters.woken.append(ticket)
             }
         }
@@ -478,11 +479,11 @@ enum Blocking {
     /// Sends a reply to a client of this shard that waits for it.
     static func answerWaiting(_ ticket: UInt64, _ reply: String, on shard: inout Shard) {
         let bytes = Array(reply.utf8)
-        shard.deliverInOrder(ticket) { shard, connection, _ in
+        shard.deliverReplyInOrder(ticket) { shard, connection, _ in
             ErrorCounting.countError(
                 bytes, of: ErrorCounting.lastCommand(of: connection, on: shard), connection,
                 on: &shard)
-            let isSent = shard.append(connection, bytes.bytes)
+            let isSent = shard.appendOutput(connection, bytes.bytes)
             if !isSent { shard.close(connection) }
         }
     }
@@ -507,7 +508,7 @@ enum Blocking {
             return true
         }
         let target = shard.mail.pending[connection.lastPending].waitsOn
-        let ticket = shard.mail.pending.ticket(connection.lastPending)
+        let ticket = shard.mail.pending.ticket(at: connection.lastPending)
         if target > 0 {
             sendLeave(ticket, of: connection, error: error, to: Int(target) - 1, on: &shard)
             return true
@@ -536,7 +537,7 @@ enum Blocking {
     /// leaves.
     static func forgetWaiting(_ place: UInt32, of connection: Connection, on shard: inout Shard) {
         let target = shard.mail.pending[place].waitsOn
-        let ticket = shard.mail.pending.ticket(place)
+        let ticket = shard.mail.pending.ticket(at: place)
         if target > 0 { return sendLeave(ticket, of: connection, to: Int(target) - 1, on: &shard) }
         endParked(ticket, on: &shard)
     }

@@ -14,8 +14,8 @@ enum KeyEvents {
     static func setNotifiedEvents(_ text: String, on shard: inout Shard) -> Bool {
         guard let classes = KeyEventClasses(text) else { return false }
         shard.store.shared.keyEvents.store(classes.rawValue, ordering: .relaxed)
-        shard.store(
-            KeyEventClasses.storedName, StoredSetting.encode(classes.text),
+        shard.putInternalRecord(
+            key: KeyEventClasses.storedName, value: StoredSetting.encode(classes.text),
             in: ReservedTable.settings)
         return true
     }
@@ -48,7 +48,7 @@ enum KeyEvents {
     ) {
         guard let facts = shard[.redis].facts(of: .publish) else { return }
         PackedCommand([Array("publish".utf8), channel, message]).withWords { words in
-            for other in 0..<shard.shardCount where other != shard.number {
+            for other in 0..<shard.shardCount where other != shard.shardIndex {
                 CommandMail.post(facts, words, context, to: other, ticket: 0, on: &shard)
             }
             PubSub.deliverKeyEvent(words, context, on: &shard)

@@ -41,7 +41,7 @@ enum PubSub {
             default: .channel
             }
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
-            if !shard.mayListen(connection, as: shard.payer(of: connection)) {
+            if !shard.admitSubscriber(connection, as: shard.tenant(of: connection)) {
                 connection.flags.insert(.closeAfterReply)
                 return shard[.redis].out.writeError("ERR max number of clients reached")
             }
@@ -222,7 +222,7 @@ enum PubSub {
         slowPublisher(context.caller, of: words, after: broadcast, on: &shard)
         out.writeInteger(broadcast.subscriberCount)
         // Every shard runs this, so only one of them forwards the message to the other nodes.
-        if shard.number == 0 {
+        if shard.shardIndex == 0 {
             unsafe publishToNodes(
                 words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: false, on: &shard)
         }
@@ -249,7 +249,7 @@ enum PubSub {
         let broadcast = deliverSharded(words[1], words[2], on: &shard)
         slowPublisher(caller, of: words, after: broadcast, on: &shard)
         out.writeInteger(broadcast.subscriberCount)
-        if shard.number == 0 {
+        if shard.shardIndex == 0 {
             unsafe publishToNodes(
                 words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: true, on: &shard)
         }
@@ -266,9 +266,9 @@ enum PubSub {
     ) {
         let count = broadcast.laggingCount(against: Tenant(caller))
         guard count > 0, !hasMemoryForBacklogs(on: shard) else { return }
-        let bytes = count * Bandwidth.wireBytes(words[1].count + words[2].count)
+        let bytes = count * Bandwidth.wireBytes(forPayload: words[1].count + words[2].count)
         let channel = broadcast.hasLaggingPattern ? nil : Array(words[1])
-        shard.streamServer.slow(
+        shard.streamServer.throttle(
             caller.author, in: .channel(channel), forBytes: bytes, on: &shard)
     }
 
@@ -276,7 +276,7 @@ enum PubSub {
         _ channel: RawSpan, _ message: RawSpan, on shard: inout Shard
     ) -> Broadcast {
         let start = Clock.cycleCount()
-        defer { shard.chargeNobody(since: start) }
+        defer { shard.excludeTimeFromCharges(since: start) }
         var broadcast = Broadcast()
         let first = shard[.redis].channels.firstSubscription(of: channel, kind: .sharded)
         deliver(
@@ -311,7 +311,7 @@ enum PubSub {
         var broadcast = Broadcast()
         guard !shard[.redis].channels.isEmpty else { return broadcast }
         let start = Clock.cycleCount()
-        defer { shard.chargeNobody(since: start) }
+        defer { shard.excludeTimeFromCharges(since: start) }
         let first = shard[.redis].channels.firstSubscription(of: channel)
         deliver(&broadcast, from: first, on: &shard, where: mayRead) { out in
             out.beginPush(3)
@@ -355,7 +355,7 @@ enum PubSub {
             guard mayRead(&shard, reader) else { continue }
             broadcast.subscriberCount += 1
             if isLagging(connection, on: &shard) {
-                broadcast.addLagging(of: shard.payer(of: connection), hasPattern: isPattern)
+                broadcast.addLagging(of: shard.tenant(of: connection), hasPattern: isPattern)
             }
             push(to: connection, sharing: &copies, on: &shard, write)
             shard.turn.isClockDue = true
@@ -368,8 +368,8 @@ enum PubSub {
             connection.flags.contains(.paced) ? ShardSettings.streamBlocksMax : laggingBlocks
         let isBehind =
             connection.blockCount >= blocks
-            || shard.lastBacklog(of: connection)?.count ?? 0 >= laggingMessages
-        return isBehind && connection.state == .open && !shard.waitsForClient(connection)
+            || shard.lastMessageBacklog(of: connection)?.count ?? 0 >= laggingMessages
+        return isBehind && connection.state == .open && !shard.isBlockedBySlowReader(connection)
     }
 
     private static func caller(for connection: Connection, on shard: inout Shard) -> Caller {
@@ -399,9 +399,9 @@ enum PubSub {
             return shard.close(connection)
         }
         guard !isTooSlow(connection, on: &shard) else {
-            shard.recordEnding(
-                connection, because: "The client was too slow for its Redis channels")
-            return shard.abort(connection)
+            shard.recordForcedClose(
+                of: connection, because: "The client was too slow for its Redis channels")
+            return shard.abortConnection(connection)
         }
         let version = shard[.sessions][session].context.version
         if let text = copies[isRESP3: version == 3]?.bytes {
@@ -421,7 +421,7 @@ enum PubSub {
         if Int(connection.deferredBytes) / BlockPool.blockBytes >= waitingBlocksMax {
             return true
         }
-        return connection.blockCount >= waitingBlocksMax && shard.waitsForClient(connection)
+        return connection.blockCount >= waitingBlocksMax && shard.isBlockedBySlowReader(connection)
     }
 
     /// Messages take blocks only while half of the pool is free, so that they leave some for replies.
@@ -434,10 +434,10 @@ enum PubSub {
             text.count <= BlockPool.blockBytes && !connection.flags.contains(.defersReplies)
         let mayTakeBlock =
             shard.transport.pool.used < shard.transport.pool.capacity / 2
-            && shard.lastBacklog(of: connection) == nil
-        if mayCopy, mayTakeBlock || shard.lastBlockHasRoom(connection, for: text.count) {
-            if !shard.append(connection, text) {
-                shard.disconnect(connection, forLackOf: .replyBlocks)
+            && shard.lastMessageBacklog(of: connection) == nil
+        if mayCopy, mayTakeBlock || shard.lastBlockHasCapacity(connection, for: text.count) {
+            if !shard.appendOutput(connection, text) {
+                shard.disconnect(connection, becauseExhausted: .replyBlocks)
             }
             return
         }
@@ -448,8 +448,8 @@ enum PubSub {
         else { return }
         let message = copy ?? SharedMessage(copying: text, countedIn: shard.clientMemory)
         copy = message
-        if !shard.append(connection, message: message) {
-            shard.disconnect(connection, forLackOf: .replyBlocks)
+        if !shard.appendOutput(connection, message: message) {
+            shard.disconnect(connection, becauseExhausted: .replyBlocks)
         }
     }
 
@@ -459,14 +459,14 @@ enum PubSub {
         ofCost bytes: Int, orDisconnect connection: Connection, on shard: inout Shard
     ) -> Bool {
         shard.replyMemory.dropUnusedTexts(for: bytes)
-        if shard.clientMemory.admits(bytes, for: shard.payer(of: connection)) { return true }
+        if shard.clientMemory.admits(bytes, for: shard.tenant(of: connection)) { return true }
         shard.replyMemory.signalMemoryPressure()
         if shard.clientMemory.hasCapacity(for: bytes - shard.clientMemory.reserveBytes),
-            !shard.waitsForClient(connection)
+            !shard.isBlockedBySlowReader(connection)
         {
             return true
         }
-        shard.disconnect(connection, forLackOf: .clientMemory)
+        shard.disconnect(connection, becauseExhausted: .clientMemory)
         return false
     }
 

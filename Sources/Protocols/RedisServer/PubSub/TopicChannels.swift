@@ -31,7 +31,7 @@ enum TopicChannels {
         let caller = shard[.sessions][session].context.caller
         let delay =
             facts.command == .publish ? messageDelay(of: words, by: caller, on: &shard) : nil
-        let isSlowed = shard.streamServer.isSlowed(caller.author, in: words[1], on: &shard)
+        let isSlowed = shard.streamServer.isThrottled(caller.author, in: words[1], on: &shard)
         let waitMs =
             delay == nil
             ? ShardSettings.publisherPauseNsMax / 1_000_000 : ShardSettings.messageWaitMs
@@ -41,8 +41,8 @@ enum TopicChannels {
             if shard[.sessions][session].isPaused { return false }
             shard[.sessions][session].isPaused = true
             let id = shard[.sessions][session].id
-            shard.streamServer.watchTopics(on: &shard)
-            shard.retry { shard in
+            shard.streamServer.wakeWhenTopicsHaveCapacity(on: &shard)
+            shard.scheduleRetry { shard in
                 guard let session = Sessions.session(of: connection, withClientID: id, on: shard)
                 else {
                     return
@@ -78,7 +78,7 @@ enum TopicChannels {
             let work = unsafe TableWork(
                 kind: .publish, caller: caller, table: table,
                 hash: shard.store.keyspace.hasher.hash(table, key.bytes), key: key)
-            return unsafe shard.streamServer.delay(
+            return unsafe shard.streamServer.publishDelayReason(
                 of: work, by: caller.author, valueBytes: words[2].count, on: &shard)
         }
     }
@@ -106,7 +106,7 @@ enum TopicChannels {
                 }
                 return false
             }
-            guard unsafe shard.store.shard(of: key.bytes, in: table) == shard.number else {
+            guard unsafe shard.store.shard(of: key.bytes, in: table) == shard.shardIndex else {
                 return out.writeInteger(count)
             }
             // Only a node that has the record knows who may write its key.
@@ -147,9 +147,9 @@ enum TopicChannels {
             shard.transport.isPaced || !PubSub.hasMemoryForBacklogs(on: shard)
         else { return }
         let hash = shard.store.keyspace.hasher.hash(table, key.bytes)
-        shard.streamServer.slow(
+        shard.streamServer.throttle(
             owner, in: broadcast.hasLaggingPattern ? .prefix(table, []) : .key(hash: hash),
             forBytes: broadcast.laggingCount
-                * Bandwidth.wireBytes(channel.count + message.value.count), on: &shard)
+                * Bandwidth.wireBytes(forPayload: channel.count + message.value.count), on: &shard)
     }
 }

@@ -123,7 +123,7 @@ enum Tracking {
         ofScript ticket: UInt64, _ facts: CommandMetadata, _ words: RESPArguments,
         on shard: inout Shard
     ) {
-        guard let session = shard.connection(of: ticket)?.resp,
+        guard let session = shard.connection(ofTicket: ticket)?.resp,
             let tracking = shard[.sessions][session].tracking
         else { return }
         remember(facts, words, tracking, on: &shard)
@@ -163,7 +163,7 @@ enum Tracking {
         let keys = shard[.redis].invalidated
         shard[.redis].invalidated = InvalidatedKeys()
         let box = InvalidatedBox(keys)
-        for other in 0..<shard.shardCount where other != shard.number {
+        for other in 0..<shard.shardCount where other != shard.shardIndex {
             post(box, to: other, on: &shard)
         }
         sendInvalidation(keys, on: &shard)
@@ -296,11 +296,11 @@ enum Tracking {
                 out.writeInteger(Int64(id))
             }
         }
-        let held = shard.memory(for: context.caller)
+        let held = shard.makeMemoryReservation(for: context.caller)
         let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
         var keys = held.tryGrow(by: bytes) ? keys : .everything
         keys.receiver = (id, place)
-        if place.shard == shard.number { return deliverRedirected(keys, on: &shard) }
+        if place.shard == shard.shardIndex { return deliverRedirected(keys, on: &shard) }
         post(InvalidatedBox(keys, heldBy: held), to: place.shard, on: &shard)
     }
 

@@ -64,7 +64,7 @@ enum DirectScripts {
             continueWithLocks(
                 run, connection, queue, lockSet, reservedBytes: reservedBytes, on: &shard)
         }
-        shard.watchShare(connection)
+        shard.endShareIfTimeIsUp(connection)
         return true
     }
 
@@ -74,7 +74,7 @@ enum DirectScripts {
         _ session: RESPSessionID, _ words: RESPArguments, on shard: inout Shard
     ) -> Bool {
         guard words.count <= directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
-            shard.replySlots.admits(.request), !shard.store.commitPoint.waitsForDisk,
+            shard.replySlots.hasFreeSlots(.request), !shard.store.commitPoint.waitsForDisk,
             !Scripting.hasOverdueScript(on: &shard),
             !shard.transactions.blocksLongWriters
         else { return false }
@@ -139,7 +139,7 @@ enum DirectScripts {
     private static func executeAndResume(
         _ run: ScriptRun, _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
     ) -> ScriptMachine.Event {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         var context = run.context
         context.version = run.machine.version
         if facts.flags.contains(.write) { run.noteWrite() }
@@ -151,7 +151,8 @@ enum DirectScripts {
         let parts = LongReplies.parts(shard[.redis].out, from: start)
         if parts.isEmpty { return run.machine.run(replyBytes: reply) }
         let whole = LongText(Array(reply), parts).flattened(
-            heldBy: shard.memory(for: run.context.caller), isNeeded: facts.flags.contains(.write))
+            heldBy: shard.makeMemoryReservation(for: run.context.caller),
+            isNeeded: facts.flags.contains(.write))
         if whole == nil { shard.replyMemory.signalMemoryPressure() }
         return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
     }
@@ -169,22 +170,22 @@ enum DirectScripts {
         Sessions.flushReplies(connection, on: &shard)
         shard.store.revealedWrite = 0
         var ticket = PendingReplies.noTicket
-        if connection.state == .open, let slot = shard.reserveSlot(orDisconnect: connection) {
-            ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        if connection.state == .open, let slot = shard.reserveReplySlot(orDisconnect: connection) {
+            ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         }
         let transaction = RESPTransaction(
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
-            heldReplies: shard.memory(for: run.context.caller))
+            heldReplies: shard.makeMemoryReservation(for: run.context.caller))
         transaction.reservedBytes = reservedBytes
         transaction.isMuted = shard[.redis].mutes
         transaction.caller = run.context.caller
-        transaction.lockSets = lockSet.isEmpty ? [] : [(shard.number, lockSet)]
+        transaction.lockSets = lockSet.isEmpty ? [] : [(shard.shardIndex, lockSet)]
         transaction.scanned.command = .max
         transaction.lockedCount = transaction.lockSets.count
         transaction.lockedSinceMs = shard.turn.nowMs
         transaction.script = run
         transaction.hasBegunWriting = run.hasWritten
-        if range.last > 0 { transaction.note(range.last, of: shard.number) }
+        if range.last > 0 { transaction.note(range.last, of: shard.shardIndex) }
         transaction.isLong = true
         Coordinator.register(transaction, on: &shard)
         Weighing.beginWriter(transaction, on: &shard)

@@ -208,7 +208,7 @@ enum Scripting {
         // It is admitted anew, and may then have to wait for a snapshot.
         Weighing.endWriter(transaction, on: &shard)
         for (index, _) in transaction.lockSets {
-            shard.askRelease(transaction.id, of: index)
+            shard.requestLockRelease(transaction.id, of: index)
         }
         transaction.lockSets = (0..<shard.shardCount).map {
             ($0, KeyLocks.LockSet(isAll: true))
@@ -304,7 +304,7 @@ enum Scripting {
         _ words: RESPArguments, on shard: inout Shard
     ) -> ScriptRun? {
         var mayAdminister = false
-        if let session = shard.connection(of: transaction.ticket)?.resp {
+        if let session = shard.connection(ofTicket: transaction.ticket)?.resp {
             mayAdminister = Dispatch.mayAdminister(session, on: &shard)
         }
         var context = entry.context

@@ -110,7 +110,7 @@ enum StrongScripts {
         out.version = context.version
         StrongCommands.executeInDraft(facts, words, context, into: &out, on: &shard)
         return LongText(unsafe Array(out.written), LongReplies.parts(out))
-            .flattened(heldBy: shard.memory(for: context.caller), isNeeded: false)
+            .flattened(heldBy: shard.makeMemoryReservation(for: context.caller), isNeeded: false)
             ?? dropDraft(.outOfMemory, on: &shard)
     }
 

@@ -11,7 +11,7 @@ enum ClientCommand {
         _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
         on shard: inout Shard
     ) {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         let name = words[1]
         guard let row = shard[.redis].out.subcommand(of: .client, words) else { return }
         switch row.name {

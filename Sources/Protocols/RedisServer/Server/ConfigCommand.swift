@@ -12,7 +12,7 @@ import Wire
 enum ConfigCommand {
     /// The supported parameters of Redis, with their values.
     private static func parameters(on shard: borrowing Shard) -> [(String, String)] {
-        let facts = shard.nodeState.facts
+        let facts = shard.nodeState.info
         let dump = shard.store.durability.dumpPath.split(separator: "/").last.map(String.init) ?? ""
         let tuned = shard[.redis].shared.tunables.withLock { $0.shown }
         let options = shard.nodeState.options.current
@@ -162,12 +162,12 @@ enum ConfigCommand {
     /// `CONFIG SET loglevel`. It lasts until the node stops.
     static func changeLogLevel(to level: Logger.Level, on shard: inout Shard) {
         Logger.changeLevel(to: level)
-        for target in 0..<shard.shardCount { shard.run(on: target) { applyLogLevel(on: &$0) } }
+        for target in 0..<shard.shardCount { shard.run(onShard: target) { applyLogLevel(on: &$0) } }
     }
 
     private static func applyLogLevel(on shard: inout Shard) {
         let isOn = shard.logsRefusals
-        if !isOn { shard.metrics.notes.byConnection = [:] }
+        if !isOn { shard.metrics.loggedRequests.byConnection = [:] }
         for number in shard.transport.connectionNumbers
         where shard.transport.connection(number).state == .open {
             let connection = shard.transport.connection(number)

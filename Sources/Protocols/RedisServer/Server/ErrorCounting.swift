@@ -27,17 +27,17 @@ enum ErrorCounting {
         let facts = command.flatMap { shard[.redis].facts(of: $0) }
         let isRejected =
             rejections.contains(code) || reason.starts(with: "wrong number of arg".utf8)
-        shard.metrics.shown.countError(of: facts, isRejected: isRejected)
+        shard.metrics.published.countError(of: facts, isRejected: isRejected)
         // The node that has passed a command here records it.
         guard refusals.contains(code), shard.transport.flow(of: connection) == nil else { return }
         shard.chargeRefusal(to: connection)
-        var event = shard.describe(connection)
+        var event = shard.activityEvent(for: connection)
         event.request = command?.rawValue.uppercased()
         // A script may put a value into an error of its own.
         let isScript = ["EVAL", "FCALL"].contains { event.request?.hasPrefix($0) == true }
-        shard.record(
-            .refused, event, because: isScript ? code : "\(code) \(LoggedRequest.printable(reason))"
-        )
+        shard.recordActivity(
+            .refused, event: event,
+            because: isScript ? code : "\(code) \(LoggedRequest.printable(reason))")
     }
 
     /// Counts the error that the present command has written, if there is one.

@@ -16,7 +16,7 @@ enum InfoCommand {
             blocked: shard[.redis].shared.blockedClients.load(ordering: .relaxed)
         )
         let info = RedisInfo(
-            shard.nodeState.facts, shard.nodeState.metrics,
+            shard.nodeState.info, shard.nodeState.metrics,
             since: shard[.redis].shared.countedBefore.withLock { $0 }, clients: clients,
             pubsub: shard[.redis].shared.subscribedNames.counts,
             isLoading: shard.isLoading, redirects: Redirects.redirects(on: shard))
@@ -34,7 +34,7 @@ enum InfoCommand {
     @inline(__always)
     static func countCommand(_ facts: CommandMetadata, on shard: inout Shard) {
         shard.metrics.counters.commands &+= 1
-        shard.metrics.shown.countCommand(facts)
+        shard.metrics.published.countCommand(facts)
     }
 
     /// Computes the rate of commands when a new second begins. `seconds` have passed since the last

@@ -152,7 +152,7 @@ enum Monitors {
         guard words[1].equalsOption("pause") else {
             shared.value.pausedUntilMs.store(0, ordering: .relaxed)
             shared.value.set(.paused, false)
-            shard.nodeState.wakeAll()
+            shard.nodeState.wakeAllShards()
             return out.writeOK()
         }
         guard let ms = RESPNumber.parseInteger(words[2]) else {
@@ -243,7 +243,7 @@ enum Monitors {
         context.transaction = 0
         context.step = .monitor
         PackedCommand([Array("monitor".utf8), bytes]).withWords { words in
-            for other in 0..<shard.shardCount where other != shard.number {
+            for other in 0..<shard.shardCount where other != shard.shardIndex {
                 CommandMail.post(publish, words, context, to: other, ticket: 0, on: &shard)
             }
             deliverToMonitors(words, context, on: &shard)

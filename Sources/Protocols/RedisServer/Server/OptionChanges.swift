@@ -62,14 +62,14 @@ enum OptionChanges {
         else {
             return true
         }
-        if !shard[.redis].mustSend, shard.pauseForEarlier(connection) { return false }
+        if !shard[.redis].mustSend, shard.pauseIfEarlierRepliesPending(connection) { return false }
         guard let slot = shard.replySlots.reserve(for: .clusterRequest) else {
             _ = StrongCommands.refuseCommand(TransactionJournal.busy, on: &shard)
             return true
         }
         InfoCommand.countCommand(facts, on: &shard)
-        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
-        shard.withMajority { shard, hasMajority in
+        let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
+        shard.acquireLeaseFromMajority { shard, hasMajority in
             if hasMajority { return storeOption(option, value, ticket: ticket, on: &shard) }
             Blocking.answerWaiting(ticket, "-CLUSTERDOWN \(Shard.noMajority)\r\n", on: &shard)
         }
@@ -82,7 +82,8 @@ enum OptionChanges {
     ) {
         shard.pinLease()
         let text = StoredSetting.encode(value)
-        shard.store(option.storedName, text, in: ReservedTable.settings) { shard, answer in
+        shard.putInternalRecord(key: option.storedName, value: text, in: ReservedTable.settings) {
+            shard, answer in
             shard.unpinLease()
             guard answer?.status == .created, let stamp = answer?.tag?.stamp else {
                 return Blocking.answerWaiting(
@@ -90,8 +91,8 @@ enum OptionChanges {
                     "-ERR The node could not store the option: see /ready, and try again\r\n",
                     on: &shard)
             }
-            shard.enforce(option, value, at: stamp)
-            shard.afterReceipts { shard, receipts in
+            shard.applyOption(option, value: value, at: stamp)
+            shard.afterReplicaAcks { shard, receipts in
                 Blocking.answerWaiting(
                     ticket,
                     receipts.isMajority ? "+OK\r\n" : "-UNCONFIRMED \(Shard.unconfirmed)\r\n",

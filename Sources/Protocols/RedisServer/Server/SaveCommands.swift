@@ -26,7 +26,7 @@ enum SaveCommands {
         if shard[.redis].mutes { return }
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return }
-        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         shard[.redis].saves.append(SaveWaiter(ticket: ticket, dump: dump))
     }
 
@@ -54,7 +54,7 @@ enum SaveCommands {
         on shard: inout Shard
     ) {
         if facts.command == .lastsave {
-            let startedS = shard.nodeState.facts.startedMs / 1000
+            let startedS = shard.nodeState.info.startedMs / 1000
             return out.writeInteger(shard.store.durability.dumper?.metrics.lastSaveS ?? startedS)
         }
         if facts.command == .bgsave, words.count > 1,

@@ -59,7 +59,7 @@ enum ServerCommands {
     private static func replicaOf(
         _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        let facts = shard.nodeState.facts
+        let facts = shard.nodeState.info
         let advice: String
         if words[1].equalsOption("no"), words[2].equalsOption("one") {
             guard shard.clusterNodes.count > 1 else { return out.writeOK() }
@@ -127,7 +127,7 @@ enum ServerCommands {
                 "CLUSTERDOWN FORGET needs a majority of the nodes: add FORCE if all unreachable nodes are gone for good"
             )
         } else {
-            shard.regroup(without: gone)
+            shard.reformCluster(without: gone)
         }
         out.writeSimpleString("OK")
     }
@@ -136,7 +136,7 @@ enum ServerCommands {
         _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard let row = out.subcommand(of: .cluster, words) else { return }
-        let id = Shard.clusterID(shard.nodeState.facts.nodeID)
+        let id = Shard.redisClusterID(of: shard.nodeState.info.nodeID)
         let nodes = shard.clusterNodes
         switch row.name {
         case "reshard" where nodes.count > 1: reshard(words, into: &out, on: &shard)
@@ -146,7 +146,7 @@ enum ServerCommands {
             if nodes.count < 2 {
                 return out.writeError("ERR This node runs alone: it has nothing to compare")
             }
-            shard.beginAudit()
+            shard.startReplicaAudit()
             out.writeSimpleString("OK")
         case "keyslot": out.writeInteger(Int(Slot.forKey(words[2])))
         case "myid": out.writeBulk(id)
@@ -223,8 +223,8 @@ enum ServerCommands {
         if Redirects.redirects(on: shard), let epoch = shard.store.mapView?.map.number {
             return Redirects.masters(on: &shard).map { $0.line(epoch: epoch) }.joined()
         }
-        let address = ClusterAddress(shard.nodeState.facts.address)
-        let id = Shard.clusterID(shard.nodeState.facts.nodeID)
+        let address = ClusterAddress(shard.nodeState.info.address)
+        let id = Shard.redisClusterID(of: shard.nodeState.info.nodeID)
         var text =
             "\(id) \(address.host):\(address.port)@\(address.port) myself,master - 0 0 1 "
             + "connected 0-16383\n"
@@ -232,7 +232,8 @@ enum ServerCommands {
         // expect one master per slot.
         for node in shard.clusterNodes where !node.isMe {
             let other = ClusterAddress(node.address)
-            text += "\(Shard.clusterID(node.nodeID)) \(other.host):\(other.port)@\(other.port) "
+            text +=
+                "\(Shard.redisClusterID(of: node.nodeID)) \(other.host):\(other.port)@\(other.port) "
             text += "slave\(node.isAlive ? "" : ",fail") \(id) 0 \(node.lastSeenMs) 1 "
             text += node.isAlive ? "connected\n" : "disconnected\n"
         }

@@ -45,9 +45,9 @@ enum GuestLinks {
     static func awaitPassed(
         _ connection: Connection, _ passing: PassedCommands, on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        shard.awaitCluster(connection, .passedCommands)
+        shard.pauseForCluster(connection, until: .forwardedCommands)
         // Then it waits for another shard or for room, which do not report here.
-        if passing.isIdle { shard.retry { continuePassing(passing, on: &$0) } }
+        if passing.isIdle { shard.scheduleRetry { continuePassing(passing, on: &$0) } }
         return .waits
     }
 
@@ -57,7 +57,7 @@ enum GuestLinks {
         _ connection: Connection, pauses: Bool, isNeeded: Bool = false, on shard: inout Shard
     ) -> ReplyTaker? {
         Sessions.flushReplies(connection, on: &shard)
-        guard connection.state == .open, let slot = shard.reserveSlot(orDisconnect: connection)
+        guard connection.state == .open, let slot = shard.reserveReplySlot(orDisconnect: connection)
         else {
             return nil
         }
@@ -72,7 +72,7 @@ enum GuestLinks {
         var parts = [LongText.Part]()
         if reply.count > ReplyMemory.inlineBytesMax {
             // The client may be slow to read it.
-            shard.replyMemory.tenant = shard.payer(of: ticket)
+            shard.replyMemory.tenant = shard.tenant(ofTicket: ticket)
             let isHeld = shard.replyMemory.tryAcquire(reply.count - 1)
             guard isHeld || isNeeded else {
                 shard.replyMemory.signalMemoryPressure()
@@ -88,7 +88,7 @@ enum GuestLinks {
             parts = [LongText.Part(at: 1, part: LongPart(rest))]
         }
         CommandMail.postReply(
-            text.bytes, parts, telling: 0, to: shard.number, ticket: ticket, on: &shard)
+            text.bytes, parts, telling: 0, to: shard.shardIndex, ticket: ticket, on: &shard)
     }
 
     /// Called when the connection has closed.
@@ -103,7 +103,7 @@ enum GuestLinks {
     {
         let guest = passing.guests.first { $0.sent.last?.request.blocks == true }
         guard let flow = guest?.flow else { return false }
-        shard.send(Array((error ?? "").utf8), tag: GuestTalk.unblockTag, on: flow)
+        shard.sendFlowMessage(Array((error ?? "").utf8), tag: GuestTalk.unblockTag, on: flow)
         return true
     }
 
@@ -131,7 +131,7 @@ enum GuestLinks {
         }
         // On the client's own shard, a guest's commands keep their order with those run directly.
         guest.flow = shard.openFlow(
-            to: node, shard: node == shard.store.pendingChanges.origin ? shard.number : target,
+            to: node, shard: node == shard.store.pendingChanges.origin ? shard.shardIndex : target,
             kind: .redis,
             first: Guests.introduction(
                 settings, of: shard.transport.connection(passing.connection), on: &shard)
@@ -159,9 +159,9 @@ enum GuestLinks {
             .init(request: request, before: count - 1 - request.trailing, left: count))
         passing.sentCount += 1
         guard let flow = guest.flow else { return }
-        for command in guest.preface { shard.send(command, on: flow) }
+        for command in guest.preface { shard.sendFlowMessage(command, on: flow) }
         guest.preface = []
-        shard.send(request.bytes, on: flow)
+        shard.sendFlowMessage(request.bytes, on: flow)
     }
 
     // MARK: Receiving
@@ -170,7 +170,7 @@ enum GuestLinks {
         _ event: FlowEvent, from guest: GuestLink, _ passing: PassedCommands, on shard: inout Shard
     ) {
         switch event {
-        case .room: break
+        case .writable: break
         case .ended(let end): drop(guest, passing, mayHaveRun: end != .refused, on: &shard)
         case .message(let bytes, _):
             guest.replies.feed(bytes)
@@ -187,7 +187,7 @@ enum GuestLinks {
     private static func holdPartialReply(of guest: GuestLink, on shard: inout Shard) {
         let count = guest.replies.partialCount
         guard count > ReplyMemory.copiedBytesMax else { return }
-        let held = guest.held ?? shard.memory(for: guest.settings.caller)
+        let held = guest.held ?? shard.makeMemoryReservation(for: guest.settings.caller)
         guest.held = held
         let writes = guest.sent.first?.request.writes == true
         shard.replyMemory.dropUnusedTexts(for: count - held.count)
@@ -206,11 +206,11 @@ enum GuestLinks {
         guard let flow = guest.flow else { return }
         let connection = shard.transport.connection(passing.connection)
         guard connection.isSending, connection.blockCount >= ShardSettings.outputBlocksMax else {
-            if flow.isPaused { shard.resume(flow) }
+            if flow.isPaused { shard.resumeFlow(flow) }
             return
         }
-        shard.pause(flow)
-        shard.retry { pace(guest, passing, on: &$0) }
+        shard.pauseFlow(flow)
+        shard.scheduleRetry { pace(guest, passing, on: &$0) }
     }
 
     private static func take(
@@ -262,7 +262,7 @@ enum GuestLinks {
 
     private static func forget(_ guest: GuestLink, _ passing: PassedCommands, on shard: inout Shard)
     {
-        if let flow = guest.flow.take() { shard.close(flow) }
+        if let flow = guest.flow.take() { shard.closeFlow(flow) }
         passing.guests.removeAll { $0 === guest }
         // Nobody can confirm the guest's writes any more, nor tell when what it has read changes.
         if guest.hasWritten { passing.receiptsMax = 0 }
@@ -314,7 +314,8 @@ enum GuestLinks {
         passing.bounced = []
         for request in requests {
             guard let group = request.group, let settings = request.settings,
-                let node = shard.replica(of: group, attempts: request.retry?.attempts ?? 0)
+                let node = shard.chooseReplica(
+                    ofGroup: group, attempts: request.retry?.attempts ?? 0)
             else {
                 request.finish(&shard, RESPText.error(SpreadCommands.replicasDown))
                 continue
@@ -332,7 +333,7 @@ enum GuestLinks {
 
     private static func continuePassing(_ passing: PassedCommands, on shard: inout Shard) {
         if passing.isIdle, !passing.isOver {
-            shard.endWait(of: passing.connection, .passedCommands)
+            shard.endClusterWait(ofConnection: passing.connection, wait: .forwardedCommands)
         }
     }
 }

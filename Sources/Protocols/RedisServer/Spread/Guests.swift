@@ -14,8 +14,8 @@ enum Guests {
         _ settings: GuestSettings, of connection: Connection, on shard: inout Shard
     ) -> [UInt8] {
         var packer = Packer()
-        shard.pack(settings.caller, into: &packer)
-        shard.pack(table: settings.table, into: &packer)
+        shard.packCaller(settings.caller, into: &packer)
+        shard.packTable(settings.table, into: &packer)
         packer.put(settings.version)
         packer.put(settings.readsLocally)
         packer.put(settings.tracking != .off)
@@ -27,10 +27,10 @@ enum Guests {
     static func acceptRedisGuest(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
         var from = Unpacker(first)
         guard shard.store.mapView != nil || flow.peer == shard.store.pendingChanges.origin,
-            let caller = shard.takeCaller(&from, for: flow),
-            let table = shard.takeTable(&from, adding: true),
-            let connection = shard.admitGuest(on: flow)
-        else { return shard.refuse(flow) }
+            let caller = shard.unpackCaller(from: &from, for: flow),
+            let table = shard.unpackTable(from: &from, adding: true),
+            let connection = shard.admitProxiedSession(on: flow)
+        else { return shard.refuseFlow(flow) }
         let session = Sessions.makeSession(connection, allowsInline: false, on: &shard)
         connection.session = .resp(session.rawValue)
         shard[.sessions][session].refusedGroups = []
@@ -46,7 +46,7 @@ enum Guests {
         Sessions.applyLogin(connection, session, on: &shard)
         flow.handler = { shard, _, event in
             guard case .message(let error, GuestTalk.unblockTag) = event else {
-                return shard.guest(connection, takes: event)
+                return shard.handleProxiedSessionEvent(connection, event: event)
             }
             _ = Blocking.unblock(
                 connection, error: error.isEmpty ? nil : String(decoding: error, as: UTF8.self),
@@ -121,7 +121,7 @@ enum Guests {
 
     private static func askForAllWrites(on shard: inout Shard) {
         let count = shard[.redis].catchUps.count
-        shard.askPeers(.allWrites) { shard, result in
+        shard.queryPeers(.allWrites) { shard, result in
             let steps = shard[.redis].catchUps.prefix(count)
             for step in steps { step(&shard, result != nil) }
             shard[.redis].catchUps.removeFirst(count)
@@ -161,8 +161,8 @@ enum Guests {
         }
         guard hasMoved else { return }
         let ticket = client.ticket
-        shard.runLater(on: client.caller) { shard in
-            guard let connection = shard.connection(of: ticket) else { return }
+        shard.runLater(onShard: client.caller) { shard in
+            guard let connection = shard.connection(ofTicket: ticket) else { return }
             _ = Blocking.unblock(connection, error: Shard.notHereReply, on: &shard)
         }
     }

@@ -77,7 +77,7 @@ enum Redirects {
     /// because clients expect a node to be either a master or a replica.
     static func masters(on shard: inout Shard) -> [Master] {
         guard redirects(on: shard), let mapView = shard.store.mapView else {
-            let facts = shard.nodeState.facts
+            let facts = shard.nodeState.info
             return [Master(facts.nodeID, facts.address, slots: [0...Slot.count - 1])]
         }
         return shard.clusterNodes.map { node in
@@ -104,7 +104,7 @@ struct Master {
     var isAlive = true
 
     init(_ nodeID: String, _ address: String, slots: [ClosedRange<Int>]) {
-        id = Shard.clusterID(nodeID)
+        id = Shard.redisClusterID(of: nodeID)
         self.address = ClusterAddress(address)
         self.slots = slots
     }

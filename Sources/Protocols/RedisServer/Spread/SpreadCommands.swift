@@ -38,8 +38,8 @@ enum SpreadCommands {
         let passing =
             shard[.sessions][session].passing ?? PassedCommands(connection: connection.number)
         shard[.sessions][session].passing = passing
-        guard passing.bounced.isEmpty, passing.guests.allSatisfy({ $0.flow?.hasRoom != false }),
-            shard.replySlots.admits(.request)
+        guard passing.bounced.isEmpty, passing.guests.allSatisfy({ $0.flow?.hasCapacity != false }),
+            shard.replySlots.hasFreeSlots(.request)
         else { return GuestLinks.awaitPassed(connection, passing, on: &shard) }
         switch use {
         case .slot(let slot):
@@ -91,7 +91,7 @@ enum SpreadCommands {
         }
         let group = slot.group
         let me = shard.store.pendingChanges.origin
-        guard let node = shard.replica(of: group) else {
+        guard let node = shard.chooseReplica(ofGroup: group) else {
             return refuse(session, RESPText.error(replicasDown), on: &shard)
         }
         // A blocked command has a guest even here, so that it can follow its group.
@@ -109,7 +109,7 @@ enum SpreadCommands {
             passing.note(group, on: me, writes: writes)
             return nil
         }
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         if facts.command.runsScript,
             unsafe !Scripting.hasScript(facts, words, into: &state.pointee.out, on: &shard)
         {
@@ -245,7 +245,7 @@ enum SpreadCommands {
         var parts: [(group: Int, node: Origin, places: [Int])] = []
         for (slot, places) in bySlot {
             let group = Slot.group(of: slot)
-            guard let node = shard.replica(of: group) else {
+            guard let node = shard.chooseReplica(ofGroup: group) else {
                 return StrongCommands.refuseCommand(replicasDown, on: &shard)
             }
             if mayOvertake(connection, passing, group, at: node, on: shard) {
@@ -262,7 +262,7 @@ enum SpreadCommands {
         }
         let command = facts.command
         let places = parts.map(\.places)
-        let collect = collector(of: parts.count, for: shard.payer(of: connection), on: shard) {
+        let collect = collector(of: parts.count, for: shard.tenant(of: connection), on: shard) {
             shard, replies in
             answer(&shard, joined(replies, of: command, at: places))
         }

@@ -49,10 +49,10 @@ enum CommandLocks {
         _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
         on shard: inout Shard
     ) -> Bool {
-        if shard.transactions.passesLocks { return false }
+        if shard.transactions.skipsLockCheck { return false }
         let lockSet = Self.lockSet(facts, words, context, on: &shard)
         if lockSet.isEmpty { return false }
-        return shard.transactions.locks.blocks(lockSet)
+        return shard.transactions.locks.mustWait(for: lockSet)
     }
 
     /// Whether a command may lock its keys, or make others wait behind it for them.
@@ -65,7 +65,8 @@ enum CommandLocks {
             let target =
                 facts.command == .copy && place == 2
                 ? Execution.targetTable(facts, words, context, on: shard) : nil
-            guard shard.mayLock(words[place], target ?? context.table, context.caller) else {
+            guard shard.mayLock(words[place], in: target ?? context.table, user: context.caller)
+            else {
                 return false
             }
         }
@@ -76,7 +77,7 @@ enum CommandLocks {
             else {
                 continue
             }
-            if unsafe !shard.mayLock(record, context.caller) { return false }
+            if unsafe !shard.mayLock(record, user: context.caller) { return false }
         }
         return true
     }
@@ -91,7 +92,7 @@ enum CommandLocks {
             return
         }
         let named = lockSet(head.facts, words, head.context, on: &shard).keys
-        if named.meets(unlocked) {
+        if named.intersects(unlocked) {
             head.context.caller = head.context.caller.adding(.writesNothing)
         }
     }

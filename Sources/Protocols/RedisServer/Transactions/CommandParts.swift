@@ -250,7 +250,7 @@ enum CommandParts {
     static func written(
         _ version: UInt8, on shard: inout Shard, _ write: (inout Shard, inout RESPWriter) -> Void
     ) -> [UInt8] {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
         shard[.redis].out.version = version
         unsafe write(&shard, &state.pointee.out)
@@ -274,11 +274,11 @@ enum CommandParts {
             filter = ClientFilter.read(words, into: &out)
         }
         guard let filter else { return answered(transaction, number, refusal) }
-        transaction.parts = [RESPTransaction.Part(shard: shard.number, words: [])]
+        transaction.parts = [RESPTransaction.Part(shard: shard.shardIndex, words: [])]
         transaction.step = 1
         transaction.pending += 1
         let caller = clientNumber(transaction, on: &shard)
-        shard.askAllShards {
+        shard.collectFromAllShards {
             ClientList.clients(filter, caller: caller, on: &$0)
         } then: { shard, answers in
             let reply = written(context.version, on: &shard) {
@@ -295,7 +295,7 @@ enum CommandParts {
     private static func clientNumber(_ transaction: RESPTransaction, on shard: inout Shard)
         -> UInt64
     {
-        guard let session = shard.connection(of: transaction.ticket)?.resp else { return 0 }
+        guard let session = shard.connection(ofTicket: transaction.ticket)?.resp else { return 0 }
         return shard[.sessions][session].id
     }
 

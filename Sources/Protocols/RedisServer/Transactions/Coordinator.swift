@@ -52,12 +52,13 @@ enum Coordinator {
         let context = shard[.sessions][session].context
         if KeyBatches.isDivided(facts, words), let arrived = shard[.sessions][session].arriving {
             shard.replyMemory.dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
-            var queue = CommandQueue(heldBy: shard.memory(for: context.caller))
+            var queue = CommandQueue(heldBy: shard.makeMemoryReservation(for: context.caller))
             return unsafe queue.adopt(facts, context, arrived) ? queue : nil
         }
         // A long command is copied for each shard that takes part, so its memory is counted.
         let isLong = words.packedBytes > ReplyMemory.inlineBytesMax
-        var queue = CommandQueue(heldBy: isLong ? shard.memory(for: context.caller) : nil)
+        var queue = CommandQueue(
+            heldBy: isLong ? shard.makeMemoryReservation(for: context.caller) : nil)
         if isLong { shard.replyMemory.dropUnusedTexts(for: 2 * words.packedBytes) }
         return queue.append(facts, context, words) ? queue : nil
     }
@@ -67,7 +68,7 @@ enum Coordinator {
         _ connection: Connection, _ kind: RESPTransaction.Kind, _ queue: CommandQueue,
         watched: [WatchedKey], on shard: inout Shard
     ) -> Bool {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         guard let slot = shard.replySlots.reserve(for: .request) else {
             guard shard[.redis].mustSend else { return false }
             shard[.redis].out.writeError(TransactionJournal.busy)
@@ -88,11 +89,12 @@ enum Coordinator {
             return true
         }
         let hasEarlierMail = connection.pendingCount > 0
-        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         let id = shard.store.nextTransactionID()
         let transaction = RESPTransaction(
             id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
-            heldReplies: HeldBytes(countedIn: shard.clientMemory, for: shard.payer(of: connection)))
+            heldReplies: HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
+        )
         register(transaction, on: &shard)
         transaction.reservedBytes = reservedBytes
         transaction.isMuted = shard[.redis].mutes
@@ -103,7 +105,7 @@ enum Coordinator {
         // The transaction's messages have a line of their own, so they could overtake.
         let payer = Tenant(transaction.caller)
         if hasEarlierMail, WaitingMail.Line.letsLocksOvertake(payer) {
-            shard.awaitEarlierMail(of: payer) { beginLocking(transaction, on: &$0) }
+            shard.afterEarlierMail(of: payer) { beginLocking(transaction, on: &$0) }
         } else {
             beginLocking(transaction, on: &shard)
         }
@@ -145,7 +147,8 @@ enum Coordinator {
         }
         let transaction = RESPTransaction(
             id: shard.store.nextTransactionID(), kind: .single, ticket: ticket, queue: parked.queue,
-            watched: [], heldReplies: shard.memory(for: parked.queue.entries[0].context.caller))
+            watched: [],
+            heldReplies: shard.makeMemoryReservation(for: parked.queue.entries[0].context.caller))
         register(transaction, on: &shard)
         transaction.reservedBytes = reservedBytes
         transaction.caller = parked.queue.entries[0].context.caller
@@ -170,7 +173,7 @@ enum Coordinator {
             }
             if isAll { transaction.scanned = (number + 1, 0) }
             if transaction.scanned.command < queue.entries.count,
-                !isAll || number & 31 == 31, shard.isShareOver()
+                !isAll || number & 31 == 31, shard.isTimeShareUsedUp()
             {
                 return pause(transaction, on: &shard)
             }
@@ -213,7 +216,8 @@ enum Coordinator {
             let keys = words.count / Int(max(1, facts.keyStep)) / shards
             for index in transaction.lockSets.indices {
                 guard
-                    transaction.lockSets[index].lockSet.keys.reserve(keys + keys / 8)
+                    transaction.lockSets[index].lockSet.keys.reserveCapacityIncrementally(
+                        keys + keys / 8)
                 else { return false }
             }
         }
@@ -241,7 +245,7 @@ enum Coordinator {
     ) {
         let user = transaction.caller
         let number = transaction.scanned.command
-        if user.isOrdinaryUser, !shard.mayLock(key, table, user) {
+        if user.isOrdinaryUser, !shard.mayLock(key, in: table, user: user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
             if number < transaction.queue.entries.count {
                 transaction.queue.entries[number].context.caller = user.adding(.writesNothing)
@@ -279,7 +283,7 @@ enum Coordinator {
         _ index: Int, of transaction: RESPTransaction, in slot: consuming SlotReservation,
         on shard: inout Shard
     ) -> UInt64 {
-        unsafe shard.mail.pending.ticket(
+        unsafe shard.mail.pending.makeTicket(
             in: slot, for: .transaction(transaction.slotID.rawValue, slot: UInt32(index)))
     }
 
@@ -294,15 +298,15 @@ enum Coordinator {
     /// Pauses a transaction that has used up its time. It continues in the next turn.
     static func pause(_ transaction: RESPTransaction, on shard: inout Shard) {
         stall(transaction, on: &shard)
-        shard.transactions.continues = true
+        shard.transactions.hasUnfinishedWork = true
     }
 
     /// Continues the transactions that found no free reply slot or ran out of time. If this turn
     /// has no time for some of them, they go first in the next turn.
     @inline(__always)
     static func resumeTransactions(on shard: inout Shard) {
-        shard.transactions.continues = false
-        if shard.hasLocks { shard.continueUnlocked() }
+        shard.transactions.hasUnfinishedWork = false
+        if shard.hasLocks { shard.resumeLockWaiters() }
         if !shard[.redis].stalled.isEmpty { resumeStalledTransactions(on: &shard) }
     }
 
@@ -313,9 +317,9 @@ enum Coordinator {
         let startNs = Clock.monotonicNs()
         shard.turn.shareStartNs = startNs
         for place in stalled.indices {
-            guard !shard.isTurnOver(since: startNs) else {
+            guard !shard.isResumeBudgetUsedUp(since: startNs) else {
                 shard[.redis].stalled.insert(contentsOf: stalled[place...], at: 0)
-                shard.transactions.continues = true
+                shard.transactions.hasUnfinishedWork = true
                 break
             }
             let transaction = stalled[place]
@@ -365,9 +369,9 @@ enum Coordinator {
         {
             return pause(transaction, on: &shard)
         }
-        shard.beginStep()
+        shard.beginTimedStep()
         continueTransaction(transaction, on: &shard)
-        shard.endStep(of: payer)
+        shard.endTimedStep(of: payer)
     }
 
     /// Stores a short reply until the transaction ends. If client memory is full, an error takes
@@ -452,7 +456,7 @@ enum Coordinator {
         let command = transaction.kind == .single ? first?.facts.command : nil
         let caller = first?.context.caller ?? transaction.caller
         let start = Clock.cycleCount()
-        defer { shard.charge(caller, since: start, for: command ?? .exec) }
+        defer { shard.chargeTime(to: caller, since: start, for: command ?? .exec) }
         if transaction.weighing != nil {
             guard Weighing.weigh(transaction, on: &shard), Weighing.admit(transaction, on: &shard)
             else { return }
@@ -488,7 +492,7 @@ enum Coordinator {
                 }
             }
             if isDone { transaction.next += 1 }
-            if transaction.next < count, shard.isShareOver() {
+            if transaction.next < count, shard.isTimeShareUsedUp() {
                 // If a reply is pending, its arrival continues the transaction.
                 if transaction.pending == 0 { pause(transaction, on: &shard) }
                 break sending
@@ -509,7 +513,7 @@ enum Coordinator {
     /// commands are then skipped, so that others get the locks.
     private static func isAbandoned(_ transaction: RESPTransaction, on shard: inout Shard) -> Bool {
         if transaction.hasBegunWriting { return false }
-        guard let connection = shard.connection(of: transaction.ticket) else { return true }
+        guard let connection = shard.connection(ofTicket: transaction.ticket) else { return true }
         return connection.flags.contains(.peerEnded)
             && shard.turn.nowMs &- transaction.lockedSinceMs > Shard.halfOpenMsMax
     }
@@ -562,7 +566,8 @@ enum Coordinator {
             answerHere(transaction, number, entry, words, on: &shard)
             return true
         case .here:
-            return sendWhole(transaction, number, entry, context, words, shard.number, on: &shard)
+            return sendWhole(
+                transaction, number, entry, context, words, shard.shardIndex, on: &shard)
         case .shard(let target):
             return sendWhole(transaction, number, entry, context, words, target, on: &shard)
         case .many:
@@ -570,7 +575,7 @@ enum Coordinator {
             // effects of the parts.
             guard transaction.pending == 0 else { return false }
             // The parts of a step are sent together or not at all.
-            guard shard.replySlots.admits(.lockOwner, count: shard.shardCount) else {
+            guard shard.replySlots.hasFreeSlots(.lockOwner, count: shard.shardCount) else {
                 stall(transaction, on: &shard)
                 return false
             }
@@ -611,13 +616,13 @@ enum Coordinator {
         _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
         _ words: RESPArguments, on shard: inout Shard
     ) {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
         shard[.redis].out.version = entry.context.version
         switch entry.facts.command {
         case .unwatch: shard[.redis].out.writeOK()
         case .select, .client, .hello, .acl:
-            if let connection = shard.connection(of: transaction.ticket),
+            if let connection = shard.connection(ofTicket: transaction.ticket),
                 let session = connection.resp
             {
                 SessionCommands.sessionCommand(connection, session, entry.facts, words, on: &shard)
@@ -659,7 +664,7 @@ enum Coordinator {
                 transaction.next = 1
                 return true
             }
-            if let session = shard.connection(of: transaction.ticket)?.resp {
+            if let session = shard.connection(ofTicket: transaction.ticket)?.resp {
                 for number in watched.indices {
                     var one = watched[number]
                     one.stamp = stamps[number] ?? UInt64.max
@@ -710,14 +715,14 @@ enum Coordinator {
         Weighing.endWriter(transaction, on: &shard)
         if transaction.leaseRound != 0 { ClusterCommands.unpinLease(for: transaction, on: &shard) }
         let waitsOn = transaction.waitsOn
-        let isParked = transaction.isParked && shard.connection(of: transaction.ticket) != nil
+        let isParked = transaction.isParked && shard.connection(ofTicket: transaction.ticket) != nil
         if isParked { Blocking.park(transaction, on: &shard) }
         for (index, _) in transaction.lockSets {
-            shard.askRelease(transaction.id, of: index)
+            shard.requestLockRelease(transaction.id, of: index)
         }
         let ticket = transaction.ticket
         let isMuted = transaction.isMuted
-        if !isParked, let connection = shard.connection(of: ticket) {
+        if !isParked, let connection = shard.connection(ofTicket: ticket) {
             ErrorCounting.countErrors(of: transaction, reply, connection, on: &shard)
         }
         shard[.redis].coordinated.remove(transaction.slotID)
@@ -725,14 +730,14 @@ enum Coordinator {
         defer { replies.held.shrink(by: replies.held.count) }
         if isParked { return }
         Blocking.leaveQueues(ticket, waitsOn, on: &shard)
-        shard.deliverInOrder(ticket) { shard, connection, _ in
+        shard.deliverReplyInOrder(ticket) { shard, connection, _ in
             if connection.flags.contains(.logsRefusals), let reply {
                 RefusedCommands.logRefusal(connection, ticket, reply: reply.bytes, on: &shard)
             }
             if isMuted { return }
             let isSent =
                 if let reply {
-                    shard.append(connection, reply.bytes, isNeeded: true)
+                    shard.appendOutput(connection, reply.bytes, isNeeded: true)
                 } else {
                     LongReplies.append(connection, replies: &replies, on: &shard)
                 }

@@ -117,7 +117,7 @@ enum Multi {
         }
         var isLocal = !shard.hasLocks
         for place in 1..<words.count where words[place].count <= Key.bytesMax {
-            if shard.store.shard(of: words[place], in: context.table) != shard.number {
+            if shard.store.shard(of: words[place], in: context.table) != shard.shardIndex {
                 isLocal = false
             }
         }
@@ -167,7 +167,7 @@ enum Multi {
     private static func exec(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> Bool {
-        let state = unsafe shard.address(of: .redis)
+        let state = unsafe shard.stateAddress(of: .redis)
         guard var queue = shard[.sessions][session].queue else {
             shard[.redis].out.writeError("ERR EXEC without MULTI")
             return true
@@ -194,7 +194,7 @@ enum Multi {
                 }
                 if !isHere { isLocal = false }
             }
-            for one in watched where shardNumber(of: one, on: &shard) != shard.number {
+            for one in watched where shardNumber(of: one, on: &shard) != shard.shardIndex {
                 isLocal = false
             }
         }
@@ -267,7 +267,7 @@ enum Multi {
         for one in watched {
             lockSet.keys.insert(shard.store.keyspace.hasher.hash(one.table, one.key.bytes))
         }
-        return lockSet.isEmpty || !shard.transactions.locks.blocks(lockSet)
+        return lockSet.isEmpty || !shard.transactions.locks.mustWait(for: lockSet)
     }
 
     static func shardNumber(of watched: WatchedKey, on shard: inout Shard) -> Int {

@@ -63,12 +63,12 @@ enum TransactionJournal {
     /// Commits a transaction after all its commands have run: its end record goes into the journal. The
     /// client gets the reply when that record is safe.
     static func decide(_ transaction: RESPTransaction, _ reply: [UInt8]?, on shard: inout Shard) {
-        let others = transaction.lasts.filter { $0.shard != shard.number }
+        let others = transaction.lasts.filter { $0.shard != shard.shardIndex }
         transaction.reply = reply
         transaction.decided = shard.store.appendTransactionEnd(
             TransactionEnd(id: transaction.id, others: others))
         if mayEndAtOnce(transaction, on: shard) {
-            if let connection = shard.connection(of: transaction.ticket) {
+            if let connection = shard.connection(ofTicket: transaction.ticket) {
                 connection.revealedTurn = shard.turn.number
             }
             return Coordinator.end(transaction, reply, on: &shard)
@@ -90,7 +90,7 @@ enum TransactionJournal {
         guard !shard.store.commitPoint.waitsForDisk, !shard.store.hasStrongTables else {
             return false
         }
-        let target = shard.number
+        let target = shard.shardIndex
         return transaction.kind == .single && transaction.queue.runsScripts
             && transaction.lockSets.allSatisfy { $0.shard == target }
     }

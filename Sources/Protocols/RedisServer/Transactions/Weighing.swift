@@ -55,7 +55,7 @@ extension Weighing {
         {
             let window = transaction.weighing?.target == nil ? Coordinator.windowMax : 1
             guard transaction.pending < window,
-                shard.replySlots.admits(.lockOwner, count: shard.shardCount)
+                shard.replySlots.hasFreeSlots(.lockOwner, count: shard.shardCount)
             else {
                 Coordinator.stall(transaction, on: &shard)
                 return false
@@ -68,7 +68,7 @@ extension Weighing {
             }
             // An estimate may take milliseconds. If no reply is pending, this shard has made it.
             let hasEstimated = isAsked && transaction.pending == 0
-            if hasEstimated || number & 15 == 15, shard.isShareOver() {
+            if hasEstimated || number & 15 == 15, shard.isTimeShareUsedUp() {
                 Coordinator.pause(transaction, on: &shard)
                 return false
             }
@@ -221,7 +221,7 @@ extension Weighing {
         transaction.lockedCount = 0
         shard[.redis].waitingWriters.append(transaction)
         for (index, _) in transaction.lockSets {
-            shard.askRelease(transaction.id, of: index)
+            shard.requestLockRelease(transaction.id, of: index)
         }
         return false
     }

@@ -17,22 +17,22 @@ package struct AdminRevocation: Sendable {
         self.password = password
     }
 
-    package func store(on shard: inout Shard) {
+    package func persist(on shard: inout Shard) {
         guard shard.nodeState.stage.load(ordering: .relaxed) == .serving else { return }
         // A member catches up first, so that it does not overwrite a later revocation.
-        guard !shard.isLoading, shard.nodeState.problemCheck.whyNotReady == nil else {
-            return shard.after(ms: Self.readyPollMs) { store(on: &$0) }
+        guard !shard.isLoading, shard.nodeState.problemCheck.notReadyError == nil else {
+            return shard.after(ms: Self.readyPollMs) { persist(on: &$0) }
         }
         let end = password.revocation
-        shard.store(
-            Array(end.identifier.text.utf8), end.encoded, in: ReservedTable.logins,
+        shard.putInternalRecord(
+            key: Array(end.identifier.text.utf8), value: end.encoded, in: ReservedTable.logins,
             ttlMs: Int64(Token.lifetimeMaxS + Token.clockSkewMaxS) * 1000, usesReserve: true
-        ) { shard, answer in
-            if answer?.status == .created { return }
+        ) { shard, reply in
+            if reply?.status == .created { return }
             shard.log.warn(
                 "the end of the admin's logins is not stored yet",
                 ("hint", "the node tries again; needletail status says what is wrong"))
-            shard.after(ms: Self.retryMs) { store(on: &$0) }
+            shard.after(ms: Self.retryMs) { persist(on: &$0) }
         }
     }
 }

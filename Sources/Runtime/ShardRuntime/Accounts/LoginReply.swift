@@ -8,7 +8,7 @@ public import Wire
 public struct LoginReply {
     /// 200 if the login has succeeded.
     public let status: HTTPStatus
-    let extras: AnswerExtras
+    let extras: ReplyExtras
     let body: ReplyBody
     /// Identifies the user, if the login has succeeded.
     private(set) var token: [UInt8] = []
@@ -16,14 +16,14 @@ public struct LoginReply {
     /// The cluster could not confirm the request.
     init(unavailable message: StaticString) {
         status = .serviceUnavailable
-        extras = AnswerExtras(retryAfterS: 1)
+        extras = ReplyExtras(retryAfterS: 1)
         body = .error(ErrorText(message))
     }
 
     /// `signup`: a refusal must not reveal which names exist.
-    init(_ answer: LoginResult, signup: Signup = .open, isDatabaseAway: Bool = false) {
+    init(_ result: LoginResult, signup: Signup = .open, isDatabaseUnavailable: Bool = false) {
         var wait = 0
-        switch answer {
+        switch result {
         case .created(let token):
             status = .ok
             self.token = token
@@ -106,7 +106,7 @@ public struct LoginReply {
             status = .serviceUnavailable
             wait = LoginResult.busyRetryAfterS
             body = .error(
-                isDatabaseAway
+                isDatabaseUnavailable
                     ? ErrorText.databaseUnavailable
                     : "Too many logins are pending: try again in a few seconds")
         case .throttled(let seconds):
@@ -117,13 +117,13 @@ public struct LoginReply {
             status = .insufficientStorage
             body = .error("The node has reached its limit of accounts")
         }
-        extras = AnswerExtras(retryAfterS: UInt32(clamping: wait), noStore: true)
+        extras = ReplyExtras(retryAfterS: UInt32(clamping: wait), noStore: true)
     }
 }
 
 extension ShardCounters {
-    mutating func count(_ answer: LoginResult) {
-        switch answer {
+    mutating func countLogin(_ result: LoginResult) {
+        switch result {
         case .created, .accepted, .signedUp, .opened: loginsAccepted &+= 1
         case .wrongSecret, .notAllowed, .badName, .badSecret, .notRenewed: loginsRefused &+= 1
         case .throttled: loginsThrottled &+= 1

@@ -27,22 +27,22 @@ extension Message {
     }
 
     /// The client that waited with this ticket is gone.
-    struct ForgetLogin: MessageHead {
-        static var kind: Kind { .forgetLogin }
+    struct CancelLogin: MessageHead {
+        static var kind: Kind { .cancelLogin }
         let kind = Self.kind
         var ticket: UInt64
     }
 
     /// Carries an account operation other than a login to shard 0.
-    struct Order: MessageHead {
-        static var kind: Kind { .order }
+    struct AccountOperation: MessageHead {
+        static var kind: Kind { .accountOperation }
         let kind = Self.kind
         var ticket: UInt64
-        var order: AccountCommand
+        var operation: AccountCommand
     }
 }
 
-/// Every shard sends its logins to the `AccountService` on shard 0. The answer may have to wait for
+/// Every shard sends its logins to the `AccountService` on shard 0. The reply may have to wait for
 /// a password hash. It then returns to the slot of the pending reply.
 extension Shard {
     /// Identifies a client with a login in progress, by its shard and the ticket of its pending
@@ -67,15 +67,15 @@ extension Shard {
         }
     }
 
-    /// The most login answers sent at a time: about a millisecond of work.
-    private static var loginsAnsweredMax: Int { 128 }
+    /// The most login replies sent at a time: about a millisecond of work.
+    private static var loginRepliesMax: Int { 128 }
 
     /// The longest secret that a login may have.
     public static var secretBytesMax: Int { 1024 }
 
     /// Who may create an account.
     public var signup: Signup {
-        nodeState.options.signup(isLocalMode: settings.isLocalMode)
+        nodeState.options.signupPolicy(isLocalMode: settings.isLocalMode)
     }
 
     /// Whether `--trusted-proxy` names this peer.
@@ -83,199 +83,206 @@ extension Shard {
 
     /// The address that the login throttle and `--rate` count: the peer's address, or the client's
     /// address that a trusted proxy forwards.
-    public mutating func client(of request: borrowing Request, from peer: IPAddress) -> IPAddress {
+    public mutating func clientAddress(of request: borrowing Request, from peer: IPAddress)
+        -> IPAddress
+    {
         guard isTrustedProxy(peer) else { return peer }
         return request.clientAddress(behind: peer, trusted: accounts.trustedProxies)
     }
 
     /// The same for the peer of a connection.
-    public mutating func client(of request: borrowing Request, on connection: Connection)
+    public mutating func clientAddress(of request: borrowing Request, on connection: Connection)
         -> IPAddress
     {
-        client(of: request, from: PeerAddress.read(ofSocket: transport.fd(of: connection)))
+        clientAddress(of: request, from: PeerAddress.read(ofSocket: transport.fd(of: connection)))
     }
 
     /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
     public mutating func sendLogin(
-        _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
+        name: RawSpan, secret: RawSpan, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
         newSecret: RawSpan? = nil, email: EMailAddress? = nil, form: LoginRoute = .token
     ) -> Bool {
-        if let place = mail.pending.place(of: ticket) {
-            mail.pending[place].recipient = .login
+        if let index = mail.pending.index(ofTicket: ticket) {
+            mail.pending[index].recipient = .login
         }
         if accounts.service != nil {
-            login(
-                name, secret, from: address, caller: LoginCaller(shard: number, ticket: ticket),
+            processLogin(
+                name: name, secret: secret, from: address,
+                caller: LoginCaller(shard: shardIndex, ticket: ticket),
                 onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email,
                 form: form)
             return true
         }
-        return post(
-            name, secret, from: address, ticket: ticket, onlyKnown: onlyKnown, isLocal: isLocal,
+        return postLoginMessage(
+            name: name, secret: secret, from: address, ticket: ticket, onlyKnown: onlyKnown,
+            isLocal: isLocal,
             newSecret: newSecret, email: email, form: form)
     }
 
-    /// Checks the secret of a known user for a connection's handler, which gets the answer. False:
-    /// no slot is free for that answer.
-    public mutating func logIn(
-        _ name: RawSpan, _ secret: RawSpan, from address: IPAddress, on connection: Connection
+    /// Checks the secret of a known user for a connection's handler, which gets the reply. False:
+    /// no slot is free for that reply.
+    public mutating func beginLogin(
+        name: RawSpan, secret: RawSpan, from address: IPAddress, on connection: Connection
     ) -> Bool {
         guard let slot = replySlots.reserve(for: .request) else { return false }
-        let ticket = awaitAnswer(connection, [], in: slot)
-        if !sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
+        let ticket = enqueuePendingReply(connection, format: [], in: slot)
+        if !sendLogin(name: name, secret: secret, from: address, ticket: ticket, onlyKnown: true) {
             let busy = LoginReply(.busy)
-            deliverInOrder(ticket) { $0.loginAnswered($1, $2, busy) }
+            deliverReplyInOrder(ticket) { shard, connection, format in
+                shard.deliverLoginReply(to: connection, format: format, reply: busy)
+            }
         }
         return true
     }
 
     /// Cancels the login of a closed connection, so that its password need not be hashed.
-    mutating func forgetLogin(_ ticket: UInt64) {
+    mutating func cancelLogin(ticket: UInt64) {
         if accounts.service != nil {
-            return forgetLogin(LoginCaller(shard: number, ticket: ticket))
+            return cancelLogin(of: LoginCaller(shard: shardIndex, ticket: ticket))
         }
-        let message = Message.ForgetLogin(ticket: ticket)
+        let message = Message.CancelLogin(ticket: ticket)
         postMessage(message, to: 0)
     }
 
-    mutating func forgetLogin(_ caller: LoginCaller) {
+    mutating func cancelLogin(of caller: LoginCaller) {
         guard let service = accounts.service else { return }
         unsafe service.unsafeValue.cancelRequest(caller: caller.number)
     }
 
-    /// Has the account service carry out an order, and replies to the HTTP request with its answer.
-    public mutating func order(
-        _ order: AccountCommand, _ connection: Connection, _ shape: ReplyFormat
+    /// Has the account service execute an operation, and replies to the HTTP request with its
+    /// result.
+    public mutating func submitAccountOperation(
+        _ order: AccountCommand, for connection: Connection, format: ReplyFormat
     ) {
-        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
+        guard let ticket = enqueuePendingReplyOrRefuse(connection, format: format) else { return }
         if accounts.service != nil {
-            return runOrder(order, for: LoginCaller(shard: number, ticket: ticket))
+            return runAccountOperation(order, for: LoginCaller(shard: shardIndex, ticket: ticket))
         }
-        let message = Message.Order(ticket: ticket, order: order)
+        let message = Message.AccountOperation(ticket: ticket, operation: order)
         postMessage(message, to: 0)
     }
 
-    mutating func receiveOrder(_ message: MessageView, from shard: Int) {
-        let head = message.head(as: Message.Order.self)
-        runOrder(head.order, for: LoginCaller(shard: shard, ticket: head.ticket))
+    mutating func receiveAccountOperation(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.AccountOperation.self)
+        runAccountOperation(head.operation, for: LoginCaller(shard: shard, ticket: head.ticket))
     }
 
-    private mutating func runOrder(_ order: AccountCommand, for caller: LoginCaller) {
+    private mutating func runAccountOperation(_ order: AccountCommand, for caller: LoginCaller) {
         guard let service = accounts.service else { return }
-        let answer = unsafe service.unsafeValue.execute(
+        let result = unsafe service.unsafeValue.execute(
             order, caller: caller.number, nowMs: UInt64(turn.wallMs))
-        if let answer { answerLogin(answer, to: caller) }
-        storeAccounts()
+        if let result { completeLogin(with: result, for: caller) }
+        storePendingAccounts()
     }
 
     // MARK: The service's side
 
-    private mutating func login(
-        _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
+    private mutating func processLogin(
+        name: RawSpan, secret: RawSpan, from address: IPAddress,
         caller: LoginCaller, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
         email: EMailAddress?, form: LoginRoute
     ) {
         guard let service = accounts.service else { return }
-        let answer = unsafe service.unsafeValue.login(
+        let result = unsafe service.unsafeValue.login(
             name: name, secret: secret, from: address, caller: caller.number,
             onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, route: form,
             nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
-        if let answer { answerLogin(answer, to: caller) }
-        storeAccounts()
+        if let result { completeLogin(with: result, for: caller) }
+        storePendingAccounts()
     }
 
-    /// Sends the answers that are ready. Their number is bounded, because each costs a signature
+    /// Sends the replies that are ready. Their number is bounded, because each costs a signature
     /// and a crowd of clients may have waited for one hash.
-    mutating func readLogins() {
+    mutating func sendReadyLoginReplies() {
         guard let service = accounts.service, service.value.hasWork else { return }
-        var left = Self.loginsAnsweredMax
+        var left = Self.loginRepliesMax
         while left > 0,
-            let (caller, answer) = unsafe service.unsafeValue.nextReply(
+            let (caller, result) = unsafe service.unsafeValue.nextReply(
                 nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
         {
-            answerLogin(answer, to: LoginCaller(number: caller))
+            completeLogin(with: result, for: LoginCaller(number: caller))
             left -= 1
         }
-        storeAccounts()
-        if left == 0 { nodeState.wakers[number].wake() }
+        storePendingAccounts()
+        if left == 0 { nodeState.wakers[shardIndex].wake() }
     }
 
     /// Sends new accounts to the shards that store them. `AccountService` gets a reply when an account
     /// is durable.
-    mutating func storeAccounts() {
+    mutating func storePendingAccounts() {
         guard let service = accounts.service else { return }
         while let record = unsafe service.unsafeValue.nextRecordToStore() {
-            if storeInDatabase(record) { continue }
+            if storeAccountIfDatabaseBacked(record) { continue }
             if store.isInCluster, record.table == ReservedTable.accounts {
-                storeShared(record)
+                storeAccountInCluster(record)
             } else {
-                store(record)
+                storeAccountRecord(record)
             }
         }
     }
 
-    mutating func store(_ record: AccountRecord) {
-        store(
-            record.key, record.value, in: record.table, onlyNew: record.onlyNew,
+    mutating func storeAccountRecord(_ record: AccountRecord) {
+        putInternalRecord(
+            key: record.key, value: record.value, in: record.table, onlyNew: record.onlyNew,
             ttlMs: record.ttlMs, usesReserve: record.usesReserve
         ) { [serial = record.serial] in
-            $0.accountStored(serial, $1?.status ?? .serviceUnavailable)
+            $0.didStoreAccount(serial: serial, status: $1?.status ?? .serviceUnavailable)
         }
         // Streams of ended logins must end at once, even on a sleeping shard.
-        if record.table == ReservedTable.logins { nodeState.wakeAll() }
+        if record.table == ReservedTable.logins { nodeState.wakeAllShards() }
     }
 
     /// The store has written an account or refused it.
-    mutating func accountStored(_ serial: UInt64, _ status: HTTPStatus) {
+    mutating func didStoreAccount(serial: UInt64, status: HTTPStatus) {
         guard let service = accounts.service else { return }
         if accounts.storedAsLeader.remove(serial) != nil { unpinLease() }
         let needless = unsafe service.unsafeValue.obsoleteLogins.removeValue(forKey: serial) ?? []
-        if status == .created { accounts.needlessLogins += needless }
-        removeNeedlessLogins()
+        if status == .created { accounts.obsoleteRevocations += needless }
+        deleteObsoleteRevocations()
         let account = unsafe service.unsafeValue.didFinishStoring(
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
-        if let account { announce(account) }
-        readLogins()
+        if let account { announceAccount(account) }
+        sendReadyLoginReplies()
         // Storing one record may produce another: disabling a user revokes all their logins.
-        storeAccounts()
+        storePendingAccounts()
     }
 
     /// Makes a stored account known to all shards. Its records show its name, wherever they were
     /// written, and the streams that were opened with a former password end.
-    mutating func announce(_ account: Account) {
+    mutating func announceAccount(_ account: Account) {
         store.owners.registerName(of: account)
-        if accounts.authenticator.hasNewRevocations { nodeState.wakeAll() }
+        if accounts.authenticator.hasNewRevocations { nodeState.wakeAllShards() }
     }
 
     /// Applies an end that `AccountService` has not decided. The records that it replaces are
     /// deleted in the next turn.
-    public mutating func applyEnd(_ end: EndedLogins.End) {
+    public mutating func applyRevocation(_ end: EndedLogins.End) {
         let needless = accounts.authenticator.apply(end, nowS: turn.wallMs / 1000)
-        accounts.needlessLogins += needless
-        nodeState.wakeAll()
+        accounts.obsoleteRevocations += needless
+        nodeState.wakeAllShards()
     }
 
     /// Deletes the records that a stored revocation has replaced. If a mailbox is full, the rest
     /// waits for the next call.
-    mutating func removeNeedlessLogins() {
-        while let id = accounts.needlessLogins.popLast() {
-            let isSent = remove(Array(id.text.utf8), from: ReservedTable.logins)
-            if !isSent { return accounts.needlessLogins.append(id) }
+    mutating func deleteObsoleteRevocations() {
+        while let id = accounts.obsoleteRevocations.popLast() {
+            let isSent = deleteInternalRecord(key: Array(id.text.utf8), from: ReservedTable.logins)
+            if !isSent { return accounts.obsoleteRevocations.append(id) }
         }
     }
 
     mutating func receiveLogin(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.Login.self)
         var body = message.body(after: head)
-        let name = body.take(head.nameCount)
-        let secrets = body.take(head.secretCount + head.newSecretCount)
+        let name = body.read(count: head.nameCount)
+        let secrets = body.read(count: head.secretCount + head.newSecretCount)
         let newSecret = secrets.extracting(last: Int(head.newSecretCount))
-        let email = Array(body.take(head.emailCount))
-        login(
-            name, secrets.extracting(first: Int(head.secretCount)),
+        let email = Array(body.read(count: head.emailCount))
+        processLogin(
+            name: name, secret: secrets.extracting(first: Int(head.secretCount)),
             from: head.address, caller: LoginCaller(shard: shard, ticket: head.ticket),
             onlyKnown: head.onlyKnown, isLocal: head.isLocal,
             newSecret: newSecret.isEmpty ? nil : newSecret, email: EMailAddress(email),
@@ -285,8 +292,8 @@ extension Shard {
         unsafe explicit_bzero(.init(mutating: secrets.unsafeBuffer.baseAddress!), secrets.count)
     }
 
-    private mutating func post(
-        _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
+    private mutating func postLoginMessage(
+        name: RawSpan, secret: RawSpan, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
         email: EMailAddress?, form: LoginRoute
     ) -> Bool {
@@ -305,17 +312,19 @@ extension Shard {
         }
     }
 
-    mutating func answerLogin(_ answer: LoginResult, to caller: LoginCaller) {
-        metrics.counters.count(answer)
+    mutating func completeLogin(with result: LoginResult, for caller: LoginCaller) {
+        metrics.counters.countLogin(result)
         let reply = LoginReply(
-            answer, signup: signup, isDatabaseAway: accounts.database?.isUnavailable == true)
-        if store.isInCluster { return sendShared(reply, for: answer, to: caller) }
-        send(reply, to: caller)
+            result, signup: signup, isDatabaseUnavailable: accounts.database?.isUnavailable == true)
+        if store.isInCluster { return sendLoginReplyOnceReplicated(reply, for: result, to: caller) }
+        sendLoginReply(reply, to: caller)
     }
 
-    mutating func send(_ reply: LoginReply, to caller: LoginCaller) {
-        run(on: caller.shard) {
-            $0.deliverInOrder(caller.ticket) { $0.loginAnswered($1, $2, reply) }
+    mutating func sendLoginReply(_ reply: LoginReply, to caller: LoginCaller) {
+        run(onShard: caller.shard) {
+            $0.deliverReplyInOrder(caller.ticket) { shard, connection, format in
+                shard.deliverLoginReply(to: connection, format: format, reply: reply)
+            }
         }
     }
 }

@@ -11,7 +11,7 @@ extension Shard {
     }
 
     /// The user who has just logged in.
-    public mutating func authenticate(of reply: LoginReply) -> Authentication {
+    public mutating func authenticate(loginReply reply: LoginReply) -> Authentication {
         let token = reply.token
         return authenticate(token: token.bytes)
     }
@@ -19,7 +19,9 @@ extension Shard {
     /// What a connection remembers of an authentication. It is anonymous unless that names a user.
     public mutating func credential(of authentication: Authentication) -> Credential {
         guard case .user(let principal) = authentication else { return Credential() }
-        if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
+        if let owner = accounts.authenticator.takeNewOwner() {
+            storeOwnerName(id: owner.id, name: owner.name)
+        }
         let endsAtS = Int64(clamping: principal.expiresAtS)
         return Credential(
             caller: authentication.caller,

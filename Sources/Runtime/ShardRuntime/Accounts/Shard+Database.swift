@@ -5,26 +5,30 @@ import Safety
 import Storage
 import Wire
 
-/// A shard's side of `DATABASE_URL`: it sends requests to the database's thread and takes the answers.
+/// A shard's side of `DATABASE_URL`: it sends requests to the database's thread and receives the
+/// results.
 extension Shard {
     /// Queues a request for the database thread. False: it was refused, and the client gets a 503.
     @discardableResult
-    public mutating func ask(
-        _ database: DatabaseExchange, _ work: DatabaseExchange.Work, for user: Identifier,
-        _ connection: Connection, _ shape: ReplyFormat
+    public mutating func trySubmitToDatabase(
+        _ database: DatabaseExchange, work: DatabaseExchange.Work, user: Identifier,
+        for connection: Connection, format: ReplyFormat
     ) -> Bool {
-        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return false }
-        if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
+        guard let ticket = enqueuePendingReplyOrRefuse(connection, format: format) else {
+            return false
+        }
+        if database.submit(.init(work: work, user: user, shard: shardIndex, ticket: ticket)) {
             return true
         }
         let message = database.isUnavailable ? ErrorText.databaseUnavailable : .tooBusy
-        sendAnswer(
-            .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(message), ticket: ticket)
+        sendReply(
+            status: .serviceUnavailable, extras: ReplyExtras(retryAfterS: 1), body: .error(message),
+            ticket: ticket)
         return false
     }
 
     /// Sends a record of `AccountService` to the database. False: it belongs in the node's own store.
-    mutating func storeInDatabase(_ record: AccountRecord) -> Bool {
+    mutating func storeAccountIfDatabaseBacked(_ record: AccountRecord) -> Bool {
         guard let database = accounts.database, record.table == ReservedTable.accounts,
             let service = accounts.service
         else { return false }
@@ -34,27 +38,29 @@ extension Shard {
         }
         let former = service.value.logins.account(named: account.name)
         let request = DatabaseExchange.Request(
-            work: .store(account, former: former), user: account.id, shard: number,
+            work: .store(account, former: former), user: account.id, shard: shardIndex,
             ticket: record.serial)
-        if !database.submit(request) { accountStored(record.serial, .serviceUnavailable) }
+        if !database.submit(request) {
+            didStoreAccount(serial: record.serial, status: .serviceUnavailable)
+        }
         return true
     }
 
     @inline(never)
-    mutating func readDatabaseAnswers() {
+    mutating func receiveDatabaseResults() {
         guard let database = accounts.database else { return }
-        for answer in database.takeMessages(for: number) {
-            switch answer {
-            case .reply(let request, let reply): sendAnswer(to: request, reply)
+        for result in database.takeMessages(for: shardIndex) {
+            switch result {
+            case .reply(let request, let reply): sendDatabaseReply(to: request, reply: reply)
             case .stored(let serial, let isStored):
-                accountStored(serial, isStored ? .created : .serviceUnavailable)
-            case .adopt(let changed): adoptFromDatabase(changed)
+                didStoreAccount(serial: serial, status: isStored ? .created : .serviceUnavailable)
+            case .adopt(let changed): applyAccountsFromDatabase(changed)
             }
         }
     }
 
-    private mutating func sendAnswer(
-        to request: DatabaseExchange.Request, _ reply: DatabaseExchange.Reply
+    private mutating func sendDatabaseReply(
+        to request: DatabaseExchange.Request, reply: DatabaseExchange.Reply
     ) {
         let (status, body): (HTTPStatus, ReplyBody) =
             switch reply {
@@ -65,24 +71,24 @@ extension Shard {
             case .usage(let history): (.ok, .json(history))
             case .unavailable: (.serviceUnavailable, .error(.databaseUnavailable))
             }
-        var extras = AnswerExtras(retryAfterS: status == .serviceUnavailable ? 1 : 0, noStore: true)
+        var extras = ReplyExtras(retryAfterS: status == .serviceUnavailable ? 1 : 0, noStore: true)
         if case .showUsage(_, let owner) = request.work { extras.quotaOwner = owner }
-        sendAnswer(status, extras, body, ticket: request.ticket)
+        sendReply(status: status, extras: extras, body: body, ticket: request.ticket)
     }
 
-    private mutating func adoptFromDatabase(_ changed: [Account]) {
+    private mutating func applyAccountsFromDatabase(_ changed: [Account]) {
         guard let service = accounts.service else { return }
         // Apply the accounts that were loaded at start first, because these changes are newer.
-        if isLoading { takeLoaded() }
+        if isLoading { installLoadedRecords() }
         for account in changed {
             let former = service.value.logins.account(named: account.name)
             unsafe service.unsafeValue.addStoredAccount(account)
-            announce(account)
+            announceAccount(account)
             guard account.state != .active, account.state != former?.state else { continue }
             unsafe service.unsafeValue.revokeLogins(
                 nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
                 caller: LoginResult.nobody)
         }
-        storeAccounts()
+        storePendingAccounts()
     }
 }

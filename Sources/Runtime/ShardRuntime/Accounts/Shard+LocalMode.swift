@@ -8,9 +8,9 @@ public enum Signup: Sendable { case open, local, closed }
 /// serves one person, whose local requests need no setup.
 extension Shard {
     /// Asks the kernel once per connection and caches the result.
-    package mutating func isOwnUser(_ connection: Connection) -> Bool {
+    package mutating func isFromSameOSUser(_ connection: Connection) -> Bool {
         if connection.flags.isDisjoint(with: [.ownUser, .otherUser]) {
-            let isOwn = askWhetherOwnUser(connection)
+            let isOwn = checkPeerIsSameOSUser(connection)
             connection.flags.insert(isOwn ? .ownUser : .otherUser)
         }
         return connection.flags.contains(.ownUser)
@@ -18,8 +18,10 @@ extension Shard {
 
     /// The streams of an HTTP/2 connection share its cached result.
     @inline(never)
-    private mutating func askWhetherOwnUser(_ connection: Connection) -> Bool {
-        if let carrier = transport.carrier(of: connection) { return isOwnUser(carrier) }
+    private mutating func checkPeerIsSameOSUser(_ connection: Connection) -> Bool {
+        if let parentConnection = transport.parentConnection(of: connection) {
+            return isFromSameOSUser(parentConnection)
+        }
         do throws(SystemError) {
             return try PeerUser.isCurrentUser(socket: transport.fd(of: connection))
         } catch {

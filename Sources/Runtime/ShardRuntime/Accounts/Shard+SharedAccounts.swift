@@ -9,43 +9,45 @@ import Wire
 /// applied the change.
 extension Shard {
     /// Writes an account, unless another node has changed it or has taken its e-mail address meanwhile.
-    mutating func storeShared(_ record: AccountRecord) {
+    mutating func storeAccountInCluster(_ record: AccountRecord) {
         guard let service = accounts.service,
             let account = Account(encoded: record.value.bytes)
-        else { return accountStored(record.serial, .serviceUnavailable) }
+        else { return didStoreAccount(serial: record.serial, status: .serviceUnavailable) }
         let before = service.value.logins.account(named: account.name)
-        withMajority { shard, hasMajority in
+        acquireLeaseFromMajority { shard, hasMajority in
             let owner = account.email.flatMap {
                 service.value.logins.account(named: service.value.logins.name(of: $0))
             }
             guard hasMajority, service.value.logins.account(named: account.name) == before,
                 owner == nil || owner?.id == account.id
             else {
-                shard.accounts.lacksMajority = !hasMajority
-                shard.accountStored(record.serial, .serviceUnavailable)
-                shard.accounts.lacksMajority = false
+                shard.accounts.hasNoMajority = !hasMajority
+                shard.didStoreAccount(serial: record.serial, status: .serviceUnavailable)
+                shard.accounts.hasNoMajority = false
                 return
             }
             shard.accounts.storedAsLeader.insert(record.serial)
             shard.pinLease()
-            shard.store(record)
+            shard.storeAccountRecord(record)
         }
     }
 
     /// Sends the reply to an account request. A reply that reports a change waits for the other
     /// nodes.
-    mutating func sendShared(_ reply: LoginReply, for answer: LoginResult, to caller: LoginCaller) {
-        switch answer {
-        case .busy where accounts.lacksMajority:
-            send(LoginReply(unavailable: Self.noMajority), to: caller)
+    mutating func sendLoginReplyOnceReplicated(
+        _ reply: LoginReply, for result: LoginResult, to caller: LoginCaller
+    ) {
+        switch result {
+        case .busy where accounts.hasNoMajority:
+            sendLoginReply(LoginReply(unavailable: Self.noMajority), to: caller)
         case .created, .changed, .signedUp, .user:
-            afterReceipts { shard, receipts in
+            afterReplicaAcks { shard, receipts in
                 let unconfirmed = LoginReply(unavailable: Self.unconfirmed)
-                shard.send(receipts.isMajority ? reply : unconfirmed, to: caller)
+                shard.sendLoginReply(receipts.isMajority ? reply : unconfirmed, to: caller)
             }
         case .loggedOut, .notRenewed, .opened:
-            afterReceipts { shard, _ in shard.send(reply, to: caller) }
-        default: send(reply, to: caller)
+            afterReplicaAcks { shard, _ in shard.sendLoginReply(reply, to: caller) }
+        default: sendLoginReply(reply, to: caller)
         }
     }
 }

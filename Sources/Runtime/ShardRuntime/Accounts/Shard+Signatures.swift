@@ -3,7 +3,9 @@ import Safety
 
 extension Shard {
     /// Whether a connection has to wait until a worker has checked this token's signature.
-    public mutating func awaitsSignature(_ connection: Connection, ofToken token: RawSpan) -> Bool {
+    public mutating func mustWaitForSignatureCheck(_ connection: Connection, ofToken token: RawSpan)
+        -> Bool
+    {
         // More input has arrived, but the check is still in flight.
         if connection.flags.contains(.awaitsSignature) { return true }
         // The request has already waited for the worker. If the worker's result was lost, the shard
@@ -23,19 +25,19 @@ extension Shard {
     }
 
     /// Collects the worker's results and resumes the requests that waited for them.
-    mutating func takeCheckedSignatures() {
+    mutating func collectSignatureChecks() {
         guard let checks = accounts.signatures, checks.value.hasFinished else { return }
         for check in unsafe checks.unsafeValue.takeFinished() {
             accounts.authenticator.recordSignatureCheck(
                 of: check.token, isSigned: check.isSigned, keysSeen: check.keysSeen)
-            resumeAfterSignature(check.connection, isChecked: true)
+            resumeAfterSignatureCheck(connection: check.connection, isChecked: true)
         }
         for connection in unsafe checks.unsafeValue.takeWaitingConnections() {
-            resumeAfterSignature(connection, isChecked: false)
+            resumeAfterSignatureCheck(connection: connection, isChecked: false)
         }
     }
 
-    private mutating func resumeAfterSignature(_ number: UInt32, isChecked: Bool) {
+    private mutating func resumeAfterSignatureCheck(connection number: UInt32, isChecked: Bool) {
         let connection = transport.connection(number)
         guard connection.state == .open, connection.flags.contains(.awaitsSignature) else { return }
         connection.flags.remove(.awaitsSignature)

@@ -11,7 +11,7 @@ extension Shard {
     private static var savedPerTurn: Int { 64 }
 
     /// Counts a `/v1` request on the key's shard.
-    mutating func countUse(_ work: TableWork, _ outcome: Outcome) {
+    mutating func countUsage(of work: TableWork, outcome: Outcome) {
         var counts = UsageCounts()
         switch (outcome.status.rawValue < 400, work.kind) {
         case (false, _): counts.failures = 1
@@ -27,19 +27,19 @@ extension Shard {
                 counts.bytesOut = UInt64(value.count)
             }
         }
-        countUse(counts, of: work.caller.principal.rawValue)
+        countUsage(counts, of: work.caller.principal.rawValue)
     }
 
     /// Counts a request of `/v1` that goes to no key's shard: a list, a stream, or one that is refused.
-    package mutating func countUse(by caller: Caller, isServed: Bool) {
+    package mutating func countUsage(by caller: Caller, isServed: Bool) {
         guard caller.isSignedIn else { return }
-        countUse(
+        countUsage(
             isServed ? UsageCounts(reads: 1) : UsageCounts(failures: 1),
             of: caller.principal.rawValue)
     }
 
-    package mutating func countUse(_ counts: UsageCounts, of owner: UInt32) {
-        let isFull = accounts.usage.add(counts, of: owner, on: number)
+    package mutating func countUsage(_ counts: UsageCounts, of owner: UInt32) {
+        let isFull = accounts.usage.add(counts, of: owner, on: shardIndex)
         if isFull {
             accounts.usageDueMs = turn.nowMs
         } else if accounts.usageDueMs == nil {
@@ -51,43 +51,44 @@ extension Shard {
 
     /// Sends the shard's counts to their records, when that is due.
     @inline(__always)
-    mutating func saveUsage() {
+    mutating func saveUsageIfDue() {
         guard let due = accounts.usageDueMs, turn.nowMs >= due, !isLoading else { return }
-        let isMore = saveUsage(most: Self.savedPerTurn)
+        let isMore = saveUsageBatch(limit: Self.savedPerTurn)
         accounts.usageDueMs = isMore ? turn.nowMs + 1 : nil
     }
 
-    /// Saves the counts of at most `most` users. Returns whether more may be left.
+    /// Saves the counts of at most `limit` users. Returns whether more may be left.
     @inline(never)
-    private mutating func saveUsage(most: Int) -> Bool {
+    private mutating func saveUsageBatch(limit: Int) -> Bool {
         // The database's thread takes the counts by itself.
         guard accounts.database == nil else { return false }
-        let taken = accounts.usage.takeCounts(from: number, limit: most)
+        let taken = accounts.usage.takeCounts(from: shardIndex, limit: limit)
         for (owner, counts) in taken {
             var id: [UInt8] = []
             store.owners.identifier(of: owner).append(to: &id)
             accounts.usage.didSendSave()
             let isSent = unsafe id.withUnsafeBytes { id in
-                unsafe counts.encoded.withUnsafeBytes { unsafe addUse(id, $0) }
+                unsafe counts.encoded.withUnsafeBytes { unsafe submitUsage(userID: id, counts: $0) }
             }
             if isSent { continue }
             _ = accounts.usage.finishSaveAndCheckIfLast()
-            _ = accounts.usage.add(counts, of: owner, on: number)
+            _ = accounts.usage.add(counts, of: owner, on: shardIndex)
         }
-        return taken.count == most
+        return taken.count == limit
     }
 
-    private mutating func addUse(
-        _ id: UnsafeRawBufferPointer, _ counts: UnsafeRawBufferPointer
+    private mutating func submitUsage(
+        userID id: UnsafeRawBufferPointer, counts: UnsafeRawBufferPointer
     ) -> Bool {
         let work = unsafe TableWork(
             kind: .addUse, caller: .forUser, table: ReservedTable.usage,
             hash: store.keyspace.hasher.hash(ReservedTable.usage, id.bytes), key: id, value: counts
         )
-        switch unsafe submit(
-            work, ticket: { $0.mail.pending.ticket(in: $1) { shard, _ in shard.usageSaved() } })
+        switch unsafe submitWork(
+            work,
+            ticket: { $0.mail.pending.makeTicket(in: $1) { shard, _ in shard.didSaveUsage() } })
         {
-        case .done: usageSaved()
+        case .done: didSaveUsage()
         case .pending: break
         case .busy: return false
         }
@@ -95,45 +96,49 @@ extension Shard {
     }
 
     /// Called when counts have been added to their usage record.
-    private mutating func usageSaved() {
-        if accounts.usage.finishSaveAndCheckIfLast(), acceptsNoMoreRequests { nodeState.wakeAll() }
+    private mutating func didSaveUsage() {
+        if accounts.usage.finishSaveAndCheckIfLast(), acceptsNoMoreRequests {
+            nodeState.wakeAllShards()
+        }
     }
 
     /// Saves all counts when the shard drains. The shards wait for each other until the counts are
     /// stored.
-    mutating func closeUsage() {
-        if !isLoading { _ = saveUsage(most: .max) }
+    mutating func flushUsageAtShutdown() {
+        if !isLoading { _ = saveUsageBatch(limit: .max) }
         accounts.usageDueMs = nil
         accounts.usage.markShardClosed()
-        nodeState.wakeAll()
+        nodeState.wakeAllShards()
     }
 
     /// Stores when each key was last used: once an hour, and only if the key still exists.
-    mutating func saveKeyUses() {
+    mutating func saveAPIKeyLastUseTimes() {
         // In a cluster this write could overtake a deletion on another node, and bring the key back.
         if store.isInCluster { return }
         guard accounts.database == nil else { return }
         for key in accounts.keyRing.takeUnsaved(limit: 64) {
-            store(Array(key.id.text.utf8), key.encoded, in: ReservedTable.apiKeys, onlyOld: true)
+            putInternalRecord(
+                key: Array(key.id.text.utf8), value: key.encoded, in: ReservedTable.apiKeys,
+                onlyOld: true)
         }
     }
 
     /// Adds counts to a usage record. Runs on the record's shard.
-    mutating func addUse(_ work: TableWork, _ asked: Command) -> Outcome {
-        var command = asked
+    mutating func addToUsageRecord(_ work: TableWork, command requested: Command) -> Outcome {
+        var command = requested
         guard let counts = unsafe UsageCounts(encoded: Array(work.value)) else {
             return .error(.badRequest, "The usage counts are not valid")
         }
-        var history = unsafe usage(command.key)
+        var history = unsafe usageHistory(at: command.key)
         history.add(counts, atMs: UInt64(turn.wallMs))
         return unsafe history.encoded.withUnsafeBytes { text in
             unsafe command.value = Value(.json, text)
-            let made = unsafe outcome(of: command)
-            return Outcome(status: made.status, body: .none, position: made.position)
+            let result = unsafe executeCommand(command)
+            return Outcome(status: result.status, body: .none, position: result.position)
         }
     }
 
-    private mutating func usage(_ key: Key) -> UsageHistory {
+    private mutating func usageHistory(at key: Key) -> UsageHistory {
         unsafe store.keyspace.get(key, at: turn.wallMs).flatMap {
             unsafe UsageHistory(encoded: Array($0.value))
         } ?? UsageHistory()
@@ -142,9 +147,9 @@ extension Shard {
     // MARK: Showing
 
     /// Returns the stored history plus the unsaved counts. Runs on the record's shard.
-    mutating func showUsage(_ work: TableWork, _ key: Key) -> Outcome {
-        var history = unsafe usage(key)
-        var extras = AnswerExtras(noStore: true)
+    mutating func readUsage(_ work: TableWork, key: Key) -> Outcome {
+        var history = unsafe usageHistory(at: key)
+        var extras = ReplyExtras(noStore: true)
         if let id = unsafe Identifier(work.key.bytes),
             let owner = store.owners.number(adding: id, name: RawSpan())
         {
@@ -152,7 +157,7 @@ extension Shard {
             let unsaved = accounts.usage.unsavedCounts(of: owner)
             if unsaved.requests > 0 { history.add(unsaved, atMs: UInt64(turn.wallMs)) }
         }
-        let text = history.publicJSON(Self.view(work.form), atMs: UInt64(turn.wallMs))
+        let text = history.publicJSON(Self.usageView(for: work.form), atMs: UInt64(turn.wallMs))
         var writer = requestScratch
         writer.write(text.bytes)
         return unsafe Outcome(
@@ -160,11 +165,11 @@ extension Shard {
     }
 
     /// The view of a usage history that a form of work asks for.
-    public static func view(_ form: TableWork.Form) -> UsageHistory.View {
+    public static func usageView(for form: TableWork.Form) -> UsageHistory.View {
         switch form {
         case .usageByDay: .days
         case .usageTotals: .totals
-        case .usageByHour, .record, .value, .place, .log, .total, .entries: .hours
+        case .usageByHour, .record, .value, .position, .log, .total, .entries: .hours
         }
     }
 }

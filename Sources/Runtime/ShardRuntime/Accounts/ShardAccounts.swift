@@ -28,9 +28,9 @@ public struct ShardAccounts: ~Copyable {
     /// node stays the write leader.
     var storedAsLeader: Set<UInt64> = []
     /// Set while an account change is being refused because the cluster has no majority.
-    var lacksMajority = false
+    var hasNoMajority = false
     /// The keys of records in `ReservedTable.logins` that wait to be deleted.
-    var needlessLogins: [Identifier] = []
+    var obsoleteRevocations: [Identifier] = []
 
     init(_ start: ShardStart) {
         authenticator = TokenAuthenticator(start.accounts)
@@ -40,11 +40,11 @@ public struct ShardAccounts: ~Copyable {
         database = start.database
         trustedProxies = start.accounts.trustedProxies
         rates = start.rates
-        let waker = start.state.value.wakers[start.number]
+        let waker = start.state.value.wakers[start.shardIndex]
         signatures = start.accounts.keys.map {
             Immortal(SignatureChecks(pool: $0.worker, waker: waker))
         }
-        if start.number == 0 {
+        if start.shardIndex == 0 {
             service = Immortal(AccountService(start.accounts, waker: waker, log: start.log))
         } else {
             service = nil

@@ -8,14 +8,14 @@ import Safety
 import Storage
 import Synchronization
 
-/// Feeds `MemoryCheck`, and refuses the new work of users and strangers while it says so.
+/// Feeds `MemoryCheck`, and refuses the new work of users and anonymous clients while it says so.
 extension Shard {
     /// A shard spends at most this fraction of its time on samples.
-    private static var samplingPart: UInt64 { 50 }
+    private static var samplingTimeDivisor: UInt64 { 50 }
 
     /// Takes a sample if one is due. Returns when the next one is, and whether it must not wait for
     /// a request.
-    mutating func checkMemory() -> (dueMs: UInt64, isUrgent: Bool) {
+    mutating func sampleMemoryIfDue() -> (dueMs: UInt64, isUrgent: Bool) {
         let dueMs = nodeState.checks.nextSampleMs.load(ordering: .relaxed)
         let memory = nodeState.checks.memory
         var nextMs = turn.nowMs + MemoryCheck.periodMs
@@ -27,7 +27,7 @@ extension Shard {
         else { return (dueMs, memory.withLock { $0.isOverMargin }) }
 
         let startNs = Clock.threadCPUTimeNs()
-        let (records, heap) = explainedBytes()
+        let (records, heap) = accountedMemoryBytes()
         var check = memory.withLock { $0 }
         let refusedBefore = check.refuses
         let trims = check.sampleAndDecideToTrim(
@@ -35,11 +35,11 @@ extension Shard {
             heapExcess: { Memory.heapBytesInUse() - heap }, nowMs: turn.nowMs)
         memory.withLock { [check] in $0 = check }
         if trims { Memory.trimHeap() }
-        nextMs += Self.samplingPart * (Clock.threadCPUTimeNs() - startNs) / 1_000_000
+        nextMs += Self.samplingTimeDivisor * (Clock.threadCPUTimeNs() - startNs) / 1_000_000
         nodeState.checks.nextSampleMs.store(nextMs, ordering: .relaxed)
         nodeState.checks.refusesForMemory.store(check.refuses, ordering: .relaxed)
         if check.refuses {
-            nodeState.checks.restrict(untilMs: nextMs + MemoryCheck.gracePeriodMs)
+            nodeState.checks.restrictRequests(untilMs: nextMs + MemoryCheck.gracePeriodMs)
             problems.raise(
                 .unexplainedMemory,
                 "The node cannot account for \(check.unexplainedBytes >> 20) MiB of its memory, "
@@ -51,7 +51,7 @@ extension Shard {
     }
 
     /// Call when a session has begun or ended. The check would take its free slot for a leak.
-    package mutating func countSpareSlots() {
+    package mutating func updateSpareSlotBytes() {
         handlers.shrinkIfEmpty()
         let bytes = (commandServer?.shrinkSessions(on: &self) ?? 0) + handlers.spareBytes
         nodeState.spareSlotBytes.add(bytes - metrics.checks.spareSlotBytes, ordering: .relaxed)
@@ -59,11 +59,12 @@ extension Shard {
     }
 
     /// What the accounts explain: the records, which have mappings of their own, and the heap.
-    private mutating func explainedBytes() -> (records: Int, heap: Int) {
+    private mutating func accountedMemoryBytes() -> (records: Int, heap: Int) {
         typealias Allowance = MemoryCheck.Allowance
         let shards = shardCount
         var records = 0
-        var heap = Allowance.base + ShardMemory.bytes(shards: shards) + clientMemory.heldBytes
+        var heap =
+            Allowance.base + ShardMemory.overheadBytes(shards: shards) + clientMemory.heldBytes
         heap += nodeState.activity.withLock { $0.byteCount }
         heap += nodeState.spareSlotBytes.load(ordering: .relaxed)
         for shard in 0..<shards {
@@ -86,7 +87,7 @@ extension Shard {
     // MARK: Refusals
 
     /// Whether this caller's new work must be refused, with `unexplainedMemory`.
-    public func refusesForMemory(_ caller: Caller) -> Bool {
+    public func isRefusedForMemory(_ caller: Caller) -> Bool {
         nodeState.checks.refusesForMemory.load(ordering: .relaxed) && !caller.hasNoUserLimits
     }
 }

@@ -10,35 +10,36 @@ package import Wire
 
 /// Feeds `TimeCheck`, and logs slow turns with the request that caused them.
 ///
-/// Code that works for a request notes `Clock.cycleCount()` before, and calls `charge` afterwards
-/// if `tookLong`. Such pairs may be nested: the inner one takes its time from the outer one.
+/// Code that works for a request reads `Clock.cycleCount()` before, and calls `chargeTime`
+/// afterwards if `tookLong`. Such pairs may be nested: the inner one takes its time from the outer
+/// one.
 extension Shard {
     @inline(__always)
     package var turnNsMax: UInt64 { metrics.checks.time.turnNsMax }
 
     @inline(__always)
-    mutating func beginChecks() {
+    mutating func beginTurnChecks() {
         if turn.startNs &- metrics.checks.time.last.ns > TimeCheck.readingAgeNsMax {
-            metrics.checks.time.last = Self.reading(ns: turn.startNs)
+            metrics.checks.time.last = Self.clockReading(atNs: turn.startNs)
         }
         metrics.checks.time.beginTurn(startNs: turn.startNs)
-        if turn.nowMs >= metrics.checks.dueMs { runChecks() }
+        if turn.nowMs >= metrics.checks.dueMs { runPeriodicChecks() }
         turn.isRestricted =
             turn.nowMs < nodeState.checks.restrictedUntilMs.load(ordering: .relaxed)
-            || peers.isUnfit
+            || peers.isNotReady
     }
 
     @inline(never)
-    private mutating func runChecks() {
+    private mutating func runPeriodicChecks() {
         problems.scheduleCheck()
         closeSessionsOverLimit()
-        recountBuffers()
-        let (dueMs, isUrgent) = checkMemory()
+        refreshBufferCharges()
+        let (dueMs, isUrgent) = sampleMemoryIfDue()
         metrics.checks.dueMs = dueMs
         metrics.checks.wakeMs = isUrgent ? dueMs : nil
     }
 
-    private static func reading(ns: UInt64) -> TimeCheck.Reading {
+    private static func clockReading(atNs ns: UInt64) -> TimeCheck.Reading {
         TimeCheck.Reading(ticks: Clock.cycleCount(), ns: ns, processorNs: Clock.threadCPUTimeNs())
     }
 
@@ -50,42 +51,42 @@ extension Shard {
     // MARK: Charging
 
     @inlinable @inline(__always)
-    package func tookLong(since start: UInt64) -> Bool {
+    package func tookLong(sinceTicks start: UInt64) -> Bool {
         Clock.cycleCount() &- start > TimeCheck.longTicksMin
     }
 
     /// If an operation of a connection has taken long since these `Clock.cycleCount`, charges it to
     /// its caller and to the connection's share of the turn.
-    public mutating func chargeIfLong(
+    public mutating func chargeTimeIfLong(
         _ operation: @autoclosure () -> String, of connection: Connection, since start: UInt64,
         to caller: Caller, at address: IPAddress
     ) {
-        guard tookLong(since: start) else { return }
-        charge(caller, since: start, for: operation(), at: address)
-        watchShare(connection)
+        guard tookLong(sinceTicks: start) else { return }
+        chargeTime(to: caller, since: start, for: operation(), at: address)
+        endShareIfTimeIsUp(connection)
     }
 
     /// The processor time since `start`; nil: too little to count.
-    private mutating func measure(since start: UInt64) -> ClosedRange<UInt64>? {
+    private mutating func cpuTimeRangeNs(since start: UInt64) -> ClosedRange<UInt64>? {
         let nowNs = Clock.monotonicNs()
         guard nowNs &- turn.startNs > turnNsMax / 100 else { return nil }
         return metrics.checks.time.takeProcessorTimeRange(
-            since: start, now: Self.reading(ns: nowNs))
+            since: start, now: Self.clockReading(atNs: nowNs))
     }
 
-    /// Keeps a delivery to listeners out of the cost of the request that is being served.
+    /// Keeps a delivery to subscribers out of the cost of the request that is being served.
     @inline(__always)
-    package mutating func chargeNobody(since start: UInt64) {
-        if tookLong(since: start) { _ = measure(since: start) }
+    package mutating func excludeTimeFromCharges(since start: UInt64) {
+        if tookLong(sinceTicks: start) { _ = cpuTimeRangeNs(since: start) }
     }
 
-    /// `client` is needed only for a stranger.
+    /// `client` is needed only for an anonymous caller.
     @inline(never)
-    package mutating func charge(
-        _ caller: Caller, since start: UInt64, for request: @autoclosure () -> String,
+    package mutating func chargeTime(
+        to caller: Caller, since start: UInt64, for request: @autoclosure () -> String,
         at client: IPAddress? = nil
     ) {
-        guard let ns = measure(since: start) else { return }
+        guard let ns = cpuTimeRangeNs(since: start) else { return }
         turn.isClockDue = true
         guard !caller.isTrusted else {
             metrics.checks.time.chargeAdmin(ns.upperBound, request: request(), turn: turn.number)
@@ -101,32 +102,34 @@ extension Shard {
     }
 
     @inline(__always)
-    package mutating func charge(_ caller: Caller, since start: UInt64, for command: RESPCommand) {
-        if tookLong(since: start) {
-            charge(caller, since: start, for: command.rawValue.uppercased())
+    package mutating func chargeTime(
+        to caller: Caller, since start: UInt64, for command: RESPCommand
+    ) {
+        if tookLong(sinceTicks: start) {
+            chargeTime(to: caller, since: start, for: command.rawValue.uppercased())
         }
     }
 
     /// For work on a key that came in a message.
     @inline(never)
-    mutating func charge(_ work: TableWork, since start: UInt64) {
+    mutating func chargeTime(for work: TableWork, since start: UInt64) {
         let key = unsafe LoggedRequest.printable(Array(work.key))
-        charge(work.caller, since: start, for: "\(work.kind) \(key)")
+        chargeTime(to: work.caller, since: start, for: "\(work.kind) \(key)")
     }
 
     @inline(never)
-    mutating func endLongTurn() {
+    mutating func reportSlowTurn() {
         guard !isLoading, !acceptsNoMoreRequests else { return }
         switch metrics.checks.time.endTurn(turn.number, processorNs: Clock.threadCPUTimeNs()) {
         case .fast: break
         case .admin(let ns, let request):
             log.info("slow turn of the admin", ("ms", ns / 1_000_000), ("request", request))
-        case .slow(let ns, let dearest):
+        case .slow(let ns, let costliest):
             metrics.counters.slowTurns &+= 1
             log.warn(
-                "slow turn", ("ms", ns / 1_000_000), ("request", dearest?.request ?? "-"),
-                ("principal", dearest?.principal ?? "-"),
-                ("request_ms", (dearest?.ns ?? 0) / 1_000_000))
+                "slow turn", ("ms", ns / 1_000_000), ("request", costliest?.request ?? "-"),
+                ("principal", costliest?.principal ?? "-"),
+                ("request_ms", (costliest?.ns ?? 0) / 1_000_000))
             problems.raise(
                 .slowTurn, "A shard was busy for \(ns / 1_000_000) ms while clients waited.",
                 forMs: Problem.recentMs)

@@ -11,11 +11,11 @@ import Wire
 extension Shard {
     /// The commit point of a turn: writes the journal, and releases the replies that waited for the
     /// disk. No reply that reveals a write leaves before this.
-    mutating func commit() {
+    mutating func commitTurn() {
         guard let journal = store.journal else { return }
-        if !store.writeJournal() { withholdTurn() }
-        if unsafe !mail.revealingAnswers.isEmpty {
-            unsafe mail.revealingAnswers.removeAll(keepingCapacity: true)
+        if !store.writeJournal() { withholdRepliesOfFailedCommit() }
+        if unsafe !mail.revealingReplies.isEmpty {
+            unsafe mail.revealingReplies.removeAll(keepingCapacity: true)
         }
         unsafe journal.unsafeValue.startDiskJobs(
             at: turn.nowMs, isSyncWanted: store.commitPoint.heldCount > 0,
@@ -26,29 +26,29 @@ extension Shard {
             transport.driver.setSendsInSlices(isAwaited)
         }
         store.recordJournalGrowth()
-        noteTrouble()
+        reportDiskState()
         store.requestSnapshotIfDiskIsFull()
         guard store.commitPoint.heldCount > 0 else { return }
         let committed = store.keyspace.position
-        releaseHeld()
-        refuseHeld()
-        // Releasing a held answer can resume a multi-key request, which may then write and reply.
-        if store.keyspace.position != committed { commit() }
+        releaseDurableReplies()
+        failHeldRepliesIfDiskFailed()
+        // Releasing a held reply can resume a multi-key request, which may then write and reply.
+        if store.keyspace.position != committed { commitTurn() }
     }
 
     /// The journal's file did not take the turn's writes, so no reply may confirm them. If the client
     /// is connected to this shard, its connection is closed, which correctly leaves open whether
     /// the write was made. On other shards the reply becomes an error.
-    private mutating func withholdTurn() {
-        closeRevealed()
-        withholdFlows()
-        for place in unsafe mail.revealingAnswers.indices {
-            unsafe withholdAnswer(mail.revealingAnswers[place])
+    private mutating func withholdRepliesOfFailedCommit() {
+        closeConnectionsWithUncommittedReplies()
+        withholdFlowMessages()
+        for index in unsafe mail.revealingReplies.indices {
+            unsafe replaceReplyWithDiskError(at: mail.revealingReplies[index])
         }
     }
 
     /// Closes the connections that have a reply which reveals a write of this turn.
-    private mutating func closeRevealed() {
+    private mutating func closeConnectionsWithUncommittedReplies() {
         for index in transport.connectionNumbers {
             if transport.connection(index).revealedTurn == turn.number {
                 close(transport.connection(index))
@@ -58,25 +58,25 @@ extension Shard {
 
     /// After the disk has failed, the writes that wait for it will never be durable. Their clients
     /// get an error.
-    private mutating func refuseHeld() {
+    private mutating func failHeldRepliesIfDiskFailed() {
         guard let journal = store.journal, unsafe journal.unsafeValue.diskProblem == .failed else {
             return
         }
         while let (target, bytes) = store.commitPoint.popHeldMessage() {
-            unsafe withholdAnswer(bytes.start)
-            unsafe release(KeptMessage(unchecked: bytes), to: target)
+            unsafe replaceReplyWithDiskError(at: bytes.start)
+            unsafe dispatchMessage(OwnedMessage(unchecked: bytes), to: target)
         }
     }
 
-    /// Replaces an answer that reveals a write with an error.
-    private mutating func withholdAnswer(_ answer: UnsafeMutableRawPointer) {
-        let kind = unsafe answer.load(as: Message.Kind.self)
+    /// Replaces a reply that reveals a write with an error.
+    private mutating func replaceReplyWithDiskError(at reply: UnsafeMutableRawPointer) {
+        let kind = unsafe reply.load(as: Message.Kind.self)
         if kind == .commandReply {
-            unsafe commandServer?.withholdReply(at: answer)
+            unsafe commandServer?.replaceReplyWithDiskError(at: reply)
             return
         }
-        invariant(kind == .answer, "a message that is no answer waits for the commit point")
-        var head = unsafe answer.load(as: Message.WorkAnswer.self)
+        invariant(kind == .reply, "a message that is no answer waits for the commit point")
+        var head = unsafe reply.load(as: Message.WorkReply.self)
         let body: StaticString = "The disk failed: this write may or may not have been applied"
         if let long = unsafe head.long { _ = unsafe SharedBytes.takeRetained(long) }
         let text = SharedBytes(body.utf8CodeUnitCount, countedIn: clientMemory) { $0.write(body) }
@@ -85,53 +85,53 @@ extension Shard {
         head.hasTag = false
         head.reason = .error
         head.status = HTTPStatus.serviceUnavailable.rawValue
-        unsafe answer.storeBytes(of: head, as: Message.WorkAnswer.self)
+        unsafe reply.storeBytes(of: head, as: Message.WorkReply.self)
     }
 
-    private mutating func releaseHeld() {
+    private mutating func releaseDurableReplies() {
         invariant(
             store.commitPoint.synced <= store.commitPoint.safe, "a write is durable but not safe")
         while let (target, bytes) = store.commitPoint.popReleasedMessage() {
-            unsafe release(KeptMessage(unchecked: bytes), to: target)
+            unsafe dispatchMessage(OwnedMessage(unchecked: bytes), to: target)
         }
     }
 
     /// Hands a message to a shard, which may be this one.
-    mutating func release(_ message: KeptMessage, to target: Int) {
-        if target == number {
-            receive(message.view, from: number)
+    mutating func dispatchMessage(_ message: OwnedMessage, to target: Int) {
+        if target == shardIndex {
+            handleMessage(message.view, from: shardIndex)
         } else {
-            postCopy(message.view, to: target)
+            postMessageCopy(message.view, to: target)
         }
     }
 
     /// Reports a change of the disk's state: once in the node's log, and in the metrics.
-    private mutating func noteTrouble() {
+    private mutating func reportDiskState() {
         guard let journal = store.journal else { return }
-        let trouble = unsafe journal.unsafeValue.diskProblem
+        let problem = unsafe journal.unsafeValue.diskProblem
         metrics.counters.journalBytes = journal.value.writer.bytesWritten
         metrics.counters.syncs = journal.value.syncs
         let isSyncing = journal.value.isSyncing
         metrics.counters.pendingSync = isSyncing ? metrics.counters.syncs &+ 1 : 0
-        guard (trouble?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
-        metrics.counters.diskTrouble = trouble?.rawValue ?? 0
-        DiskProblem.report(trouble, ofShard: number)
-        // See `hasDiskTrouble`.
+        guard (problem?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
+        metrics.counters.diskTrouble = problem?.rawValue ?? 0
+        DiskProblem.report(problem, ofShard: shardIndex)
+        // See `hasDiskProblem`.
         publishCounters()
-        nodeState.wakeAll()
-        switch trouble {
-        case nil: log.info("disk takes writes again", ("shard", number))
+        nodeState.wakeAllShards()
+        switch problem {
+        case nil: log.info("disk takes writes again", ("shard", shardIndex))
         case .full:
             log.error(
-                "disk full", ("shard", number), ("error", diskError),
+                "disk full", ("shard", shardIndex), ("error", diskError),
                 ("hint", "free disk space: writes are refused until then"))
         case .stuck:
             log.error(
-                "journal stuck", ("shard", number), ("error", diskError),
+                "journal stuck", ("shard", shardIndex), ("error", diskError),
                 ("hint", "the journal cannot grow: writes are refused until it can"))
         case .failed:
             log.error(
-                "disk failed", ("shard", number), ("error", diskError),
+                "disk failed", ("shard", shardIndex), ("error", diskError),
                 ("hint", "check the disk, then restart the node: it refuses writes until then"))
         }
     }
@@ -146,19 +146,19 @@ extension Shard {
     /// Passes the store's changed keys on to notifications, blocked clients and tracking. It follows
     /// each command, so that a later PUBLISH can't overtake the command's notifications.
     @inlinable @inline(__always)
-    package mutating func announceChanges() {
+    package mutating func announceKeyChangesIfAny() {
         if store.hasChangedKeys { announceChangedKeys() }
     }
 
     @usableFromInline @inline(never)
     mutating func announceChangedKeys() {
         let start = Clock.cycleCount()
-        defer { chargeNobody(since: start) }
+        defer { excludeTimeFromCharges(since: start) }
         while let changed = store.nextChangedKey() {
             switch changed.reason {
-            case .hooked: forwardHookedLater()
+            case .hooked: scheduleHookForwarding()
             case .overflow:
-                if store.hooked.isAnnounced { forwardHookedLater() }
+                if store.hooked.isAnnounced { scheduleHookForwarding() }
                 log.warn("too many keys changed at once", ("hint", "notifications were dropped"))
             case .event, .filled, .changed: break
             }

@@ -12,17 +12,17 @@ extension Shard {
 
     /// Runs before the requests of a turn, so that they see no expired field unless many expire at once.
     @inline(never)
-    mutating func runDueTasks() {
-        expireDueFields()
+    mutating func runDueKeyspaceTasks() {
+        expireDueHashFields()
         if store.keyspace.sweepDueMs <= turn.wallMs { sweepLogs() }
-        announceChanges()
+        announceKeyChangesIfAny()
     }
 
-    private mutating func expireDueFields() {
+    private mutating func expireDueHashFields() {
         let endNs = Clock.monotonicNs() + Self.expiringNsMax
         while let hash = store.keyspace.nextKeyHashWithExpiredFields(at: turn.wallMs) {
             // A hash must not change while a command works on it over several turns.
-            var waits = hasLocks && mustWait(hash)
+            var waits = hasLocks && mustWaitForLock(hash)
             if !waits,
                 let record = unsafe store.keyspace.hashWithExpiringFields(hash, at: turn.wallMs)
             {

@@ -9,30 +9,32 @@ import Storage
 extension Shard {
     /// Stores a user's name for the next start of the node. The user's token may have been signed
     /// elsewhere, so that there is no account here. Nobody waits for this write.
-    package mutating func storeOwner(_ id: Identifier, _ name: [UInt8]) {
+    package mutating func storeOwnerName(id: Identifier, name: [UInt8]) {
         var key: [UInt8] = []
         id.append(to: &key)
         // A name has no characters that JSON escapes.
         let value = [UInt8(ascii: "\"")] + name + [UInt8(ascii: "\"")]
-        store(key, value, in: ReservedTable.owners, onlyNew: true)
+        putInternalRecord(key: key, value: value, in: ReservedTable.owners, onlyNew: true)
     }
 
     /// Marks a backend that writes, once. Only a node with a quota needs that.
     @inline(never)
-    mutating func storeBackend(_ owner: RecordOwner) {
+    mutating func markOwnerAsBackend(_ owner: RecordOwner) {
         guard let quota = store.limits.quota, quota.usage(of: owner) != nil, !quota.isBackend(owner)
         else { return }
         quota.markBackend(owner)
         let key = Quota.recordKey(ofBackend: store.owners.identifier(of: owner.rawValue))
-        runLater(on: number) { $0.store(key, Array("true".utf8), in: ReservedTable.owners) }
+        runLater(onShard: shardIndex) {
+            $0.putInternalRecord(key: key, value: Array("true".utf8), in: ReservedTable.owners)
+        }
     }
 
-    /// Writes an internal record; see `submit(_:then:)`. Only settings and records with
+    /// Writes an internal record; see `submitWork(_:then:)`. Only settings and records with
     /// `usesReserve` may take the memory that is kept for the admin.
-    public mutating func store(
-        _ key: [UInt8], _ value: [UInt8], in table: TableNumber, onlyNew: Bool = false,
+    public mutating func putInternalRecord(
+        key: [UInt8], value: [UInt8], in table: TableNumber, onlyNew: Bool = false,
         onlyOld: Bool = false, ttlMs: Int64 = 0, usesReserve: Bool = false,
-        then: ((inout Shard, WorkAnswer?) -> Void)? = nil
+        then: ((inout Shard, WorkReply?) -> Void)? = nil
     ) {
         let any: StaticString = "*"
         let star = unsafe any.bytes.unsafeBuffer
@@ -44,30 +46,30 @@ extension Shard {
                     hash: store.keyspace.hasher.hash(table, key.bytes), ttlMs: ttlMs, key: key,
                     value: value, ifMatch: onlyOld ? star : nil)
                 if onlyNew { unsafe work.ifNoneMatch = star }
-                _ = unsafe submit(work, then: then)
+                _ = unsafe submitWork(work, then: then)
             }
         }
     }
 
-    /// Deletes an internal record; see `submit(_:then:)`.
+    /// Deletes an internal record; see `submitWork(_:then:)`.
     @discardableResult
-    public mutating func remove(
-        _ key: [UInt8], from table: TableNumber, then: ((inout Shard, WorkAnswer?) -> Void)? = nil
+    public mutating func deleteInternalRecord(
+        key: [UInt8], from table: TableNumber, then: ((inout Shard, WorkReply?) -> Void)? = nil
     ) -> Bool {
         unsafe key.withUnsafeBytes { key in
             let work = unsafe TableWork(
                 kind: .delete, needsSync: true, caller: .admin, table: table,
                 hash: store.keyspace.hasher.hash(table, key.bytes), key: key)
-            return unsafe submit(work, then: then)
+            return unsafe submitWork(work, then: then)
         }
     }
 
     /// Applies a stored option on all shards of this node.
-    package mutating func enforce(_ option: SharedOption, _ value: String, at stamp: Stamp) {
-        nodeState.options.set(option, to: value, at: stamp, store.registry)
+    package mutating func applyOption(_ option: SharedOption, value: String, at stamp: Stamp) {
+        nodeState.options.set(option, to: value, at: stamp, registry: store.registry)
         store.registry.refreshCopy(&store.tables)
-        reviewLogRules()
-        nodeState.wakeAll()
+        updateStrongLogRules()
+        nodeState.wakeAllShards()
         log.info("option", ("name", option.rawValue), ("value", value))
     }
 }

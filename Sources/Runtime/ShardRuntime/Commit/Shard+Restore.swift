@@ -27,18 +27,18 @@ struct RestoreJob: GatherJob {
     let hasLogs: Bool
     var groups: GroupSet?
     private var items: ArraySlice<Item>
-    private var tally = PrefixResult(count: 0)
+    private var result = PrefixResult(count: 0)
     /// Set while a strong write waits for the cluster.
     private var verdict: Guarded<PrefixResult?>?
 
     /// nil: the bytes are no such records, or the node has too many tables.
-    static func take(_ read: inout Unpacker, on shard: inout Shard) -> Self? {
-        let space = Space(rawValue: read.read(UInt64.self))
-        let name = read.readBytes()
-        let records = (0..<read.readCount(bytesMin: 4)).map { _ in read.readBytes() }
-        guard read.isValid, read.remainingBytes == 0, !records.isEmpty,
+    static func unpack(from unpacker: inout Unpacker, on shard: inout Shard) -> Self? {
+        let space = Space(rawValue: unpacker.read(UInt64.self))
+        let name = unpacker.readBytes()
+        let records = (0..<unpacker.readCount(bytesMin: 4)).map { _ in unpacker.readBytes() }
+        guard unpacker.isValid, unpacker.remainingBytes == 0, !records.isEmpty,
             (1...Tables.nameBytesMax).contains(name.count),
-            let table = shard.table(name, in: space, adding: true),
+            let table = shard.tableNumber(named: name, in: space, adding: true),
             table >= ReservedTable.count || ReservedTable.restored.contains(table)
         else { return nil }
         let logs = ReservedTable.name(of: ReservedTable.logs)
@@ -60,8 +60,9 @@ struct RestoreJob: GatherJob {
         return Self(table: table, hasLogs: items.contains(where: \.isOfLog), items: items[...])
     }
 
-    static func take(_ read: inout Unpacker, _: Flow, on shard: inout Shard) -> Self? {
-        take(&read, on: &shard)
+    static func unpack(from unpacker: inout Unpacker, flow _: Flow, on shard: inout Shard) -> Self?
+    {
+        unpack(from: &unpacker, on: &shard)
     }
 
     /// The groups that it has records of.
@@ -69,14 +70,14 @@ struct RestoreJob: GatherJob {
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
         let wanted = items.filter { groups?.has($0.group) ?? true }
-        shard.pack(table: table, into: &packer)
+        shard.packTable(table, into: &packer)
         packer.put(UInt32(wanted.count))
         for item in wanted { packer.put(item.bytes) }
     }
 
     mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
         if let verdict { return verdict.withLock { $0 }.map { .done($0) } ?? .waits }
-        let number = shard.number
+        let number = shard.shardIndex
         let count = shard.store.shardCount
         func isMine(_ item: Item) -> Bool {
             Slot.shard(ofGroup: item.group, shards: count) == number
@@ -84,37 +85,38 @@ struct RestoreJob: GatherJob {
         items = items.drop { !isMine($0) }
         guard let item = items.first else {
             if shard.store.ensureDurable(upTo: shard.store.keyspace.position) {
-                return .done(tally)
+                return .done(result)
             }
             return unsafe shard.store.journal?.unsafeValue.diskProblem == nil
                 ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }
         if shard.store.isStrong(table) || (hasLogs && shard.store.hasStrongLogs(table)) {
-            verdict = shard.propose(items.filter(isMine))
+            verdict = shard.proposeRestore(of: items.filter(isMine))
             return .waits
         }
-        if shard.hasLocks, shard.mustWait(shard.store.hash(of: item.name)) { return .waits }
+        if shard.hasLocks, shard.mustWaitForLock(shard.store.hash(of: item.name)) { return .waits }
         guard shard.store.hasJournalCapacity(changes: 2, valueBytes: item.bytes.count) else {
             return unsafe .done(PrefixResult(shard.store.journalRefusal))
         }
-        guard shard.store.mayGrow(by: item.bytes.count), shard.restore(item) else {
+        guard shard.store.mayGrow(by: item.bytes.count), shard.restoreRecord(item) else {
             return unsafe .done(PrefixResult(.outOfMemory))
         }
         items.removeFirst()
-        tally.count += 1
+        result.count += 1
         return .more
     }
 }
 
-/// Records of a backup that `Shard.admitRestore` has checked.
+/// Records of a backup that `Shard.validateRestore` has checked.
 public struct PendingRestore { fileprivate let job: RestoreJob }
 
 extension Shard {
     /// Reads records of one table from a backup, and checks that they can be restored now.
-    public mutating func admitRestore(of bytes: [UInt8]) throws(RequestRefusal) -> PendingRestore {
-        var read = Unpacker(bytes)
-        guard let job = RestoreJob.take(&read, on: &self) else {
+    public mutating func validateRestore(of bytes: [UInt8]) throws(RequestRefusal) -> PendingRestore
+    {
+        var unpacker = Unpacker(bytes)
+        guard let job = RestoreJob.unpack(from: &unpacker, on: &self) else {
             throw RequestRefusal(
                 status: .badRequest,
                 message: "The body has no valid backup records, or the node has too many tables")
@@ -131,7 +133,7 @@ extension Shard {
     }
 
     /// Writes the records wherever their keys live. `then` gets the failure, if there is one.
-    public mutating func run(
+    public mutating func runRestore(
         _ restore: PendingRestore, then: @escaping (inout Shard, RequestRefusal?) -> Void
     ) {
         let job = restore.job
@@ -143,12 +145,12 @@ extension Shard {
         }
         if store.isSpread(job.table) { return gather(job, from: job.ownGroups, then: finish) }
         gather(job, in: job.table) { shard, result in
-            shard.afterReceipts { shard, _ in finish(&shard, result) }
+            shard.afterReplicaAcks { shard, _ in finish(&shard, result) }
         }
     }
 
-    /// False: there is no room for the record or its owner.
-    fileprivate mutating func restore(_ item: RestoreJob.Item) -> Bool {
+    /// False: there is no memory for the record or its owner.
+    fileprivate mutating func restoreRecord(_ item: RestoreJob.Item) -> Bool {
         unsafe item.bytes.withUnsafeBytes { bytes in
             guard let record = unsafe JournalRecord(encoded: bytes),
                 let owner = store.owners.number(
@@ -174,20 +176,21 @@ extension Shard {
                 if item.name.table == ReservedTable.holds {
                     unsafe store.indexPresenceMarker(Array(record.value), isStored: true)
                 }
-                unsafe takeEffect(record, in: item.name.table)
-                passAccountsOn()
+                unsafe applyInternalRecord(record, in: item.name.table)
+                sendArrivedAccountsToService()
             }
             return true
         }
     }
 
-    fileprivate mutating func propose(_ items: [RestoreJob.Item]) -> Guarded<PrefixResult?> {
+    fileprivate mutating func proposeRestore(of items: [RestoreJob.Item]) -> Guarded<PrefixResult?>
+    {
         let verdict = Guarded<PrefixResult?>(nil)
         let bytes = items.reduce(0) { $0 + $1.bytes.count }
         let request = StrongRequest(
             items.map(\.name), writes: true, growthBytes: bytes,
             run: { shard in
-                let isWhole = items.allSatisfy { shard.restore($0) }
+                let isWhole = items.allSatisfy { shard.restoreRecord($0) }
                 let tally =
                     unsafe isWhole ? PrefixResult(count: items.count) : PrefixResult(.outOfMemory)
                 return { _ in verdict.withLock { $0 = tally } }
@@ -196,7 +199,7 @@ extension Shard {
                 verdict.withLock { $0 = unsafe PrefixResult(Self.outcome(of: failure)) }
             }
         )
-        propose(request, bytes: bytes, for: .backend, on: number)
+        proposeStrongRequest(request, bytes: bytes, for: .backend, on: shardIndex)
         return verdict
     }
 }

@@ -12,22 +12,22 @@ extension Shard {
     mutating func continueSnapshots() {
         let startNs = store.continueSnapshot(
             longWriters: transactions.longWriters, activeWriters: transactions.activeWriters)
-        if let startNs { countSlice(since: startNs) }
-        if number == 0 { advanceBackupCut() }
+        if let startNs { countSnapshotSlice(since: startNs) }
+        if shardIndex == 0 { advanceBackupCut() }
         let blocks = store.snapshotBlocks
         if blocks.longWriters {
             (transactions.blocksLongWriters, transactions.blocksAllWriters) = blocks
         } else if transactions.blocksLongWriters {
             commandServer?.unblockWriters(on: &self)
         }
-        if !isLoading, let startNs = store.continueDump() { countSlice(since: startNs) }
+        if !isLoading, let startNs = store.continueDump() { countSnapshotSlice(since: startNs) }
     }
 
     /// A snapshot is bulk work, unless writers wait for its end.
     var pausesSnapshots: Bool { turn.isPaused && !transactions.blocksLongWriters }
 
     /// Whether the next turn should begin without sleeping.
-    var snapshotsContinue: Bool {
+    var hasRunnableSnapshotWork: Bool {
         if pausesSnapshots { return false }
         return store.canContinueDump
             || store.canContinueSnapshot(
@@ -38,20 +38,20 @@ extension Shard {
     /// has all records anyway.
     var awaitsSnapshot: Bool {
         @inline(never) mutating get {
-            store.durability.signals.isRunning && !hasDiskTrouble
+            store.durability.signals.isRunning && !hasDiskProblem
         }
     }
 
     /// Whether the journal of any shard refuses writes. A change wakes all shards.
-    public var hasDiskTrouble: Bool {
+    public var hasDiskProblem: Bool {
         mutating get { nodeState.metrics.contains { $0.counters.diskTrouble != 0 } }
     }
 
     /// Takes a snapshot at shutdown, so that the next start is fast and `storage.db` has the records,
     /// unless the snapshot would take too long.
-    mutating func snapshotBeforeEnd() {
+    mutating func requestShutdownSnapshot() {
         let journalBytes = store.durability.signals.journalBytes.load(ordering: .relaxed)
-        guard number == 0, journalBytes > 0 else { return }
+        guard shardIndex == 0, journalBytes > 0 else { return }
         var bytes: UInt64 = 0
         for shard in 0..<shardCount {
             bytes += nodeState.metrics[shard].counters.keyspaceBytes

@@ -5,20 +5,21 @@ public import Safety
 
 /// A feature's protocol on a connection. One handler may serve several connections.
 ///
-/// The shard may call a handler while that is calling the shard, as `settle` calls `rest`. So a
-/// handler must not lend one of its own properties as `inout` to such a call.
+/// The shard may call a handler while that is calling the shard, as `updateState` calls
+/// `updateDeadline`. So a handler must not lend one of its own properties as `inout` to such a
+/// call.
 public protocol ConnectionHandler: AnyObject {
     /// Who has signed in. The shard watches for its revocation.
     var credential: Credential { get }
 
     /// Consumes the first command or frame, and returns how many bytes it was; 0 if more are needed.
-    func receive(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int
+    func consumeInput(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int
 
     /// Something has happened to the connection. Sets the deadline for what comes next.
-    func rest(_ connection: Connection, on shard: inout Shard)
+    func updateDeadline(of connection: Connection, on shard: inout Shard)
 
-    /// The deadline that `rest` set has passed.
-    func expire(_ connection: Connection, on shard: inout Shard)
+    /// The deadline that `updateDeadline` set has passed.
+    func handleTimeout(of connection: Connection, on shard: inout Shard)
 
     /// The node shuts down: ends the conversation as the protocol prescribes.
     func drain(_ connection: Connection, on shard: inout Shard)
@@ -29,17 +30,17 @@ public protocol ConnectionHandler: AnyObject {
     /// The connection is closed, and the shard has forgotten its handler.
     func didClose(_ connection: Connection, on shard: inout Shard)
 
-    /// The answer to `Shard.logIn` has come.
-    func loginWasAnswered(_ reply: LoginReply, on shard: inout Shard)
+    /// The reply to `Shard.beginLogin` has come.
+    func loginDidComplete(_ reply: LoginReply, on shard: inout Shard)
 
     /// `credential` has been revoked.
-    func loginDidEnd(on shard: inout Shard)
+    func loginWasRevoked(on shard: inout Shard)
 
     /// Describes the client for operators.
-    func client(of connection: Connection) -> ClientDescription
+    func describeClient(of connection: Connection) -> ClientDescription
 
     /// How much the connection holds of `requestBodies`, or of a pool that its feature has added.
-    func share(of pool: PoolName, heldBy connection: Connection) -> Int
+    func usage(of pool: PoolName, heldBy connection: Connection) -> Int
 
     /// Whether the client sends so fast that the connection should keep the memory of its input.
     var keepsInputMemory: Bool { get }
@@ -52,7 +53,7 @@ extension ConnectionHandler {
         false
     }
     /// Does nothing.
-    public func loginWasAnswered(_ reply: LoginReply, on shard: inout Shard) {}
+    public func loginDidComplete(_ reply: LoginReply, on shard: inout Shard) {}
     /// False.
     public var keepsInputMemory: Bool { false }
 }
@@ -84,13 +85,14 @@ public struct ClientDescription {
 
 extension Shard {
     /// From its next byte on, the handler serves the connection.
-    public mutating func install(_ handler: any ConnectionHandler, on connection: Connection) {
+    public mutating func installHandler(_ handler: any ConnectionHandler, on connection: Connection)
+    {
         invariant(connection.handlerID == nil, "a connection gets a second handler")
         connection.session = .handler(
             handlers.insertAssumingCapacity(HandlerSlot(handler: handler)))
         // `Connection: close` applied only to HTTP.
         connection.flags.remove(.closeAfterReply)
-        countSpareSlots()
+        updateSpareSlotBytes()
     }
 
     /// The connection's handler; nil if it speaks one of the node's own protocols.
@@ -107,16 +109,16 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func restHandler(_ id: HandlerID, of connection: Connection) {
+    mutating func updateHandlerDeadline(_ id: HandlerID, of connection: Connection) {
         let handler = handlers[id].handler
-        handler.rest(connection, on: &self)
+        handler.updateDeadline(of: connection, on: &self)
     }
 
     @inline(never)
     mutating func removeHandler(_ id: HandlerID, from connection: Connection) {
         connection.session = .unknown
         let slot = handlers.remove(id)
-        countSpareSlots()
+        updateSpareSlotBytes()
         slot.handler.didClose(connection, on: &self)
     }
 }
@@ -125,7 +127,9 @@ extension Shard {
 enum HandlerInput: InputReader {
     /// Kept apart, so that the other protocols count no reference.
     @inline(never)
-    static func takeNext(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
-        shard.handler(of: connection)?.receive(bytes, from: connection, on: &shard) ?? 0
+    static func consumeNextRequest(_ connection: Connection, bytes: RawSpan, on shard: inout Shard)
+        -> Int
+    {
+        shard.handler(of: connection)?.consumeInput(bytes, from: connection, on: &shard) ?? 0
     }
 }

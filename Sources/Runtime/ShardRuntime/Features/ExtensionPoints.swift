@@ -39,7 +39,9 @@ public struct ExtensionPoints {
     }
 
     /// Lets the shard take a share of this pool back for another tenant, by closing connections.
-    public mutating func addPool(_ pool: Guarded<Pool>, named name: PoolName) { pools[name] = pool }
+    public mutating func registerEvictablePool(_ pool: Guarded<Pool>, named name: PoolName) {
+        pools[name] = pool
+    }
 
     /// Calls `notify` each time that this happens.
     public mutating func observe(_ event: Event, with notify: @escaping (inout Shard) -> Void) {

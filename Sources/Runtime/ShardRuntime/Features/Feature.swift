@@ -49,7 +49,7 @@ public struct RunningNode: Sendable {
     public let isReady: @Sendable () -> Bool
     /// Whether the node is a member of a cluster, or has been one in this run.
     public let isInCluster: @Sendable () -> Bool
-    /// The way to the first shard.
+    /// The inbox of the first shard.
     public let inbox: ShardInbox
 
     package init(

@@ -4,7 +4,7 @@ import Safety
 /// connection serves no other request until `Shard.endResponse`, and has no idle timeout.
 public protocol ResponseProducer: AnyObject {
     /// Adds what is ready to the output. Called when output has left, and after `makeRunnable`.
-    func produce(for connection: Connection, on shard: inout Shard)
+    func produceOutput(for connection: Connection, on shard: inout Shard)
 
     /// Called when the connection is closed: frees what the response holds, and calls `Shard.endResponse`.
     func cancel(for connection: Connection, on shard: inout Shard)
@@ -20,7 +20,7 @@ public protocol UploadReceiver: ResponseProducer {
     func receiveBody(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int
 
     /// Whether the body has grown enough since the last call. If not, the response has ended.
-    func checkProgress(of connection: Connection, on shard: inout Shard) -> Bool
+    func checkBodyProgress(of connection: Connection, on shard: inout Shard) -> Bool
 }
 
 /// A response that may wait for events, and so may never end by itself.

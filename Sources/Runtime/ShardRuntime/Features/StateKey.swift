@@ -1,6 +1,6 @@
 import Safety
 
-/// The places in a shard for the state of modules above the runtime.
+/// The slots in a shard for the state of modules above the runtime.
 public enum StateSlot: Int, CaseIterable, Sendable, BitwiseCopyable {
     case http, routes, live, subscribers, redis, sessions
 }
@@ -35,7 +35,7 @@ public struct StateKey<State: ~Copyable> {
 
 extension Shard {
     /// Gives the shard a module's state, before anything uses it.
-    public mutating func install<State: ~Copyable>(
+    public mutating func installState<State: ~Copyable>(
         _ state: consuming State, as key: StateKey<State>
     ) {
         states.insert(state, at: key.slot)
@@ -44,13 +44,15 @@ extension Shard {
     /// The state of a module.
     @inlinable
     public subscript<State: ~Copyable>(key: StateKey<State>) -> State {
-        @_transparent unsafeAddress { unsafe UnsafePointer(address(of: key)) }
-        @_transparent unsafeMutableAddress { unsafe address(of: key) }
+        @_transparent unsafeAddress { unsafe UnsafePointer(stateAddress(of: key)) }
+        @_transparent unsafeMutableAddress { unsafe stateAddress(of: key) }
     }
 
     /// Lets a part of the state be lent beside the shard. Nothing checks exclusive access then.
     @inlinable @inline(always)
-    package func address<State: ~Copyable>(of key: StateKey<State>) -> UnsafeMutablePointer<State> {
+    package func stateAddress<State: ~Copyable>(of key: StateKey<State>) -> UnsafeMutablePointer<
+        State
+    > {
         unsafe states.addresses[key.slot.rawValue].assumingMemoryBound(to: State.self)
     }
 }

@@ -1,8 +1,8 @@
 public import Buffers
 import Safety
 
-/// A handler whose connection may carry a stream of events, and operations whose answers come in any
-/// order. The shard writes the events itself, and leaves the end of the stream to the handler.
+/// A handler whose connection may carry a stream of events, and operations whose replies come in
+/// any order. The shard writes the events itself, and leaves the end of the stream to the handler.
 public protocol StreamHandler: ConnectionHandler {
     /// Whether the handler has begun to end the connection.
     var isEnding: Bool { get }
@@ -10,35 +10,37 @@ public protocol StreamHandler: ConnectionHandler {
     /// The stream can't go on. `mayRetry`: the same subscription may succeed later.
     func endStream(because reason: StaticString, mayRetry: Bool, on shard: inout Shard)
 
-    /// The answer for a ticket of `Shard.ticket(in:forOperation:of:on:)` has come, perhaps after the
-    /// connection was closed. `long` contains its body, if that is in shared memory.
-    func operationWasAnswered(
-        _ id: [UInt8], with answer: WorkAnswer, long: SharedBytes?, on shard: inout Shard)
+    /// The reply for a ticket of `Shard.makeTicket(in:forOperation:of:on:)` has come, perhaps after
+    /// the connection was closed. `long` contains its body, if that is in shared memory.
+    func operationDidComplete(
+        _ id: [UInt8], with reply: WorkReply, long: SharedBytes?, on shard: inout Shard)
 }
 
 /// Speaks another protocol on a WebSocket's stream. Its client gets no ids, no control messages and
 /// no event as it is. Its keys carry messages, and its prefixes records.
 public protocol StreamTranslator: AnyObject {
 
-    /// Not nil while the client may get what `translate` returns, unless that is `except` this.
+    /// Not nil while the client may get what `translateEvent` returns, unless that is `except`
+    /// this.
     var sharingID: UInt64? { get }
 
-    /// A message for all clients; nil if each must `hear` it. `except` is 0 or a `sharingID`.
-    func translate(_ text: [UInt8], of key: [UInt8]) -> (text: [UInt8], except: UInt64)?
+    /// A message for all clients; nil if each must `receiveEvent` it. `except` is 0 or a
+    /// `sharingID`.
+    func translateEvent(_ text: [UInt8], of key: [UInt8]) -> (text: [UInt8], except: UInt64)?
 
-    func hear(_ text: [UInt8], of key: [UInt8], in shard: inout Shard)
+    func receiveEvent(_ text: [UInt8], of key: [UInt8], in shard: inout Shard)
 
     /// A subscription has become live, perhaps not for the first time.
-    func isListening(to topic: [UInt8], isKey: Bool, in shard: inout Shard)
+    func didSubscribe(to topic: [UInt8], isKey: Bool, in shard: inout Shard)
 
-    /// The records of all prefixes will be heard again.
-    func beginListing()
+    /// The records of all prefixes will be received again.
+    func beginResync()
 
     /// The client has missed an event. It must get no later one.
-    func miss(in shard: inout Shard)
+    func didMissEvent(in shard: inout Shard)
 }
 
-/// An operation whose answer is pending. The slot of its reply has only its number.
+/// An operation whose reply is pending. The reply's slot has only the operation's number.
 @usableFromInline package struct PendingOperation {
     let id: [UInt8]
     let handler: any StreamHandler
@@ -46,22 +48,22 @@ public protocol StreamTranslator: AnyObject {
 }
 
 extension Shard {
-    /// A ticket whose answer goes to the handler, outside the order of the connection's replies.
-    public mutating func ticket(
+    /// A ticket whose reply goes to the handler, outside the order of the connection's replies.
+    public mutating func makeTicket(
         in slot: consuming SlotReservation, forOperation id: [UInt8], of handler: any StreamHandler,
         on connection: Connection
     ) -> UInt64 {
         let operation = PendingOperation(id: id, handler: handler, connection: connection.number)
-        return mail.pending.ticket(
+        return mail.pending.makeTicket(
             in: slot, for: .operation(mail.operations.insertAssumingCapacity(operation)))
     }
 
     @inline(never)
-    mutating func answerOperation(
-        _ id: SlotID<PendingOperation>, _ answer: WorkAnswer, _ long: SharedBytes?
+    mutating func completeOperation(
+        _ id: SlotID<PendingOperation>, with reply: WorkReply, long: SharedBytes?
     ) {
         let operation = mail.operations.remove(id)
-        operation.handler.operationWasAnswered(operation.id, with: answer, long: long, on: &self)
+        operation.handler.operationDidComplete(operation.id, with: reply, long: long, on: &self)
     }
 
     @inline(never)

@@ -13,7 +13,7 @@ extension HookScan: ShardJob {
         guard let bytes = backlogBytes(in: shard.hooks, store: &shard.store) else {
             return .done(false)
         }
-        shard.forwardHooked()
+        shard.forwardHookChanges()
         if isAtEnd {
             return shard.store.hooked.changes.contains(where: \.isFound) ? .waits : .done(true)
         }
@@ -22,7 +22,7 @@ extension HookScan: ShardJob {
 }
 
 /// Counts one if a key has a record that the caller may read.
-struct SightCheck: GatherJob {
+struct VisibilityCheck: GatherJob {
     static let kind = FlowKind.sight
 
     let subject: Subject
@@ -35,19 +35,21 @@ struct SightCheck: GatherJob {
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
         packer.put(subject.text)
-        shard.pack(caller, into: &packer)
+        shard.packCaller(caller, into: &packer)
     }
 
-    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
-        let subject = Subject(read.readBytes())
-        return shard.takeCaller(&read, for: flow).map { Self(subject: subject, caller: $0) }
+    static func unpack(from unpacker: inout Unpacker, flow: Flow, on shard: inout Shard) -> Self? {
+        let subject = Subject(unpacker.readBytes())
+        return shard.unpackCaller(from: &unpacker, for: flow).map {
+            Self(subject: subject, caller: $0)
+        }
     }
 }
 
-/// The way of a change to its hooks. The key's shard notes it, shard 0 decides what is sent and
+/// How a change reaches its hooks. The key's shard records it, shard 0 decides what is sent and
 /// when, the key's shard reads the value, and the sender thread posts it.
 extension Shard {
-    /// The way to the hooks, which shard 0 manages.
+    /// The interface to the hooks, which shard 0 manages.
     public var hooks: HookExchange { nodeState.hooks }
 
     /// The time that each kind of hooks' work may take of a turn.
@@ -55,31 +57,31 @@ extension Shard {
 
     // MARK: On every shard
 
-    mutating func forwardHookedLater() {
-        runLater(on: number) { $0.forwardAnnounced() }
+    mutating func scheduleHookForwarding() {
+        runLater(onShard: shardIndex) { $0.forwardHookChangesUntilDone() }
     }
 
-    private mutating func forwardAnnounced() {
-        forwardHooked()
+    private mutating func forwardHookChangesUntilDone() {
+        forwardHookChanges()
         store.hooked.isAnnounced = !store.hooked.changes.isEmpty
         guard let next = store.hooked.changes.first else { return }
-        if next.position <= store.deliverable { return forwardHookedLater() }
-        retry { $0.forwardAnnounced() }
+        if next.position <= store.deliverable { return scheduleHookForwarding() }
+        scheduleRetry { $0.forwardHookChangesUntilDone() }
     }
 
-    fileprivate mutating func forwardHooked() {
-        for key in hooks.moveChangesToBacklog(of: &store) { hookRecordArrived(key) }
+    fileprivate mutating func forwardHookChanges() {
+        for key in hooks.moveChangesToBacklog(of: &store) { didReceiveHookRecord(key: key) }
     }
 
     /// Reads for a few attempts, and sends the results to shard 0 once they may be revealed.
-    private mutating func read(_ readings: [DeliveryRead]) {
+    private mutating func readHookPayloads(_ readings: [DeliveryRead]) {
         let results = readings.map { reading in
             let key = store.withTableAndKey(reading.subject) { store, table, key in
                 table.map { ($0, store.keyspace.hasher.hash($0, key)) }
             }
             // The sweep may have removed the record of a group that has left.
             let hasLeft = store.mapView?.served.has(reading.subject.group) == false
-            if hasLeft || key.map({ hasLocks && mustWait($0.1) }) == true {
+            if hasLeft || key.map({ hasLocks && mustWaitForLock($0.1) }) == true {
                 let untilMs = turn.wallMs + DeliveryRead.retryMs
                 return (reading.number, DeliveryRead.Result.outcome(.postponed(untilMs: untilMs)))
             }
@@ -90,8 +92,8 @@ extension Shard {
             return (reading.number, result)
         }
         whenCommitted { shard, isCommitted in
-            shard.forwardHooked()
-            shard.run(on: 0) { shard in
+            shard.forwardHookChanges()
+            shard.run(onShard: 0) { shard in
                 for (number, result) in results {
                     shard.hooks.service.sendAttempt(
                         number,
@@ -111,17 +113,17 @@ extension Shard {
     // MARK: On shard 0
 
     /// A record of `ReservedTable.hooks` has come from another node, or has expired.
-    mutating func hookRecordArrived(_ key: [UInt8]) {
-        guard number == 0 else { return }
+    mutating func didReceiveHookRecord(key: [UInt8]) {
+        guard shardIndex == 0 else { return }
         // The service may write, and the store is in the middle of a merge.
-        runLater(on: 0) { shard in
+        runLater(onShard: 0) { shard in
             shard.hooks.service.applyRecordChange(key: key, in: &shard.store)
             shard.hooks.wakeService()
         }
     }
 
     @inline(never)
-    mutating func runHooks() {
+    mutating func runHookService() {
         let exchange = hooks
         let service = hooks.service
         exchange.isServiceWoken.store(false, ordering: .sequentiallyConsistent)
@@ -135,21 +137,21 @@ extension Shard {
         if isPeriodOver || !service.isOn || service.isHandingOver { chooseHookSender() }
         var isBusy = false
         if service.isOn {
-            isBusy = inSlice { !service.loadMoreRecords(from: &$0.store) }
+            isBusy = repeatWithinTimeSlice { !service.loadMoreRecords(from: &$0.store) }
             if case .restoring = service.phase, !isBusy {
-                runScan(service.beginScan(isWhole: true))
+                runHookScan(service.beginScan(isWhole: true))
             }
         }
         switch service.phase {
         case .off, .indexing, .restoring: break
-        case .scanning: isBusy = dealChanges()
+        case .scanning: isBusy = distributeChangesToHooks()
         case .sending:
-            runScan(service.beginScanForMissedPushes())
-            recoverMissed()
-            isBusy = dealChanges()
-            if isPeriodOver { beginHookPeriod() }
-            if inSlice({ service.saveNextRecord(in: &$0.store) }) { isBusy = true }
-            if !service.isHandingOver, turn.wallMs >= service.pausedUntilMs, beginAttempts() {
+            runHookScan(service.beginScanForMissedPushes())
+            recoverMissedHookChanges()
+            isBusy = distributeChangesToHooks()
+            if isPeriodOver { beginHookCheckpointPeriod() }
+            if repeatWithinTimeSlice({ service.saveNextRecord(in: &$0.store) }) { isBusy = true }
+            if !service.isHandingOver, turn.wallMs >= service.pausedUntilMs, startHookDeliveries() {
                 isBusy = true
             }
         }
@@ -160,14 +162,17 @@ extension Shard {
     }
 
     /// True: more changes wait.
-    private mutating func dealChanges() -> Bool {
+    private mutating func distributeChangesToHooks() -> Bool {
         let service = hooks.service
-        let hasMore = inSlice { service.dispatchNextChange(isPush: false, in: &$0.store) }
-        return inSlice { service.dispatchNextChange(isPush: true, in: &$0.store) } || hasMore
+        let hasMore = repeatWithinTimeSlice {
+            service.dispatchNextChange(isPush: false, in: &$0.store)
+        }
+        return repeatWithinTimeSlice { service.dispatchNextChange(isPush: true, in: &$0.store) }
+            || hasMore
     }
 
     /// Repeats a step until it returns false. True: the time was over first.
-    private mutating func inSlice(_ step: (inout Shard) -> Bool) -> Bool {
+    private mutating func repeatWithinTimeSlice(_ step: (inout Shard) -> Bool) -> Bool {
         let endNs = Clock.monotonicNs() + Self.hookSliceNs
         while step(&self) {
             if Clock.monotonicNs() > endNs { return true }
@@ -176,8 +181,8 @@ extension Shard {
     }
 
     /// The map or the living members have changed.
-    mutating func placeHooks() {
-        guard number == 0, hooks.isInUse, !isLoading else { return }
+    mutating func reassignHookSender() {
+        guard shardIndex == 0, hooks.isInUse, !isLoading else { return }
         chooseHookSender()
         hooks.wakeService()
     }
@@ -185,24 +190,26 @@ extension Shard {
     private mutating func chooseHookSender() {
         guard hooks.service.electSendingNode(in: &store) else { return }
         let filter = hooks.service.filter
-        for shard in 0..<store.shardCount { run(on: shard) { $0.store.setHookFilter(filter) } }
+        for shard in 0..<store.shardCount { run(onShard: shard) { $0.store.setHookFilter(filter) } }
     }
 
-    private mutating func runScan(_ scan: HookScan?) {
+    private mutating func runHookScan(_ scan: HookScan?) {
         guard let scan else { return }
         runOnAllShards(scan) { shard, _ in shard.hooks.service.endScan(scan) }
     }
 
-    private mutating func recoverMissed() {
+    private mutating func recoverMissedHookChanges() {
         guard let step = hooks.service.beginRecoveryStep(in: &store) else { return }
-        runLater(on: step.shard) { shard in
+        runLater(onShard: step.shard) { shard in
             var step = step
-            _ = shard.inSlice { step.scanMore(in: &$0.store) }
-            shard.run(on: 0) { [step] in $0.hooks.service.finishRecoveryStep(step, in: &$0.store) }
+            _ = shard.repeatWithinTimeSlice { step.scanMore(in: &$0.store) }
+            shard.run(onShard: 0) { [step] in
+                $0.hooks.service.finishRecoveryStep(step, in: &$0.store)
+            }
         }
     }
 
-    private mutating func beginHookPeriod() {
+    private mutating func beginHookCheckpointPeriod() {
         guard let period = hooks.service.beginSavePeriod(in: &store) else { return }
         runOnAllShards(SingleStep { $0.store.hookLowWatermark() }) { shard, floors in
             shard.hooks.service.advanceCheckpoint(
@@ -211,35 +218,38 @@ extension Shard {
     }
 
     /// True: more attempts may be due.
-    private mutating func beginAttempts() -> Bool {
+    private mutating func startHookDeliveries() -> Bool {
         let service = hooks.service
         var readings: [Int: [DeliveryRead]] = [:]
-        let isBusy = inSlice { shard in
+        let isBusy = repeatWithinTimeSlice { shard in
             guard let reading = service.nextDeliveryRead(in: &shard.store) else { return false }
-            let target = shard.shard(of: reading.subject)
-            guard let unless = reading.hook.unless, shard.isPresent(unless) else {
+            let target = shard.owningShard(of: reading.subject)
+            guard let unless = reading.hook.unless, shard.hasPresence(at: unless) else {
                 readings[target, default: []].append(reading)
                 return true
             }
-            // A key that the maker may not read counts as not held. Only its shard knows its owner.
+            // A key that the hook's creator may not read counts as not held. Only its shard knows
+            // its owner.
             if shard.store.mapView?.served.has(unless.group) == false {
-                shard.read(reading, on: target, unlessShown: unless)
+                shard.readHookPayload(reading, on: target, unlessVisible: unless)
                 return true
             }
-            shard.run(on: shard.shard(of: unless)) { shard in
+            shard.run(onShard: shard.owningShard(of: unless)) { shard in
                 var reading = reading
                 reading.isUnwanted = shard.store.isReadable(unless, by: reading.caller)
-                shard.run(on: target) { [reading] in $0.read([reading]) }
+                shard.run(onShard: target) { [reading] in $0.readHookPayloads([reading]) }
             }
             return true
         }
-        for (target, batch) in readings { run(on: target) { $0.read(batch) } }
+        for (target, batch) in readings { run(onShard: target) { $0.readHookPayloads(batch) } }
         return isBusy
     }
 
     /// Asks a replica of that key first.
-    private mutating func read(_ reading: DeliveryRead, on target: Int, unlessShown held: Subject) {
-        let check = SightCheck(subject: held, caller: reading.caller)
+    private mutating func readHookPayload(
+        _ reading: DeliveryRead, on target: Int, unlessVisible held: Subject
+    ) {
+        let check = VisibilityCheck(subject: held, caller: reading.caller)
         gather(check, from: GroupSet(group: held.group)) { shard, result in
             guard case .success(let shown) = result else {
                 let later = DeliveryQueue.Outcome.postponed(
@@ -250,24 +260,26 @@ extension Shard {
             }
             var reading = reading
             reading.isUnwanted = shown.count > 0
-            shard.run(on: target) { [reading] in $0.read([reading]) }
+            shard.run(onShard: target) { [reading] in $0.readHookPayloads([reading]) }
         }
     }
 
-    private mutating func shard(of subject: Subject) -> Int {
+    private mutating func owningShard(of subject: Subject) -> Int {
         store.withTableAndKey(subject) { store, table, key in
             table.map { store.shard(of: key, in: $0) } ?? 0
         }
     }
 
-    private mutating func isPresent(_ subject: Subject) -> Bool {
+    private mutating func hasPresence(at subject: Subject) -> Bool {
         subject.withParts { name, key in
-            store.table(name, adding: false).map { unsafe isPresent($0, key.unsafeBuffer) } ?? false
+            store.table(name, adding: false).map {
+                unsafe hasPresence(in: $0, key: key.unsafeBuffer)
+            } ?? false
         }
     }
 
     /// Whether a client is present at a key now, on any living node. The linger does not count.
-    mutating func isPresent(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
+    mutating func hasPresence(in table: TableNumber, key: UnsafeRawBufferPointer) -> Bool {
         unsafe nodeState.presentKeys.contains(store.keyspace.hasher.hash(table, key.bytes))
     }
 }

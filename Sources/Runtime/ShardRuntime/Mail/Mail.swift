@@ -18,30 +18,30 @@ import Storage
     package let deferBuffer: UnsafeMutablePointer<UInt8>
     /// The slot of the deferred reply that is being written; `none` means the connection's last
     /// slot.
-    var deferringPlace = PendingReplies.none
+    var deferringIndex = PendingReplies.none
     /// The text of the last `Outcome` whose error is not a literal.
-    private var message = ScratchBuffer()
+    private var errorBuffer = ScratchBuffer()
     /// The entries of the last `Outcome` that has some.
     let entryPage = Immortal(EntryPage())
-    /// This turn's answers to other shards that reveal a write: they leave after the commit point.
-    @usableFromInline var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
+    /// This turn's replies to other shards that reveal a write: they leave after the commit point.
+    @usableFromInline var revealingReplies: [UnsafeMutableRawPointer] = unsafe []
     /// Work that goes on in the next turn, because it has had its share of this one.
     var postponed: [(inout Shard) -> Void] = []
-    /// The work of `after(ms:)` and `retry`.
+    /// The work of `after(ms:)` and `scheduleRetry`.
     var waits = WaitList<(inout Shard) -> Void>()
     /// What the shard had sent and written when it last looked for events.
     var seenProgress: UInt64 = 0
-    /// The steps of `watchWakeUps`.
+    /// The steps of `observeWakeUps`.
     var wakeWatchers: [(inout Shard) -> Bool] = []
     /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
     /// The work may go on after its client has left, so the connection limit does not bound it.
     package var prefixRequests: Pool
     /// The requests about many groups that this shard has asked for, or serves.
-    var gatherings = 0
-    /// Answers to each shard that found its mailbox full.
-    package var backlogs: [[KeptMessage]]
-    /// In this turn a request waits for a slot, or for room in the mailbox of its key's shard.
-    var awaitsMailRoom = false
+    var gatherCount = 0
+    /// Replies to each shard that found its mailbox full.
+    package var backlogs: [[OwnedMessage]]
+    /// In this turn a request waits for a slot, or for space in the mailbox of its key's shard.
+    var awaitsMailCapacity = false
 
     static func make(_ start: ShardStart) throws(SystemError) -> Mail {
         let capacities = start.settings.capacities
@@ -53,9 +53,9 @@ import Storage
     }
 
     /// The body of an error, which is valid until the next call.
-    mutating func body(of error: ErrorText) -> Outcome.Body {
+    mutating func makeErrorBody(_ error: ErrorText) -> Outcome.Body {
         let text = error.string.utf8
-        let memory = unsafe message.reserve(text.count)
+        let memory = unsafe errorBuffer.reserve(text.count)
         unsafe memory.copyBytes(from: text)
         return unsafe .message(.init(memory))
     }

@@ -8,14 +8,14 @@ import Pools
     @usableFromInline package enum Kind: UInt32, BitwiseCopyable {
         case connection = 1
         case work
-        case answer
+        case reply
         case list
         case login
-        case forgetLogin
-        case order
+        case cancelLogin
+        case accountOperation
         case task
-        case listen
-        case ask
+        case subscribe
+        case subscriptionRequest
         case event
         case lost
         case command
@@ -23,7 +23,7 @@ import Pools
         case lock
         case release
         case read
-        case readAnswer
+        case readReply
         case invalidated
         case abandoned
         /// The space of a `MailReservation` that was dropped.
@@ -55,7 +55,7 @@ import Pools
         package internal(set) var table: TableNumber
         package internal(set) var hash: UInt64
         var ticket: UInt64
-        var payer: Tenant
+        var tenant: Tenant
         /// The tenant of the client's connection. nil: the work is the node's own, and never waits
         /// for a turn.
         var client: Tenant?
@@ -71,14 +71,14 @@ import Pools
     }
 
     /// It is safe because only code marked `unsafe` can follow its reference.
-    @safe struct WorkAnswer: MessageHead {
-        static var kind: Kind { .answer }
+    @safe struct WorkReply: MessageHead {
+        static var kind: Kind { .reply }
         let kind = Self.kind
         var status: UInt16
         var hasTag: Bool
         /// With a reason, the body is the error's sentence, and no JSON yet.
         var reason: Outcome.Reason
-        var extras: AnswerExtras
+        var extras: ReplyExtras
         var ticket: UInt64
         var version: UInt64
         var stamp: UInt64

@@ -21,33 +21,33 @@ public import Wire
     /// The ticket and the length of a part.
     @inlinable package static var headBytes: Int { 16 }
 
-    @usableFromInline var at: UnsafeRawPointer
+    @usableFromInline var cursor: UnsafeRawPointer
     @usableFromInline var remaining: Int
 
     @inline(always) @_lifetime(copy message)
     package init(of message: MessageView, after headBytes: Int) {
         checkIndex(headBytes, count: message.count &+ 1)
-        unsafe at = message.bytes.unsafeBuffer.baseAddress! + headBytes
+        unsafe cursor = message.bytes.unsafeBuffer.baseAddress! + headBytes
         remaining = message.count &- headBytes
     }
 
     @inline(always) @_lifetime(copy self)
     @inlinable package mutating func next() -> Part? {
         guard remaining >= Self.headBytes else { return nil }
-        let ticket = unsafe at.loadUnaligned(as: UInt64.self)
-        let count = unsafe Int(at.loadUnaligned(fromByteOffset: 8, as: UInt32.self))
+        let ticket = unsafe cursor.loadUnaligned(as: UInt64.self)
+        let count = unsafe Int(cursor.loadUnaligned(fromByteOffset: 8, as: UInt32.self))
         remaining &-= Self.headBytes &+ count
         invariant(remaining >= 0, "a part reaches past the end of its message")
-        let bytes = unsafe UnsafeRawBufferPointer(start: at + Self.headBytes, count: count)
-        unsafe at += Self.headBytes &+ count
+        let bytes = unsafe UnsafeRawBufferPointer(start: cursor + Self.headBytes, count: count)
+        unsafe cursor += Self.headBytes &+ count
         return unsafe Part(ticket: ticket, bytes: RawSpan(unsafeBuffer: bytes))
     }
 }
 
 extension ByteWriter {
-    /// Adds a part to a message, and returns the place for its bytes.
+    /// Adds a part to a message, and returns the address for its bytes.
     @inlinable @inline(__always)
-    package mutating func addPart(ticket: UInt64, count: Int) -> UnsafeMutableRawPointer {
+    package mutating func reservePart(ticket: UInt64, count: Int) -> UnsafeMutableRawPointer {
         let part = unsafe UnsafeMutableRawPointer(
             appendUninitialized(MessageParts.headBytes &+ count))
         unsafe part.storeBytes(of: ticket, as: UInt64.self)
@@ -58,16 +58,16 @@ extension ByteWriter {
 }
 
 extension Mailbox.Writer {
-    /// Begins a message with room for `partBytes` of parts; nil: the mailbox is full. Trim it to
+    /// Begins a message with space for `partBytes` of parts; nil: the mailbox is full. Trim it to
     /// the writer's count before the next message begins.
     @inline(__always)
     @inlinable @unsafe @_lifetime(immortal)
-    package func begin<Head: BitwiseCopyable>(_ head: Head, partBytes: Int) -> ByteWriter? {
+    package func beginMessage<Head: BitwiseCopyable>(_ head: Head, partBytes: Int) -> ByteWriter? {
         let headBytes = MemoryLayout<Head>.size
-        guard let place = unsafe reserve(headBytes &+ partBytes) else { return nil }
-        unsafe place.storeBytes(of: head, as: Head.self)
+        guard let pointer = unsafe reserve(headBytes &+ partBytes) else { return nil }
+        unsafe pointer.storeBytes(of: head, as: Head.self)
         return unsafe ByteWriter(
-            place.assumingMemoryBound(to: UInt8.self), capacity: headBytes &+ partBytes,
+            pointer.assumingMemoryBound(to: UInt8.self), capacity: headBytes &+ partBytes,
             count: headBytes)
     }
 }

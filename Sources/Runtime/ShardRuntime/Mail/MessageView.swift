@@ -18,13 +18,13 @@ extension MessageHead {
         MemoryLayout<Self>.stride + bodyCount
     }
 
-    /// `place` must have room for `messageBytes(bodyCount:)`.
+    /// `pointer` must have space for `messageBytes(bodyCount:)`.
     @inlinable @inline(always)
     func write(
-        to place: UnsafeMutableRawPointer, bodyCount: Int, body: (inout ByteWriter) -> Void
+        to pointer: UnsafeMutableRawPointer, bodyCount: Int, body: (inout ByteWriter) -> Void
     ) {
-        unsafe place.storeBytes(of: self, as: Self.self)
-        let start = unsafe (place + MemoryLayout<Self>.stride).assumingMemoryBound(to: UInt8.self)
+        unsafe pointer.storeBytes(of: self, as: Self.self)
+        let start = unsafe (pointer + MemoryLayout<Self>.stride).assumingMemoryBound(to: UInt8.self)
         var writer = unsafe ByteWriter(start, capacity: bodyCount)
         body(&writer)
     }
@@ -34,9 +34,9 @@ extension MessageHead {
         bodyCount: Int = 0, body: (inout ByteWriter) -> Void = { _ in }, use: (MessageView) -> Void
     ) {
         let size = Self.messageBytes(bodyCount: bodyCount)
-        unsafe withUnsafeTemporaryAllocation(byteCount: size, alignment: 8) { room in
-            unsafe write(to: room.baseAddress!, bodyCount: bodyCount, body: body)
-            unsafe use(MessageView(unchecked: UnsafeRawBufferPointer(room).bytes))
+        unsafe withUnsafeTemporaryAllocation(byteCount: size, alignment: 8) { buffer in
+            unsafe write(to: buffer.baseAddress!, bodyCount: bodyCount, body: body)
+            unsafe use(MessageView(unchecked: UnsafeRawBufferPointer(buffer).bytes))
         }
     }
 }
@@ -80,7 +80,7 @@ extension MessageHead {
     }
 
     @inline(always) @_lifetime(copy self)
-    @inlinable package mutating func take(_ count: some BinaryInteger) -> RawSpan {
+    @inlinable package mutating func read(count: some BinaryInteger) -> RawSpan {
         let start = offset
         offset += Int(count)
         return bytes.extracting(start..<offset)
@@ -88,7 +88,7 @@ extension MessageHead {
 }
 
 /// A message that waits outside a mailbox.
-package struct KeptMessage {
+package struct OwnedMessage {
     package let storage: OwnedBytes
 
     /// The storage must hold a whole message before it is read.
@@ -150,46 +150,50 @@ extension Mailbox.Writer {
 
     /// False: the mailbox is full.
     package func post(copyOf message: MessageView) -> Bool {
-        guard let place = unsafe reserve(message.count) else { return false }
-        unsafe place.copyMemory(
+        guard let pointer = unsafe reserve(message.count) else { return false }
+        unsafe pointer.copyMemory(
             from: message.bytes.unsafeBuffer.baseAddress!, byteCount: message.count)
         return true
     }
 }
 
 /// Messages that must not get lost. If there is a backlog, everything queues behind it, so that
-/// answers to one connection keep their order.
+/// replies to one connection keep their order.
 extension Shard {
-    /// With `revealsWrite`, the message is an answer that becomes an error if this turn's commit fails.
+    /// With `revealsWrite`, the message is a reply that becomes an error if this turn's commit
+    /// fails.
     @inlinable @inline(__always)
     package mutating func postMessage<Head: MessageHead>(
         _ head: Head, to target: Int, revealsWrite: Bool = false, bodyCount: Int = 0,
         body: (inout ByteWriter) -> Void = { _ in }
     ) {
-        let place = unsafe reserveMessage(Head.messageBytes(bodyCount: bodyCount), to: target)
-        unsafe head.write(to: place, bodyCount: bodyCount, body: body)
-        if revealsWrite { unsafe mail.revealingAnswers.append(place) }
+        let pointer = unsafe reserveMessage(
+            bytes: Head.messageBytes(bodyCount: bodyCount), to: target)
+        unsafe head.write(to: pointer, bodyCount: bodyCount, body: body)
+        if revealsWrite { unsafe mail.revealingReplies.append(pointer) }
     }
 
-    package mutating func postCopy(_ message: MessageView, to target: Int) {
+    package mutating func postMessageCopy(_ message: MessageView, to target: Int) {
         if mail.backlogs[target].isEmpty, mailbox(to: target).post(copyOf: message) { return }
-        mail.backlogs[target].append(KeptMessage(copying: message))
+        mail.backlogs[target].append(OwnedMessage(copying: message))
     }
 
-    /// The place is valid until the mailboxes are published.
-    @usableFromInline mutating func reserveMessage(_ size: Int, to target: Int)
+    /// The pointer is valid until the mailboxes are published.
+    @usableFromInline mutating func reserveMessage(bytes size: Int, to target: Int)
         -> UnsafeMutableRawPointer
     {
-        if mail.backlogs[target].isEmpty, let place = unsafe mailbox(to: target).reserve(size) {
-            return unsafe place
+        if mail.backlogs[target].isEmpty, let pointer = unsafe mailbox(to: target).reserve(size) {
+            return unsafe pointer
         }
-        return unsafe reserveInBacklog(size, to: target)
+        return unsafe reserveInMailBacklog(bytes: size, to: target)
     }
 
     @inline(never)
-    private mutating func reserveInBacklog(_ size: Int, to target: Int) -> UnsafeMutableRawPointer {
+    private mutating func reserveInMailBacklog(bytes size: Int, to target: Int)
+        -> UnsafeMutableRawPointer
+    {
         let storage = unsafe OwnedBytes(uninitializedCount: size)
-        unsafe mail.backlogs[target].append(KeptMessage(unchecked: storage))
+        unsafe mail.backlogs[target].append(OwnedMessage(unchecked: storage))
         return unsafe UnsafeMutableRawPointer(storage.start)
     }
 }

@@ -16,11 +16,11 @@ public import Wire
     /// The connection that gets the reply; `ConnectionSlot.noBlock` if it is gone.
     var connection: UInt32
     var next: UInt32
-    /// Distinguishes this use of the slot from earlier ones. An answer names both.
+    /// Distinguishes this use of the slot from earlier ones. A reply names both.
     var serial: UInt32
-    var shape: ReplyFormat
+    var format: ReplyFormat
     var isReady: Bool
-    /// The slot is reserved for an answer that arrives later, not for replies made directly on this
+    /// The slot is reserved for a reply that arrives later, not for replies made directly on this
     /// shard.
     var isRemote: Bool
     @usableFromInline var recipient = Recipient.connection
@@ -40,7 +40,7 @@ public import Wire
     /// How much this reply adds to `deferredBytes` of its connection.
     var weight: UInt32 = 0
     /// The reply was charged to `ClientMemory` when the request was sent, with the size of the
-    /// longest answer that fits a message.
+    /// longest reply that fits a message.
     var isCounted = false
     fileprivate var isSpare = false
     /// The Redis command that has failed if the reply is an error.
@@ -59,33 +59,33 @@ public import Wire
     }
 }
 
-/// The receiver of an answer.
+/// The receiver of a reply.
 @usableFromInline package enum Recipient {
     /// The connection that asked, in the order of its requests.
     case connection
     /// Like `connection`, but for a login, which is cancelled if its client disconnects.
     case login
-    /// An operation of a `StreamHandler`, whose answers come in any order.
+    /// An operation of a `StreamHandler`, whose replies come in any order.
     case operation(SlotID<PendingOperation>)
     /// A request about many keys, of which this is one part.
     case part(request: UInt32, index: UInt32)
     /// A transaction over several shards, of which this is one part.
     case transaction(UInt32, slot: UInt32)
-    /// The closure of `ticket(in:then:)`. A cold path uses this, and adds no case.
+    /// The closure of `makeTicket(in:then:)`. A cold path uses this, and adds no case.
     case closure
 }
 
-/// The answer to work on a key. Its body is valid only during the call that it is passed to.
+/// The reply to work on a key. Its body is valid only during the call that it is passed to.
 ///
 /// It is safe because only code marked `unsafe` can read the bytes that it borrows.
-@safe public struct WorkAnswer {
+@safe public struct WorkReply {
     /// 200 to 299 if the work has succeeded.
     public let status: HTTPStatus
-    /// The version of the record, if the answer is about one.
+    /// The version of the record, if the reply is about one.
     public let tag: (version: UInt64, stamp: Stamp)?
     let reason: Outcome.Reason
-    package let extras: AnswerExtras
-    /// The text of the answer.
+    package let extras: ReplyExtras
+    /// The text of the reply.
     public internal(set) var body: UnsafeRawBufferPointer
     /// For an error: what the body says.
     var message: UnsafeRawBufferPointer? = nil
@@ -104,15 +104,15 @@ public import Wire
     /// slot in use at once, is 32 MiB a shard.
     static let keptBytesMax = 2048
     private static let keptBytesMin = 512
-    /// For work whose answer nobody waits for: no slot has this ticket.
+    /// For work whose reply nobody waits for: no slot has this ticket.
     package static let noTicket = UInt64.max
 
     /// In a struct, a closure is stored without a second allocation.
-    private struct Closure { let run: (inout Shard, WorkAnswer) -> Void }
+    private struct Closure { let run: (inout Shard, WorkReply) -> Void }
 
     let budget: SlotBudget
     private let clientMemory: ClientMemory
-    @usableFromInline let places: ImmortalArray<PendingReply>
+    @usableFromInline let slots: ImmortalArray<PendingReply>
     private let free: ImmortalArray<UInt32>
     /// These belong to the slot of the same number. They are kept apart, so that slots are plain data.
     private let closures: ImmortalArray<Closure?>
@@ -127,87 +127,87 @@ public import Wire
     ) throws(SystemError) -> PendingReplies {
         let capacity = budget.slotCount
         return try unsafe PendingReplies(
-            places: .init(zeroes: capacity), free: .init(zeroes: capacity),
+            slots: .init(zeroes: capacity), free: .init(zeroes: capacity),
             closures: .init(zeroes: capacity), longParts: .init(zeroes: capacity),
             budget: budget, clientMemory: clientMemory)
     }
 
     private init(
-        places: ImmortalArray<PendingReply>, free: ImmortalArray<UInt32>,
+        slots: ImmortalArray<PendingReply>, free: ImmortalArray<UInt32>,
         closures: ImmortalArray<Closure?>,
         longParts: ImmortalArray<[LongPart]?>, budget: consuming SlotBudget,
         clientMemory: ClientMemory
     ) {
         self.budget = budget
         self.clientMemory = clientMemory
-        self.places = places
+        self.slots = slots
         self.free = free
         self.closures = closures
         self.longParts = longParts
     }
 
-    @inlinable package subscript(place: UInt32) -> PendingReply {
-        @inline(__always) _read { yield places[Int(place)] }
-        @inline(__always) nonmutating _modify { yield &places[Int(place)] }
+    @inlinable package subscript(index: UInt32) -> PendingReply {
+        @inline(__always) _read { yield slots[Int(index)] }
+        @inline(__always) nonmutating _modify { yield &slots[Int(index)] }
     }
 
     @inline(always)
-    func entry(_ place: UInt32) -> ImmortalArray<PendingReply>.Entry { places.entry(Int(place)) }
+    func entry(at index: UInt32) -> ImmortalArray<PendingReply>.Entry { slots.entry(Int(index)) }
 
     /// The slots in use.
     var count: Int { untouched - freeCount }
 
     @inline(always)
-    mutating func take(
-        _ slot: consuming SlotReservation, for connection: UInt32, shape: ReplyFormat
+    mutating func acquireSlot(
+        _ slot: consuming SlotReservation, for connection: UInt32, format: ReplyFormat
     )
         -> UInt32
     {
         let isSpare = slot.isSpare
-        slot.use()
-        let place: UInt32
+        slot.markUsed()
+        let index: UInt32
         if freeCount > 0 {
             freeCount -= 1
-            place = free[freeCount]
+            index = free[freeCount]
         } else {
-            place = UInt32(untouched)
+            index = UInt32(untouched)
             untouched += 1
         }
         serial &+= 2
-        let entry = entry(place)
+        let entry = entry(at: index)
         entry.value = unsafe PendingReply(
-            connection: connection, next: Self.none, serial: serial, shape: shape,
+            connection: connection, next: Self.none, serial: serial, format: format,
             isReady: false, isRemote: true, buffer: entry.value.buffer, count: 0,
             capacity: entry.value.capacity, isSpare: isSpare)
-        return place
+        return index
     }
 
     @inline(__always)
-    package mutating func give(_ place: UInt32) {
-        let entry = entry(place)
+    package mutating func releaseSlot(at index: UInt32) {
+        let entry = entry(at: index)
         invariant(entry.value.serial != 0, "the slot of a reply is freed twice")
         budget.release(isSpare: entry.value.isSpare)
         if entry.value.isCounted || entry.value.hasParts
             || entry.value.capacity > Self.keptBytesMax
         {
-            releaseMemory(place)
+            releaseMemory(at: index)
         }
         entry.value.count = 0
         entry.value.serial = 0
-        free[freeCount] = place
+        free[freeCount] = index
         freeCount &+= 1
     }
 
     @inline(never)
-    private mutating func releaseMemory(_ place: UInt32) {
-        let entry = entry(place)
+    private mutating func releaseMemory(at index: UInt32) {
+        let entry = entry(at: index)
         if entry.value.isCounted {
             entry.value.isCounted = false
             clientMemory.releaseBuffer(ReplyMemory.inlineBytesMax)
         }
         if entry.value.hasParts {
             entry.value.hasParts = false
-            longParts[Int(place)] = nil
+            longParts[Int(index)] = nil
         }
         // The memory of a short reply stays for the next one.
         if entry.value.capacity > Self.keptBytesMax {
@@ -217,94 +217,97 @@ public import Wire
         }
     }
 
-    @inlinable package func recipient(_ place: UInt32) -> Recipient { places[Int(place)].recipient }
+    @inlinable package func recipient(at index: UInt32) -> Recipient { slots[Int(index)].recipient }
 
     /// Takes a slot that is in no connection's reply order, and returns its ticket.
-    package mutating func ticket(in slot: consuming SlotReservation, for recipient: Recipient)
+    package mutating func makeTicket(in slot: consuming SlotReservation, for recipient: Recipient)
         -> UInt64
     {
-        let place = take(slot, for: ConnectionSlot.noBlock, shape: [])
-        places[Int(place)].recipient = recipient
-        return ticket(place)
+        let index = acquireSlot(slot, for: ConnectionSlot.noBlock, format: [])
+        slots[Int(index)].recipient = recipient
+        return ticket(at: index)
     }
 
-    /// A ticket whose answer goes to `then`. For cold paths: it allocates.
+    /// A ticket whose reply goes to `then`. For cold paths: it allocates.
     ///
     /// `then` runs once, even if its client has left, and holds what it captures until then. So it
     /// captures the ticket of its reply, not a `Connection` whose slot may be reused. The slots bound how many
     /// closures wait; one that captures a client's bytes must charge them to `ClientMemory`.
-    mutating func ticket(
-        in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkAnswer) -> Void
+    mutating func makeTicket(
+        in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkReply) -> Void
     ) -> UInt64 {
-        let ticket = ticket(in: slot, for: .closure)
+        let ticket = makeTicket(in: slot, for: .closure)
         closures[Int(UInt32(truncatingIfNeeded: ticket))] = Closure(run: then)
         return ticket
     }
 
-    /// Frees a slot of `ticket(in:then:)`, and returns its closure.
-    mutating func takeClosure(_ place: UInt32) -> (inout Shard, WorkAnswer) -> Void {
-        give(place)
+    /// Frees a slot of `makeTicket(in:then:)`, and returns its closure.
+    mutating func takeClosure(at index: UInt32) -> (inout Shard, WorkReply) -> Void {
+        releaseSlot(at: index)
         // For ThreadSanitizer: see docs/internals/compiler-workarounds.md.
-        let entry = closures.entry(Int(place))
+        let entry = closures.entry(Int(index))
         guard let closure = entry.value.take() else {
             invariantBroken("a slot has lost its closure")
         }
         return closure.run
     }
 
-    /// The ticket of a slot, which the answer must bring back.
-    package func ticket(_ place: UInt32) -> UInt64 {
-        UInt64(places[Int(place)].serial) << 32 | UInt64(place)
+    /// The ticket of a slot, which the reply must bring back.
+    package func ticket(at index: UInt32) -> UInt64 {
+        UInt64(slots[Int(index)].serial) << 32 | UInt64(index)
     }
 
-    /// The slot of a ticket, if it still waits for its answer.
-    package func place(of ticket: UInt64) -> UInt32? {
-        let place = UInt32(truncatingIfNeeded: ticket)
-        guard Int(place) < untouched, places[Int(place)].serial == UInt32(ticket >> 32)
+    /// The slot of a ticket, if it still waits for its reply.
+    package func index(ofTicket ticket: UInt64) -> UInt32? {
+        let index = UInt32(truncatingIfNeeded: ticket)
+        guard Int(index) < untouched, slots[Int(index)].serial == UInt32(ticket >> 32)
         else { return nil }
-        return place
+        return index
     }
 
     /// Adds a part that is sent from shared memory.
-    func append(_ place: UInt32, _ part: LongPart) {
-        var parts = longParts[Int(place)].take() ?? []
+    func append(at index: UInt32, part: LongPart) {
+        var parts = longParts[Int(index)].take() ?? []
         parts.append(part)
-        longParts[Int(place)] = parts
-        self[place].hasParts = true
+        longParts[Int(index)] = parts
+        self[index].hasParts = true
     }
 
     /// A run of messages takes only one part.
-    func append(_ place: UInt32, message: SharedMessage) {
-        if let backlog = parts(of: place).last?.backlog { return backlog.append(message) }
-        append(place, LongPart(beginningWith: message))
+    func append(at index: UInt32, message: SharedMessage) {
+        if let backlog = parts(at: index).last?.backlog { return backlog.append(message) }
+        append(at: index, part: LongPart(beginningWith: message))
     }
 
-    func parts(of place: UInt32) -> [LongPart] { longParts[Int(place)] ?? [] }
+    func parts(at index: UInt32) -> [LongPart] { longParts[Int(index)] ?? [] }
 
     /// Adds bytes to a reply that waits for its turn.
-    mutating func append(_ place: UInt32, _ bytes: RawSpan) {
-        invariant(!self[place].hasParts, "bytes would overtake the long parts of their reply")
+    mutating func append(at index: UInt32, bytes: RawSpan) {
+        invariant(!self[index].hasParts, "bytes would overtake the long parts of their reply")
         guard let start = unsafe bytes.unsafeBuffer.baseAddress, bytes.count > 0 else { return }
-        unsafe extend(place, by: bytes.count, room: bytes.count)
+        unsafe extendBuffer(at: index, by: bytes.count, capacity: bytes.count)
             .copyMemory(from: start, byteCount: bytes.count)
     }
 
-    /// Adds `count` bytes to a slot, and returns their place. The caller may touch `room` bytes there.
+    /// Adds `count` bytes to a slot, and returns their address. The caller may touch `capacity`
+    /// bytes there.
     @inline(always)
-    mutating func extend(_ place: UInt32, by count: Int, room: Int) -> UnsafeMutableRawPointer {
-        let entry = entry(place)
+    mutating func extendBuffer(at index: UInt32, by count: Int, capacity: Int)
+        -> UnsafeMutableRawPointer
+    {
+        let entry = entry(at: index)
         let used = entry.value.count
-        if used &+ room > entry.value.capacity { grow(place, to: used &+ room) }
+        if used &+ capacity > entry.value.capacity { growBuffer(at: index, to: used &+ capacity) }
         entry.value.count = used &+ count
         return unsafe UnsafeMutableRawPointer(entry.value.buffer.unsafelyUnwrapped + used)
     }
 
     @inline(never)
-    private mutating func grow(_ place: UInt32, to needed: Int) {
-        let entry = entry(place)
+    private mutating func growBuffer(at index: UInt32, to needed: Int) {
+        let entry = entry(at: index)
         // The buffers that stay have two sizes, so that they soon stop growing.
-        let least = needed <= Self.keptBytesMin ? Self.keptBytesMin : Self.keptBytesMax
-        let capacity = max(needed, 2 * entry.value.capacity, least)
+        let minimum = needed <= Self.keptBytesMin ? Self.keptBytesMin : Self.keptBytesMax
+        let capacity = max(needed, 2 * entry.value.capacity, minimum)
         let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
         if let old = unsafe entry.value.buffer {
             unsafe larger.update(from: old, count: entry.value.count)

@@ -10,152 +10,160 @@ extension Shard {
 
     /// The right to one pending reply. nil: the work has to wait, or is refused. Requests that may wait
     /// for other nodes get fewer slots.
-    public func reserveSlot(waitsForCluster: Bool = false) -> SlotReservation? {
+    public func reserveReplySlot(waitsForCluster: Bool = false) -> SlotReservation? {
         replySlots.reserve(for: waitsForCluster ? .clusterRequest : .request)
     }
 
     /// Makes the slot the connection's next in the order of replies, and returns its ticket. With
     /// `pauses`, later requests wait for it.
     @inline(__always)
-    public mutating func awaitAnswer(
-        _ connection: Connection, _ shape: ReplyFormat, in slot: consuming SlotReservation,
+    public mutating func enqueuePendingReply(
+        _ connection: Connection, format: ReplyFormat, in slot: consuming SlotReservation,
         pauses: Bool = false
     ) -> UInt64 {
-        let place = awaitedPlace(connection, shape, in: slot)
-        let ticket = mail.pending.ticket(place)
-        if pauses { pause(connection, until: ticket) }
+        let index = slotForPendingReply(connection, format: format, in: slot)
+        let ticket = mail.pending.ticket(at: index)
+        if pauses { pauseRequests(of: connection, until: ticket) }
         return ticket
     }
 
-    /// Like `awaitAnswer`, for an HTTP request that has had no effect yet. nil: no slot is free, and
-    /// the client has got 503.
-    public mutating func awaitAnswerOrRefuse(
-        _ connection: Connection, _ shape: ReplyFormat, pauses: Bool = false
+    /// Like `enqueuePendingReply`, for an HTTP request that has had no effect yet. nil: no slot is
+    /// free, and the client has got 503.
+    public mutating func enqueuePendingReplyOrRefuse(
+        _ connection: Connection, format: ReplyFormat, pauses: Bool = false
     ) -> UInt64? {
         guard let slot = replySlots.reserve(for: .request) else {
-            requestServer.reply(
-                to: connection, shape: shape, status: .serviceUnavailable,
-                extras: AnswerExtras(retryAfterS: 1), body: .error(.tooBusy), on: &self)
+            requestServer.sendReply(
+                to: connection, format: format, status: .serviceUnavailable,
+                extras: ReplyExtras(retryAfterS: 1), body: .error(.tooBusy), on: &self)
             return nil
         }
-        return awaitAnswer(connection, shape, in: slot, pauses: pauses)
+        return enqueuePendingReply(connection, format: format, in: slot, pauses: pauses)
     }
 
-    /// Like `awaitAnswer`, for a loop that serves many requests. nil: the request has to wait.
+    /// Like `enqueuePendingReply`, for a loop that serves many requests. nil: the request has to
+    /// wait.
     @inline(__always)
-    package mutating func awaitAnswerIfRoom(_ connection: Connection, _ shape: ReplyFormat)
+    package mutating func tryEnqueuePendingReply(_ connection: Connection, format: ReplyFormat)
         -> UInt64?
     {
-        if let place = takeOverLastPlace(connection, shape) { return mail.pending.ticket(place) }
-        guard mayAwaitMore(connection), let slot = replySlots.reserve(for: .request) else {
+        if let index = reuseLastReplySlot(connection, format: format) {
+            return mail.pending.ticket(at: index)
+        }
+        guard mayPipelineMoreRequests(connection), let slot = replySlots.reserve(for: .request)
+        else {
             return nil
         }
-        let place = appendPlace(connection, shape, in: slot)
-        return mail.pending.ticket(place)
+        let index = appendReplySlot(connection, format: format, in: slot)
+        return mail.pending.ticket(at: index)
     }
 
-    /// A slot for a reply that the client is owed, because its request has run or begun. nil: even
+    /// A slot for a reply that the client must get, because its request has run or begun. nil: even
     /// the spare slots are used up, and the connection was closed.
     @inline(__always)
-    public mutating func reserveSlot(orDisconnect connection: Connection) -> SlotReservation? {
+    public mutating func reserveReplySlot(orDisconnect connection: Connection) -> SlotReservation? {
         if let slot = replySlots.reserveOrSpare(for: .request) { return slot }
-        disconnect(connection, forLackOf: .pendingReplies)
+        disconnect(connection, becauseExhausted: .pendingReplies)
         return nil
     }
 
     /// Serves none of the connection's later requests until the ticket's reply is delivered. They
     /// could otherwise overtake the request, or miss its effect.
-    mutating func pause(_ connection: Connection, until ticket: UInt64) {
-        guard let place = mail.pending.place(of: ticket) else { return }
-        mail.pending[place].pausesConnection = true
+    mutating func pauseRequests(of connection: Connection, until ticket: UInt64) {
+        guard let index = mail.pending.index(ofTicket: ticket) else { return }
+        mail.pending[index].pausesConnection = true
         connection.flags.insert(.awaitsReply)
     }
 
     /// Pauses the connection for a request that must follow the earlier ones. False: they have run.
-    package mutating func pauseForEarlier(_ connection: Connection) -> Bool {
-        var place = connection.firstPending
+    package mutating func pauseIfEarlierRepliesPending(_ connection: Connection) -> Bool {
+        var index = connection.firstPending
         var last = PendingReplies.none
-        while place != PendingReplies.none {
-            if !mail.pending[place].isReady { last = place }
-            place = mail.pending[place].next
+        while index != PendingReplies.none {
+            if !mail.pending[index].isReady { last = index }
+            index = mail.pending[index].next
         }
         guard last != PendingReplies.none else { return false }
-        pause(connection, until: mail.pending.ticket(last))
+        pauseRequests(of: connection, until: mail.pending.ticket(at: last))
         return true
     }
 
-    /// Lets later requests run. `deliverInOrder` does that, so only a reply that is held back needs it.
+    /// Lets later requests run. `deliverReplyInOrder` does that, so only a reply that is held back
+    /// needs it.
     @inline(never)
-    package mutating func endPause(_ ticket: UInt64) {
-        guard let place = mail.pending.place(of: ticket) else { return }
-        mail.pending[place].pausesConnection = false
-        connection(of: ticket)?.flags.subtract([.awaitsReply, .waiting])
+    package mutating func resumeRequests(pausedBy ticket: UInt64) {
+        guard let index = mail.pending.index(ofTicket: ticket) else { return }
+        mail.pending[index].pausesConnection = false
+        connection(ofTicket: ticket)?.flags.subtract([.awaitsReply, .waiting])
     }
 
     /// The connection that a pending reply is for, if it still exists.
-    public mutating func connection(of ticket: UInt64) -> Connection? {
-        guard let place = mail.pending.place(of: ticket) else { return nil }
-        let index = mail.pending[place].connection
-        return index == ConnectionSlot.noBlock ? nil : transport.connection(index)
+    public mutating func connection(ofTicket ticket: UInt64) -> Connection? {
+        guard let index = mail.pending.index(ofTicket: ticket) else { return nil }
+        let connectionNumber = mail.pending[index].connection
+        return connectionNumber == ConnectionSlot.noBlock
+            ? nil : transport.connection(connectionNumber)
     }
 
-    /// The same, also if the answer goes to a handler's operation or to a request about many keys.
-    mutating func client(awaiting ticket: UInt64) -> Connection? {
-        guard let place = mail.pending.place(of: ticket) else { return nil }
-        switch mail.pending.recipient(place) {
+    /// The same, also if the reply goes to a handler's operation or to a request about many keys.
+    mutating func clientConnection(awaiting ticket: UInt64) -> Connection? {
+        guard let index = mail.pending.index(ofTicket: ticket) else { return nil }
+        switch mail.pending.recipient(at: index) {
         case .operation(let id): return transport.connection(mail.operations[id].connection)
         case .part(let request, _):
-            return connection(of: requestServer.ticket(of: request, on: &self))
-        default: return connection(of: ticket)
+            return connection(ofTicket: requestServer.replyTicket(of: request, on: &self))
+        default: return connection(ofTicket: ticket)
         }
     }
 
     /// Who pays for a pending reply.
-    package mutating func payer(of ticket: UInt64) -> Tenant {
-        guard let connection = connection(of: ticket) else { return replyMemory.tenant }
-        return payer(of: connection)
+    package mutating func tenant(ofTicket ticket: UInt64) -> Tenant {
+        guard let connection = connection(ofTicket: ticket) else { return replyMemory.tenant }
+        return tenant(of: connection)
     }
 
     /// Whether a connection may have one more request in flight on other shards. The client might
     /// never read the replies, so a long pipeline is charged to client memory in advance.
     @inline(__always)
-    mutating func mayAwaitMore(_ connection: Connection) -> Bool {
+    mutating func mayPipelineMoreRequests(_ connection: Connection) -> Bool {
         let count = connection.pendingCount
-        return count < ShardSettings.uncountedAnswers
-            || (count < settings.pipelineDepthMax && replySlots.hasPlenty
+        return count < ShardSettings.uncountedReplies
+            || (count < settings.pipelineDepthMax && replySlots.isUnderHalfFull
                 && clientMemory.hasCapacity(
                     for: clientMemory.reserveBytes + clientMemory.bytesMax / 8))
     }
 
-    /// Delivers an answer. If it is next in order, it is sent at once, together with the ready
+    /// Delivers a reply. If it is next in order, it is sent at once, together with the ready
     /// replies behind it. Otherwise it is buffered. `render` writes it like any other reply.
-    public mutating func deliverInOrder(
+    public mutating func deliverReplyInOrder(
         _ ticket: UInt64, _ render: (inout Shard, Connection, ReplyFormat) -> Void
     ) {
-        guard let place = mail.pending.place(of: ticket) else { return }
-        let entry = mail.pending.entry(place)
-        let index = entry.value.connection
-        guard index != ConnectionSlot.noBlock else { return mail.pending.give(place) }
-        let connection = transport.connection(index)
-        if entry.value.pausesConnection { endPause(ticket) }
+        guard let index = mail.pending.index(ofTicket: ticket) else { return }
+        let entry = mail.pending.entry(at: index)
+        let connectionNumber = entry.value.connection
+        guard connectionNumber != ConnectionSlot.noBlock else {
+            return mail.pending.releaseSlot(at: index)
+        }
+        let connection = transport.connection(connectionNumber)
+        if entry.value.pausesConnection { resumeRequests(pausedBy: ticket) }
         entry.value.isReady = true
-        let isFirst = connection.firstPending == place
-        guard isFirst, entry.value.count == 0, maySendReady(connection) else {
-            mail.deferringPlace = place
-            render(&self, connection, entry.value.shape)
-            mail.deferringPlace = PendingReplies.none
-            // The reply is next in order, but the output is full. It is sent when there is room.
+        let isFirst = connection.firstPending == index
+        guard isFirst, entry.value.count == 0, maySendReadyReplies(connection) else {
+            mail.deferringIndex = index
+            render(&self, connection, entry.value.format)
+            mail.deferringIndex = PendingReplies.none
+            // The reply is next in order, but the output is full. It is sent when there is space.
             if isFirst { makeRunnable(connection) }
             return
         }
 
-        let shape = entry.value.shape
-        removeFirstPlace(connection, place)
+        let format = entry.value.format
+        removeFirstReplySlot(connection, at: index)
         connection.flags.remove(.defersReplies)
-        render(&self, connection, shape)
+        render(&self, connection, format)
         if connection.firstPending != PendingReplies.none {
             connection.flags.insert(.defersReplies)
-            sendReady(connection)
+            sendReadyReplies(connection)
         }
         // Serve the input that has arrived meanwhile, but not at once: the caller may be in the
         // middle of serving it. The next steps follow when the reply has been sent. If nothing was
@@ -168,55 +176,57 @@ extension Shard {
     /// Delivers a reply that another shard has written. Usually it is next in order and fits the last
     /// block, and then it needs only a copy.
     @inline(__always)
-    package mutating func deliverInOrder(_ ticket: UInt64, whole reply: RawSpan) {
-        guard let place = mail.pending.place(of: ticket) else { return }
-        let entry = mail.pending.entry(place)
-        let index = entry.value.connection
-        guard index != ConnectionSlot.noBlock, case let connection = transport.connection(index),
-            connection.firstPending == place, entry.value.count == 0,
+    package mutating func deliverReplyInOrder(_ ticket: UInt64, whole reply: RawSpan) {
+        guard let index = mail.pending.index(ofTicket: ticket) else { return }
+        let entry = mail.pending.entry(at: index)
+        let connectionNumber = entry.value.connection
+        guard connectionNumber != ConnectionSlot.noBlock,
+            case let connection = transport.connection(connectionNumber),
+            connection.firstPending == index, entry.value.count == 0,
             !entry.value.pausesConnection, copyToLastBlock(connection, reply)
-        else { return deliverByAppending(ticket, reply) }
-        removeFirstPlace(connection, place)
-        sendFollowing(connection)
+        else { return deliverReplyByAppending(ticket, reply) }
+        removeFirstReplySlot(connection, at: index)
+        sendFollowingReplies(connection)
         if connection.input.count > 0 { makeRunnable(connection) }
     }
 
     @inline(never)
-    private mutating func deliverByAppending(_ ticket: UInt64, _ reply: RawSpan) {
-        deliverInOrder(ticket) { shard, connection, _ in
-            if !shard.append(connection, reply, isNeeded: true) { shard.close(connection) }
+    private mutating func deliverReplyByAppending(_ ticket: UInt64, _ reply: RawSpan) {
+        deliverReplyInOrder(ticket) { shard, connection, _ in
+            if !shard.appendOutput(connection, reply, isNeeded: true) { shard.close(connection) }
         }
     }
 
-    /// Goes on after the first slot has left. What needs more than a copy is left to `sendReady`.
+    /// Goes on after the first slot has left. What needs more than a copy is left to
+    /// `sendReadyReplies`.
     @inline(always)
-    private mutating func sendFollowing(_ connection: Connection) {
-        while case let place = connection.firstPending, place != PendingReplies.none {
-            let entry = mail.pending.entry(place)
+    private mutating func sendFollowingReplies(_ connection: Connection) {
+        while case let index = connection.firstPending, index != PendingReplies.none {
+            let entry = mail.pending.entry(at: index)
             guard entry.value.count > 0 || entry.value.isReady else { return }
             let bytes = unsafe entry.value.buffered
             guard !entry.value.hasParts, unsafe copyToLastBlock(connection, bytes.bytes) else {
-                return sendReady(connection)
+                return sendReadyReplies(connection)
             }
-            guard entry.value.isReady else { return emptyFirstPlace(connection, place) }
-            removeFirstPlace(connection, place)
+            guard entry.value.isReady else { return clearFirstReplySlot(connection, at: index) }
+            removeFirstReplySlot(connection, at: index)
         }
         connection.flags.remove(.defersReplies)
     }
 
     /// Whether ready replies may move to the connection's output. If the client reads slowly, they
     /// wait in their slots.
-    private mutating func maySendReady(_ connection: Connection) -> Bool {
-        connection.blockCount < ShardSettings.outputBlocksMax && hasBlockRoom(connection)
+    private mutating func maySendReadyReplies(_ connection: Connection) -> Bool {
+        connection.blockCount < ShardSettings.outputBlocksMax && hasBlockCapacity(connection)
     }
 
-    /// Sends the ready replies that are next in order, as far as the output has room.
-    mutating func sendReady(_ connection: Connection) {
+    /// Sends the ready replies that are next in order, as far as the output has space.
+    mutating func sendReadyReplies(_ connection: Connection) {
         while connection.state == .open, connection.firstPending != PendingReplies.none {
-            let place = connection.firstPending
-            let isReady = mail.pending[place].isReady
-            guard isReady || mail.pending[place].count > 0 else { return }
-            guard maySendReady(connection) else {
+            let index = connection.firstPending
+            let isReady = mail.pending[index].isReady
+            guard isReady || mail.pending[index].count > 0 else { return }
+            guard maySendReadyReplies(connection) else {
                 // This is called again when the connection's output has been sent. If it has none,
                 // the next turn has to continue.
                 if connection.firstBlock == ConnectionSlot.noBlock {
@@ -225,11 +235,11 @@ extension Shard {
                 return
             }
             connection.flags.remove(.defersReplies)
-            if !sendDeferred(connection, place) { close(connection) }
+            if !sendDeferredReply(connection, at: index) { close(connection) }
             if isReady {
-                removeFirstPlace(connection, place)
+                removeFirstReplySlot(connection, at: index)
             } else {
-                emptyFirstPlace(connection, place)
+                clearFirstReplySlot(connection, at: index)
             }
             if connection.firstPending != PendingReplies.none {
                 connection.flags.insert(.defersReplies)
@@ -240,94 +250,98 @@ extension Shard {
     /// Keeps a reply, or a part of one, that must wait for earlier ones.
     @inline(never)
     mutating func deferReply(_ connection: Connection, _ bytes: RawSpan) {
-        guard let place = deferredPlace(connection) else { return }
-        if !mail.pending[place].hasParts {
-            mail.pending.append(place, bytes)
+        guard let index = deferredReplySlot(of: connection) else { return }
+        if !mail.pending[index].hasParts {
+            mail.pending.append(at: index, bytes: bytes)
         } else if !bytes.isEmpty {
             mail.pending.append(
-                place, message: SharedMessage(copying: bytes, countedIn: clientMemory))
+                at: index, message: SharedMessage(copying: bytes, countedIn: clientMemory))
         }
-        weigh(connection, place, bytes.count)
+        addDeferredBytes(connection, at: index, count: bytes.count)
     }
 
     mutating func deferReply(_ connection: Connection, _ part: LongPart) {
-        guard let place = deferredPlace(connection) else { return }
-        mail.pending.append(place, part)
+        guard let index = deferredReplySlot(of: connection) else { return }
+        mail.pending.append(at: index, part: part)
         // A long part counts less than its size, because other replies may refer to the same bytes.
-        weigh(connection, place, min(part.range.count, ReplyMemory.copiedBytesMax))
+        addDeferredBytes(
+            connection, at: index, count: min(part.range.count, ReplyMemory.copiedBytesMax))
     }
 
     mutating func deferReply(_ connection: Connection, message: SharedMessage) {
-        guard let place = deferredPlace(connection) else { return }
-        mail.pending.append(place, message: message)
-        weigh(connection, place, message.lagBytes)
+        guard let index = deferredReplySlot(of: connection) else { return }
+        mail.pending.append(at: index, message: message)
+        addDeferredBytes(connection, at: index, count: message.lagBytes)
     }
 
-    /// The place for a whole reply of `count` bytes that must wait for earlier ones. The caller fills
-    /// it, and may touch `room` bytes. nil: the request has to wait.
+    /// The memory for a whole reply of `count` bytes that must wait for earlier ones. The caller
+    /// fills it, and may touch `capacity` bytes. nil: the request has to wait.
     @inline(__always)
-    package mutating func reserveDeferred(_ connection: Connection, count: Int, room: Int)
+    package mutating func reserveDeferredReply(_ connection: Connection, count: Int, capacity: Int)
         -> UnsafeMutableRawPointer?
     {
         guard connection.deferredBytes < ShardSettings.deferredBytesMax else { return nil }
-        var place = connection.lastPending
-        if !hasOnlyLocalBytes(place, atMost: PendingReplies.keptBytesMax &- room) {
-            guard mayAwaitMore(connection), let slot = replySlots.reserve(for: .request) else {
+        var index = connection.lastPending
+        if !slotHasOnlyLocalReplies(index, atMost: PendingReplies.keptBytesMax &- capacity) {
+            guard mayPipelineMoreRequests(connection), let slot = replySlots.reserve(for: .request)
+            else {
                 return nil
             }
-            place = appendLocalPlace(connection, in: slot)
+            index = appendLocalReplySlot(connection, in: slot)
         }
-        weigh(connection, place, count)
-        return unsafe mail.pending.extend(place, by: count, room: room)
+        addDeferredBytes(connection, at: index, count: count)
+        return unsafe mail.pending.extendBuffer(at: index, by: count, capacity: capacity)
     }
 
     @inline(always)
-    private mutating func weigh(_ connection: Connection, _ place: UInt32, _ bytes: Int) {
+    private mutating func addDeferredBytes(
+        _ connection: Connection, at index: UInt32, count bytes: Int
+    ) {
         let weight = UInt32(truncatingIfNeeded: bytes)
-        let entry = mail.pending.entry(place)
+        let entry = mail.pending.entry(at: index)
         entry.value.weight &+= weight
         connection.deferredBytes &+= weight
     }
 
     /// The slot of the reply that is being written. nil: the connection was closed for lack of one.
-    private mutating func deferredPlace(_ connection: Connection) -> UInt32? {
+    private mutating func deferredReplySlot(of connection: Connection) -> UInt32? {
         // Writing one client's reply may push a message to another.
-        if mail.deferringPlace != PendingReplies.none,
-            mail.pending[mail.deferringPlace].connection == connection.number
+        if mail.deferringIndex != PendingReplies.none,
+            mail.pending[mail.deferringIndex].connection == connection.number
         {
-            return mail.deferringPlace
+            return mail.deferringIndex
         }
         let last = connection.lastPending
         invariant(last != PendingReplies.none, "a reply is deferred behind no other")
         // Replies made on this shard follow each other, so they share a slot.
         if mail.pending[last].isReady, !mail.pending[last].isRemote { return last }
-        guard let slot = reserveSlot(orDisconnect: connection) else { return nil }
-        return appendLocalPlace(connection, in: slot)
+        guard let slot = reserveReplySlot(orDisconnect: connection) else { return nil }
+        return appendLocalReplySlot(connection, in: slot)
     }
 
-    /// The connection is gone. Its slots stay reserved until their answers have come, and those are
+    /// The connection is gone. Its slots stay reserved until their replies have come, and those are
     /// dropped.
-    mutating func abandonPending(_ connection: Connection) {
-        var place = connection.firstPending
-        while place != PendingReplies.none {
-            let entry = mail.pending.entry(place)
+    mutating func abandonPendingReplies(of connection: Connection) {
+        var index = connection.firstPending
+        while index != PendingReplies.none {
+            let entry = mail.pending.entry(at: index)
             invariant(
                 entry.value.connection == connection.number, "a reply waits on another connection")
             let next = entry.value.next
             if entry.value.isReady {
-                mail.pending.give(place)
+                mail.pending.releaseSlot(at: index)
             } else if case .login = entry.value.recipient {
-                // A forgotten login gets no answer. If one is already on its way, its ticket will
+                // A cancelled login gets no reply. If one is already on its way, its ticket will
                 // no longer match the slot.
-                forgetLogin(mail.pending.ticket(place))
-                mail.pending.give(place)
+                cancelLogin(ticket: mail.pending.ticket(at: index))
+                mail.pending.releaseSlot(at: index)
             } else {
                 entry.value.connection = ConnectionSlot.noBlock
                 if connection.flags.contains(.waiting) {
-                    commandServer?.forgetBlocked(connection, at: place, on: &self)
+                    commandServer?.cancelBlockedCommand(of: connection, at: index, on: &self)
                 }
             }
-            place = next
+            index = next
         }
         connection.firstPending = PendingReplies.none
         connection.lastPending = PendingReplies.none
@@ -337,96 +351,98 @@ extension Shard {
     }
 
     @inline(never)
-    private mutating func awaitedPlace(
-        _ connection: Connection, _ shape: ReplyFormat, in slot: consuming SlotReservation
+    private mutating func slotForPendingReply(
+        _ connection: Connection, format: ReplyFormat, in slot: consuming SlotReservation
     ) -> UInt32 {
-        if let place = takeOverLastPlace(connection, shape) { return place }
-        return appendPlace(connection, shape, in: slot)
+        if let index = reuseLastReplySlot(connection, format: format) { return index }
+        return appendReplySlot(connection, format: format, in: slot)
     }
 
-    /// If the last slot has short replies of this shard, it awaits the next answer too. They are
+    /// If the last slot has short replies of this shard, it awaits the next reply too. They are
     /// still sent as soon as it is their turn.
     @inline(always)
-    private mutating func takeOverLastPlace(_ connection: Connection, _ shape: ReplyFormat)
+    private mutating func reuseLastReplySlot(_ connection: Connection, format: ReplyFormat)
         -> UInt32?
     {
-        let place = connection.lastPending
-        guard place != PendingReplies.none,
-            hasOnlyLocalBytes(place, atMost: PendingReplies.keptBytesMax)
+        let index = connection.lastPending
+        guard index != PendingReplies.none,
+            slotHasOnlyLocalReplies(index, atMost: PendingReplies.keptBytesMax)
         else { return nil }
-        let entry = mail.pending.entry(place)
-        entry.value.shape = shape
+        let entry = mail.pending.entry(at: index)
+        entry.value.format = format
         entry.value.isReady = false
         entry.value.isRemote = true
         connection.flags.insert(.defersReplies)
-        return place
+        return index
     }
 
     @inline(always)
-    private mutating func hasOnlyLocalBytes(_ place: UInt32, atMost count: Int) -> Bool {
-        let entry = mail.pending.entry(place)
+    private mutating func slotHasOnlyLocalReplies(_ index: UInt32, atMost count: Int) -> Bool {
+        let entry = mail.pending.entry(at: index)
         return !entry.value.isRemote && !entry.value.hasParts && entry.value.count <= count
     }
 
     @inline(always)
-    private mutating func appendLocalPlace(
+    private mutating func appendLocalReplySlot(
         _ connection: Connection, in slot: consuming SlotReservation
     ) -> UInt32 {
-        let place = appendPlace(connection, [], in: slot)
-        let entry = mail.pending.entry(place)
+        let index = appendReplySlot(connection, format: [], in: slot)
+        let entry = mail.pending.entry(at: index)
         entry.value.isReady = true
         entry.value.isRemote = false
-        return place
+        return index
     }
 
     @inline(always)
-    private mutating func appendPlace(
-        _ connection: Connection, _ shape: ReplyFormat, in slot: consuming SlotReservation
+    private mutating func appendReplySlot(
+        _ connection: Connection, format: ReplyFormat, in slot: consuming SlotReservation
     ) -> UInt32 {
-        let place = mail.pending.take(slot, for: connection.number, shape: shape)
-        if connection.pendingCount >= ShardSettings.uncountedAnswers {
+        let index = mail.pending.acquireSlot(slot, for: connection.number, format: format)
+        if connection.pendingCount >= ShardSettings.uncountedReplies {
             clientMemory.holdBuffer(ReplyMemory.inlineBytesMax)
-            mail.pending[place].isCounted = true
+            mail.pending[index].isCounted = true
         }
         if connection.lastPending == PendingReplies.none {
-            connection.firstPending = place
+            connection.firstPending = index
         } else {
-            mail.pending[connection.lastPending].next = place
+            mail.pending[connection.lastPending].next = index
         }
-        connection.lastPending = place
+        connection.lastPending = index
         connection.pendingCount &+= 1
         connection.flags.insert(.defersReplies)
-        return place
+        return index
     }
 
-    /// The replies that came before the first slot's answer have moved to the output.
+    /// The replies that came before the first slot's reply have moved to the output.
     @inline(always)
-    private mutating func emptyFirstPlace(_ connection: Connection, _ place: UInt32) {
-        let entry = mail.pending.entry(place)
+    private mutating func clearFirstReplySlot(_ connection: Connection, at index: UInt32) {
+        let entry = mail.pending.entry(at: index)
         connection.deferredBytes &-= entry.value.weight
         entry.value.removeBuffered()
     }
 
     @inline(always)
-    private mutating func removeFirstPlace(_ connection: Connection, _ place: UInt32) {
-        let entry = mail.pending.entry(place)
+    private mutating func removeFirstReplySlot(_ connection: Connection, at index: UInt32) {
+        let entry = mail.pending.entry(at: index)
         connection.firstPending = entry.value.next
         if entry.value.next == PendingReplies.none {
             connection.lastPending = PendingReplies.none
         }
         connection.pendingCount &-= 1
         connection.deferredBytes &-= entry.value.weight
-        mail.pending.give(place)
+        mail.pending.releaseSlot(at: index)
     }
 
-    private mutating func sendDeferred(_ connection: Connection, _ place: UInt32) -> Bool {
-        let entry = mail.pending.entry(place)
+    private mutating func sendDeferredReply(_ connection: Connection, at index: UInt32) -> Bool {
+        let entry = mail.pending.entry(at: index)
         let bytes = unsafe entry.value.buffered
         // Deferring the bytes again could move them while they are read.
         invariant(!connection.flags.contains(.defersReplies), "a reply is sent before its turn")
-        guard unsafe append(connection, bytes.bytes) else { return false }
+        guard unsafe appendOutput(connection, bytes.bytes) else { return false }
         guard entry.value.hasParts else { return true }
-        for part in mail.pending.parts(of: place) where !append(connection, part) { return false }
+        for part in mail.pending.parts(at: index) where !appendOutput(connection, part: part) {
+            return false
+        }
         return true
     }
 }

@@ -11,29 +11,29 @@ extension Message {
     @safe struct Task: MessageHead {
         static var kind: Kind { .task }
         let kind = Self.kind
-        var payer: Tenant?
+        var tenant: Tenant?
         var task: Unmanaged<ShardTask>
     }
 }
 
-/// Runs a closure on another shard. That allocates and does not wait for room in the mailbox, so
+/// Runs a closure on another shard. That allocates and does not wait for space in the mailbox, so
 /// the caller must bound how many are in flight.
 extension Shard {
     /// Runs `task` at once if `target` is this shard. With a `tenant` it may wait for that tenant's
     /// turn, and other tasks may overtake it.
     public mutating func run(
-        on target: Int, for payer: Tenant? = nil, _ task: @escaping (inout Shard) -> Void
+        onShard target: Int, for tenant: Tenant? = nil, _ task: @escaping (inout Shard) -> Void
     ) {
-        guard target != number else { return task(&self) }
-        let message = unsafe Message.Task(payer: payer, task: .passRetained(ShardTask(task)))
+        guard target != shardIndex else { return task(&self) }
+        let message = unsafe Message.Task(tenant: tenant, task: .passRetained(ShardTask(task)))
         postMessage(message, to: target)
     }
 
     /// Like `run`, but never before this call has returned.
     public mutating func runLater(
-        on target: Int, for payer: Tenant? = nil, _ task: @escaping (inout Shard) -> Void
+        onShard target: Int, for tenant: Tenant? = nil, _ task: @escaping (inout Shard) -> Void
     ) {
-        guard target == number else { return run(on: target, for: payer, task) }
+        guard target == shardIndex else { return run(onShard: target, for: tenant, task) }
         mail.postponed.append(task)
     }
 

@@ -13,7 +13,7 @@ public final class ShardInbox: Sendable {
     init(_ waker: Waker) { self.waker = waker }
 
     /// A closure for any thread, which has `step` run on the shard.
-    public func later<Value: Sendable>(_ step: @escaping (inout Shard, Value) -> Void)
+    public func makeCallback<Value: Sendable>(_ step: @escaping (inout Shard, Value) -> Void)
         -> @Sendable (Value) -> Void
     {
         let step = Step(run: step)
@@ -27,7 +27,7 @@ public final class ShardInbox: Sendable {
 
     /// Runs the steps that have arrived.
     @inline(never)
-    func run(on shard: inout Shard) {
+    func runPendingSteps(on shard: inout Shard) {
         hasSteps.store(false, ordering: .sequentiallyConsistent)
         let arrived = steps.withLock { steps in
             defer { steps = [] }

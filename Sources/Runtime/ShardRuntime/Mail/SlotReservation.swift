@@ -18,7 +18,7 @@ public struct SlotReservation: ~Copyable {
 
     /// The slot stays counted until `SlotBudget.release`.
     @inline(always)
-    consuming func use() { discard self }
+    consuming func markUsed() { discard self }
 }
 
 /// Counts a shard's slots for pending replies, and decides who may have one.
@@ -60,9 +60,9 @@ public struct SlotReservation: ~Copyable {
     var count: Int { usedCount.value + usedSpareCount.value }
 
     /// Deep pipelines get only half of the slots.
-    package var hasPlenty: Bool { usedCount.value < capacity &>> 1 }
+    package var isUnderHalfFull: Bool { usedCount.value < capacity &>> 1 }
 
-    var isShort: Bool { usedCount.value > limit(for: .clusterRequest) / 8 * 7 }
+    var isNearlyFull: Bool { usedCount.value > limit(for: .clusterRequest) / 8 * 7 }
 
     @inlinable @inline(always)
     func limit(for purpose: Purpose) -> Int {
@@ -76,7 +76,7 @@ public struct SlotReservation: ~Copyable {
 
     /// Whether it is worth beginning work that will reserve so many slots. This promises nothing.
     @inlinable @inline(__always)
-    package func admits(_ purpose: Purpose, count: Int = 1) -> Bool {
+    package func hasFreeSlots(_ purpose: Purpose, count: Int = 1) -> Bool {
         usedCount.value &+ count <= limit(for: purpose)
     }
 

@@ -3,18 +3,18 @@ package enum ClusterWait: Equatable {
     /// Until this node has the write lease of the group, or with nil the common lease.
     case lease(group: Int?)
     /// Until this node has caught up with the strong log.
-    case agreement(session: UInt64)
+    case readBarrier(session: UInt64)
     /// Until this node has the write that `X-Needletail-Token` names.
     case write(wait: UInt64)
-    /// Until other nodes have answered the commands that were passed to them.
-    case passedCommands
+    /// Until other nodes have answered the commands that were forwarded to them.
+    case forwardedCommands
     /// Until all members have the same rules `logs`.
     case logRules(wait: UInt64)
 }
 
 extension Shard {
-    /// Parses none of the connection's input until `endWait`.
-    package mutating func awaitCluster(_ connection: Connection, _ wait: ClusterWait) {
+    /// Parses none of the connection's input until `endClusterWait`.
+    package mutating func pauseForCluster(_ connection: Connection, until wait: ClusterWait) {
         connection.flags.insert(.awaitsCluster)
         peers.waits[connection.number] = wait
     }
@@ -22,7 +22,9 @@ extension Shard {
     /// Lets a connection go on, and returns it. nil: it has closed, and another connection may have
     /// its slot by now.
     @discardableResult
-    package mutating func endWait(of number: UInt32, _ wait: ClusterWait) -> Connection? {
+    package mutating func endClusterWait(ofConnection number: UInt32, wait: ClusterWait)
+        -> Connection?
+    {
         guard peers.waits[number] == wait else { return nil }
         peers.waits[number] = nil
         let connection = transport.connection(number)

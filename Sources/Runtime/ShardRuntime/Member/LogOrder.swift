@@ -8,22 +8,24 @@ struct LogOrder {
 
     var hasDivertedWrites: Bool { !lastDivertedWrites.isEmpty }
 
-    mutating func add(_ request: StrongRequest, _ hashes: [UInt64]) {
+    mutating func add(_ request: StrongRequest, keyHashes hashes: [UInt64]) {
         for hash in hashes {
             lastRequests[hash] = request
             if request.role == .diverted, request.writes { lastDivertedWrites[hash] = request }
         }
     }
 
-    mutating func remove(_ request: StrongRequest, _ hash: UInt64) {
+    mutating func remove(_ request: StrongRequest, keyHash hash: UInt64) {
         if lastRequests[hash] === request { lastRequests[hash] = nil }
         if lastDivertedWrites[hash] === request { lastDivertedWrites[hash] = nil }
     }
 
     /// A connection can't know that its request was diverted, so it holds no later one back.
-    func followsDiverted(_ hash: UInt64, writes: Bool) -> Bool {
+    func followsDivertedRequest(keyHash hash: UInt64, writes: Bool) -> Bool {
         lastDivertedWrites[hash] != nil || (writes && lastRequests[hash]?.role == .diverted)
     }
 
-    func hasRequest(_ hash: UInt64, of payer: Tenant) -> Bool { lastRequests[hash]?.payer == payer }
+    func isLastRequest(keyHash hash: UInt64, from tenant: Tenant) -> Bool {
+        lastRequests[hash]?.tenant == tenant
+    }
 }

@@ -37,14 +37,14 @@ import Storage
     package let exchange: ClusterExchange
     /// The first full copy of the records has not arrived yet.
     @usableFromInline var isNew = false
-    /// Whether `exchange.unfitness` was set at its last change, for the paths of all requests.
-    var isUnfit = false
+    /// Whether `exchange.notReadyReason` was set at its last change, for the paths of all requests.
+    var isNotReady = false
     /// How often the other members went on without this node's writes. No receipt confirms those.
     var overtakenCount = 0
 
     /// Changes of earlier turns that are not committed yet. Each group has the journal position of
     /// its last change.
-    var unsafeChanges: [(position: CommitPosition, entries: [Entry], bytes: Int)] = []
+    var uncommittedChanges: [(position: CommitPosition, entries: [Entry], bytes: Int)] = []
     /// This turn has queued changes for the cluster thread and has not woken it yet.
     var hasQueued = false
     /// Transfers of long records that are in progress, oldest first.
@@ -63,12 +63,12 @@ import Storage
     /// Strong requests, each tenant's oldest first. The last draft covers a prefix of this list.
     var requests: [StrongRequest] = []
     var wantsRound = false
-    /// The last draft had no room for all of them.
+    /// The last draft could not hold all of them.
     var hasBacklog = false
-    var chores = LogChores()
+    var logCleanup = LogCleanupTasks()
     var logOrder = LogOrder()
     var logRules = LogRules()
-    var lackingHeads = LackingHeads()
+    var missingHeads = MissingHeads()
     var logConflicts = LogConflicts<RecordName>()
     /// Created at the first strong request.
     var draft: Draft?
@@ -76,11 +76,11 @@ import Storage
     var replicas = 0
 
     /// Pending messages from the cluster thread, and how many records of the first one are merged.
-    var parcels: [ClusterExchange.ForShard] = []
-    var merged = 0
+    var inbox: [ClusterExchange.ForShard] = []
+    var mergedCount = 0
     /// The lock that the next record to merge waits for, or holds.
     var mergeLock: UInt64?
-    /// The parcels wait until this time; `.max` while the wait list retries them.
+    /// Those messages wait until this time; `.max` while the wait list retries them.
     var retryMs: UInt64 = 0
     /// The last cut that this shard has asked the cluster thread for, and its deadline.
     var cut: (snapshot: UInt64, endMs: UInt64)?
@@ -89,7 +89,7 @@ import Storage
     var accounts: [[UInt8]] = []
 
     let flows: FlowTable
-    package let passing = Passing()
+    package let forwarding = Forwarding()
 
     init(_ exchange: ClusterExchange, countedIn clientMemory: ClientMemory) {
         flows = FlowTable(countedIn: clientMemory)
@@ -99,12 +99,12 @@ import Storage
     }
 
     /// A restart forgets what these hold, so it has to get their entries again.
-    var holdsSyncs: Bool { lackingHeads.holdsSyncs || !logConflicts.isEmpty }
+    var blocksSyncs: Bool { missingHeads.blocksSyncs || !logConflicts.isEmpty }
 
     @inline(always)
     var isSendingWhole: Bool { transfers.contains { $0.step == .sendWhole } }
 
-    func isDone(_ flush: Flush) -> Bool {
+    func isFlushComplete(_ flush: Flush) -> Bool {
         sentCount >= flush.changeCount && transfers.first?.number ?? .max > flush.transfer
     }
 }

@@ -5,7 +5,7 @@ import Storage
 /// Ends a backup's snapshot between the transactions of other nodes. See `BackupCut`.
 extension Shard {
     /// Asks for the cut once the walks are done. The deadline is kept here, because the cluster
-    /// thread's parcels wait on a full disk, and the snapshot must end even then.
+    /// thread's messages wait on a full disk, and the snapshot must end even then.
     mutating func advanceBackupCut() {
         guard let snapshotter = store.durability.snapshotter,
             let (snapshot, groups) = snapshotter.endingBackup
@@ -20,12 +20,13 @@ extension Shard {
             because: "a transaction has not ended, or a majority has not answered: try again")
     }
 
-    /// False: later parcels must wait, because the backup's snapshot has not ended.
-    mutating func passCut(ofSnapshot snapshot: UInt64) -> Bool {
+    /// False: later messages must wait, because the backup's snapshot has not ended.
+    mutating func mayMergePastBackupCut(ofSnapshot snapshot: UInt64) -> Bool {
         guard
-            store.durability.snapshotter?.mustPauseMerges(of: number, forSnapshot: snapshot) == true
+            store.durability.snapshotter?.mustPauseMerges(of: shardIndex, forSnapshot: snapshot)
+                == true
         else { return true }
-        retryParcels()
+        retryClusterMessagesLater()
         return false
     }
 }

@@ -24,21 +24,21 @@ extension Shard {
     /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {
-            if !peers.parcels.isEmpty, peers.retryMs != .max {
+            if !peers.inbox.isEmpty, peers.retryMs != .max {
                 return max(peers.retryMs, turn.nowMs)
             }
             if peers.isSendingWhole {
                 guard store.pendingChanges.isBacklogged else { return turn.nowMs }
-                retryInLaterTurn()
+                requestRetryTurn()
             }
-            if !peers.leaseWaiters.barriers.isEmpty { retryInLaterTurn() }
+            if !peers.leaseWaiters.barriers.isEmpty { requestRetryTurn() }
             if !store.pendingChanges.deferred.isEmpty { return store.pendingChanges.deferredDueMs }
-            return peers.requests.isEmpty ? nil : peers.requests[0].endMs
+            return peers.requests.isEmpty ? nil : peers.requests[0].deadlineMs
         }
     }
 
     @inline(never)
-    mutating func useClusterClock() {
+    mutating func adjustTurnToClusterClock() {
         let offsetMs = peers.exchange.clockOffsetMs.load(ordering: .relaxed)
         turn.wallMs = ClusterClock.trustedTimeMs(
             systemMs: turn.wallMs, expectedMs: Int64(turn.nowMs) + offsetMs)
@@ -47,67 +47,69 @@ extension Shard {
     @inline(__always)
     mutating func pollCluster() {
         if !peers.requests.isEmpty { expireStrongRequests() }
-        if peers.exchange.hasMessages(for: number) || !peers.parcels.isEmpty { takeParcels() }
+        if peers.exchange.hasMessages(for: shardIndex) || !peers.inbox.isEmpty {
+            receiveClusterMessages()
+        }
     }
 
     @inline(never)
-    private mutating func takeParcels() {
-        if peers.exchange.hasMessages(for: number) {
-            for parcel in peers.exchange.drainMessages(for: number) {
-                // On a full disk the other parcels wait behind a merge.
-                if case .block(let block) = parcel {
-                    setBlock(block)
-                } else if case .groupBlocks(let slow, let refused) = parcel {
-                    setBlocks(slow: slow, refused: refused)
-                } else if case .noMajority = parcel {
-                    giveUpStrongRequests()
-                } else if case .readinessChanged = parcel {
-                    peers.isUnfit = unfitness != nil
-                    if peers.isUnfit { streamServer.dismissListeners(on: &self) }
-                } else if case .missed(let counts) = parcel {
-                    streamServer.reportMissed(counts, on: &self)
-                } else if case .hooks = parcel {
-                    runHooks()
-                } else if case .flows(let news) = parcel {
+    private mutating func receiveClusterMessages() {
+        if peers.exchange.hasMessages(for: shardIndex) {
+            for clusterMessage in peers.exchange.drainMessages(for: shardIndex) {
+                // On a full disk the other messages wait behind a merge.
+                if case .block(let block) = clusterMessage {
+                    setWriteBlock(block)
+                } else if case .groupBlocks(let slow, let refused) = clusterMessage {
+                    setGroupWriteBlocks(slow: slow, refused: refused)
+                } else if case .noMajority = clusterMessage {
+                    failAllStrongRequests()
+                } else if case .readinessChanged = clusterMessage {
+                    peers.isNotReady = notReadyReason != nil
+                    if peers.isNotReady { streamServer.disconnectSubscribers(on: &self) }
+                } else if case .missed(let counts) = clusterMessage {
+                    streamServer.reportLostMessages(counts, on: &self)
+                } else if case .hooks = clusterMessage {
+                    runHookService()
+                } else if case .flows(let news) = clusterMessage {
                     peers.flows.incoming.append(news)
-                } else if case .placement(let mapView) = parcel, store.journal == nil {
+                } else if case .placement(let mapView) = clusterMessage, store.journal == nil {
                     // The first request after loading must find the map.
-                    adopt(mapView)
+                    applyClusterMap(mapView)
                 } else {
-                    peers.parcels.append(parcel)
+                    peers.inbox.append(clusterMessage)
                 }
             }
-            if !peers.flows.incoming.isEmpty { receiveFlows() }
+            if !peers.flows.incoming.isEmpty { receiveFlowPackets() }
         }
         // Messages from the cluster thread wait until the shard has loaded its own files.
-        guard !peers.parcels.isEmpty, store.journal != nil,
+        guard !peers.inbox.isEmpty, store.journal != nil,
             turn.nowMs >= peers.retryMs
         else { return }
         let endNs = Clock.monotonicNs() + Peers.mergeNsMax
         var done = 0
-        while done < peers.parcels.count, takeParcel(peers.parcels[done], until: endNs) {
+        while done < peers.inbox.count, handleClusterMessage(peers.inbox[done], until: endNs) {
             done += 1
             if Clock.monotonicNs() > endNs { break }
         }
-        peers.parcels.removeFirst(done)
-        announceChanges()
+        peers.inbox.removeFirst(done)
+        announceKeyChangesIfAny()
         notifyObservers(of: .recordsArrived)
         commandServer?.serveBlockedClients(on: &self)
-        passAccountsOn()
+        sendArrivedAccountsToService()
     }
 
-    /// Hands the accounts that have arrived to the account service.
-    mutating func passAccountsOn() {
+    /// Sends the accounts that have arrived to the account service.
+    mutating func sendArrivedAccountsToService() {
         guard !peers.accounts.isEmpty else { return }
         peers.exchange.send(.adopt(peers.accounts), to: 0)
         peers.accounts = []
     }
 
     /// Handles one message from the cluster thread. False: it is not finished yet.
-    private mutating func takeParcel(
-        _ parcel: ClusterExchange.ForShard, until endNs: UInt64
+    private mutating func handleClusterMessage(
+        _ clusterMessage: ClusterExchange.ForShard, until endNs: UInt64
     ) -> Bool {
-        switch parcel {
+        switch clusterMessage {
         case .share(let origin, let stamp, let isNew):
             store.keyspace.enableClusterMode(origin: origin, after: stamp)
             store.pendingChanges.isReplicating = true
@@ -117,39 +119,41 @@ extension Shard {
             // Markers from the time as a single node name no member, so the others would end the
             // presences.
             streamServer.didJoinCluster(on: &self)
-        case .open(let stamp): beginServing(after: stamp)
-        case .merge(let entries): return merge(entries, until: endNs)
-        case .awaitFile(let number): return awaitClusterFile(number)
-        case .cut(let snapshot): return passCut(ofSnapshot: snapshot)
-        case .sync(let number): beginSync(number)
+        case .open(let stamp): finishInitialSync(after: stamp)
+        case .merge(let entries): return mergeRemoteEntries(entries, until: endNs)
+        case .awaitFile(let number): return pollClusterFileIsWritten(number: number)
+        case .cut(let snapshot): return mayMergePastBackupCut(ofSnapshot: snapshot)
+        case .sync(let number): beginJournalSyncForCluster(number: number)
         case .walk(let request):
             guard case .sweep(let groups, let stamp) = request.scope else {
-                return continueWalk(request)
+                return sendNextScanSlice(request)
             }
-            return continueSweep(request, of: groups, upTo: stamp)
+            return continueMovedGroupCleanup(request, of: groups, upTo: stamp)
         case .drop(let groups, let request):
             // The regrouping waits for a sync, and these would wait for the regrouping.
-            (peers.lackingHeads, peers.logConflicts) = (LackingHeads(), LogConflicts())
-            return continueSweep(request, of: groups, upTo: Stamp(rawValue: .max))
+            (peers.missingHeads, peers.logConflicts) = (MissingHeads(), LogConflicts())
+            return continueMovedGroupCleanup(request, of: groups, upTo: Stamp(rawValue: .max))
                 && peers.walks[request.number] == nil
-        case .checkEmpty(let table): reportIfEmpty(table)
+        case .checkEmpty(let table): reportIfTableIsEmpty(table)
         case .endWalk(let number): peers.walks[number] = nil
         case .dropTombstones(let stamp):
             store.pendingChanges.flushes = store.pendingChanges.flushes.filter { $0.value > stamp }
             return !store.keyspace.dropTombstones(
                 upTo: stamp, madeByMs: hooks.tombstoneCutoffMs(at: turn.wallMs), budget: 256)
-        case .adopt(let accounts): adopt(accounts)
-        case .reply(let ticket, let body): sendAnswer(.ok, .none, .json(body), ticket: ticket)
-        case .refusal(let ticket, let status, let why):
+        case .adopt(let accounts): applyRemoteAccounts(accounts)
+        case .reply(let ticket, let body):
+            sendReply(status: .ok, extras: .none, body: .json(body), ticket: ticket)
+        case .refusal(let ticket, let status, let reason):
             let status = HTTPStatus(rawValue: status) ?? .serviceUnavailable
-            sendAnswer(status, .none, .error(ErrorText(why)), ticket: ticket)
+            sendReply(
+                status: status, extras: .none, body: .error(ErrorText(reason)), ticket: ticket)
         case .barrier(let barrier, let number): return beginBarrier(barrier, number: number)
         case .lease(let hasMajority, let stamp):
             store.keyspace.advanceClock(to: stamp)
-            resumeAsLeader(hasMajority: hasMajority)
+            didBecomeWriteLeader(hasMajority: hasMajority)
         case .groupLeases(let groups, let stamp):
             store.keyspace.advanceClock(to: stamp)
-            openLeases(of: groups)
+            didAcquireLeases(of: groups)
         case .block, .groupBlocks, .flows, .hooks, .noMajority, .readinessChanged, .missed: break
         case .overtaken(let groups):
             peers.overtakenCount += 1
@@ -164,73 +168,73 @@ extension Shard {
         case .queryEnded(let number, let result):
             let step = peers.leaseWaiters.querySteps.removeValue(forKey: number)
             step?(&self, result)
-        case .connectionsListed(let number, let answers):
+        case .connectionsListed(let number, let rows):
             guard let step = peers.leaseWaiters.querySteps.removeValue(forKey: number) else {
                 break
             }
-            peers.leaseWaiters.connectionRows[number] = answers
-            step(&self, answers.count)
+            peers.leaseWaiters.connectionRows[number] = rows
+            step(&self, rows.count)
         case .adminQuery(let question, let id, let caller):
-            answer(question) { shard, rows in
+            handleAdminQuery(question) { shard, rows in
                 shard.peers.exchange.sendToThread(
                     .sendMessage(.connections(id: id, rows), to: caller))
             }
         case .draft(let round, let stamp, let replicas):
             peers.replicas = replicas
-            draft(round: round, after: stamp)
-        case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
+            draftStrongRequests(round: round, after: stamp)
+        case .verdict(let isCommitted): completeDraftedRequests(isCommitted: isCommitted)
         case .repair(let entry, let seen, let drops):
-            mendUnlessAgreed(entry, seen: seen, drops: drops)
+            repairRecordUnlessCommitted(entry, seen: seen, drops: drops)
         case .slowTurn: metrics.counters.slowTurns &+= 1
         case .alone: stopReplicating()
         case .topology:
-            reviewLogRules()
+            updateStrongLogRules()
             notifyObservers(of: .membersChanged)
-        case .placement(let mapView): adopt(mapView)
+        case .placement(let mapView): applyClusterMap(mapView)
         case .countSubscribers(let table, let key, let id, let caller):
-            sendSubscriberCount(table, key, id: id, to: caller)
+            sendSubscriberCount(table: table, key: key, id: id, to: caller)
         case .message(let message):
             peers.exchange.mergingBytes.subtract(message.byteCount, ordering: .relaxed)
-            streamServer.deliver(message, on: &self)
+            streamServer.deliverRemoteMessage(message, on: &self)
         case .published(let channel, let message, let isSharded):
             peers.exchange.mergingBytes.subtract(
                 ClusterExchange.publishedBytes(channel: channel, message: message),
                 ordering: .relaxed)
-            commandServer?.deliver(
+            commandServer?.deliverRemoteMessage(
                 message.bytes, to: channel.bytes, isSharded: isSharded, on: &self)
         }
         return true
     }
 
     /// The first full copy has arrived.
-    private mutating func beginServing(after stamp: Stamp) {
+    private mutating func finishInitialSync(after stamp: Stamp) {
         store.keyspace.advanceClock(to: stamp)
         peers.isNew = false
         store.updateTables()
-        reviewLogRules()
-        measureKeyspace()
+        updateStrongLogRules()
+        updateKeyspaceMetrics()
         streamServer.didLoad(on: &self)
     }
 
-    private mutating func awaitClusterFile(_ number: UInt64) -> Bool {
+    private mutating func pollClusterFileIsWritten(number: UInt64) -> Bool {
         if peers.exchange.fileWriter.hasFinishedWriting(version: number) { return true }
         peers.retryMs = turn.nowMs + 5
         return false
     }
 
-    /// Leaves the parcels until the first one may be able to go on.
-    mutating func retryParcels() {
+    /// Suspends the messages from the cluster thread until the first one may be able to continue.
+    mutating func retryClusterMessagesLater() {
         peers.retryMs = .max
-        retry { $0.peers.retryMs = 0 }
+        scheduleRetry { $0.peers.retryMs = 0 }
     }
 
     // MARK: Merging
 
-    private mutating func merge(_ entries: [Entry], until endNs: UInt64) -> Bool {
+    private mutating func mergeRemoteEntries(_ entries: [Entry], until endNs: UInt64) -> Bool {
         var bytes = 0
         defer { peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed) }
-        while peers.merged < entries.count {
-            let entry = entries[peers.merged]
+        while peers.mergedCount < entries.count {
+            let entry = entries[peers.mergedCount]
             let value = entry.value
             guard store.hasJournalCapacity(changes: 2, valueBytes: value.count) else {
                 peers.retryMs = turn.nowMs + 100
@@ -239,36 +243,40 @@ extension Shard {
             let isDone = unsafe value.withUnsafeBytes { bytes in
                 // Skip an unknown record. A member with a newer release may send one.
                 guard let record = unsafe JournalRecord(encoded: bytes) else { return true }
-                guard unsafe !hasLocks || lock(record) else { return false }
-                unsafe merge(record, of: entry)
+                guard unsafe !hasLocks || lockKeyForMerge(record) else { return false }
+                unsafe mergeRemoteRecord(record, of: entry)
                 if let lock = peers.mergeLock.take() { releaseLocks(lock) }
                 return true
             }
             guard isDone else {
-                retryParcels()
+                retryClusterMessagesLater()
                 return false
             }
             bytes += value.count
-            peers.merged += 1
-            if peers.merged % 16 == 0, Clock.monotonicNs() > endNs { break }
+            peers.mergedCount += 1
+            if peers.mergedCount % 16 == 0, Clock.monotonicNs() > endNs { break }
         }
-        guard peers.merged == entries.count else { return false }
-        peers.merged = 0
-        if store.mapView != nil { checkRoomForGains() }
+        guard peers.mergedCount == entries.count else { return false }
+        peers.mergedCount = 0
+        if store.mapView != nil { checkMemoryForIncomingGroups() }
         return true
     }
 
-    @unsafe private mutating func merge(_ record: borrowing JournalRecord, of entry: Entry) {
-        if store.usesConsensusForLogs, !admits(entry) { return }
+    @unsafe private mutating func mergeRemoteRecord(
+        _ record: borrowing JournalRecord, of entry: Entry
+    ) {
+        if store.usesConsensusForLogs, !admitsRemoteEntry(entry) { return }
         let position = store.keyspace.position
-        unsafe merge(record)
+        unsafe mergeRemoteRecord(record)
         let isIgnoredSplice = entry.isSplice && store.keyspace.position == position
-        if isIgnoredSplice || !peers.lackingHeads.isEmpty { unsafe checkHead(after: record, entry) }
+        if isIgnoredSplice || !peers.missingHeads.isEmpty {
+            unsafe updateMissingLogHeads(after: record, entry: entry)
+        }
     }
 
     /// Locks the key of another node's record, because transactions and long commands need their
     /// keys unchanged. False: the record is still waiting for the lock.
-    @unsafe private mutating func lock(_ record: borrowing JournalRecord) -> Bool {
+    @unsafe private mutating func lockKeyForMerge(_ record: borrowing JournalRecord) -> Bool {
         if let lock = peers.mergeLock {
             return transactions.locks.granted.contains { $0.transaction == lock }
         }
@@ -279,16 +287,17 @@ extension Shard {
             return true
         }
         let hash = unsafe store.keyspace.hasher.hash(table, record.key.bytes)
-        guard mustWait(hash) else { return true }
+        guard mustWaitForLock(hash) else { return true }
         let lock = store.nextTransactionID()
         peers.mergeLock = lock
         requestLocks(
-            KeyLocks.LockSet(keys: [hash]), for: lock, of: number, ticket: PendingReplies.noTicket)
+            KeyLocks.LockSet(keys: [hash]), for: lock, of: shardIndex,
+            ticket: PendingReplies.noTicket)
         return false
     }
 
     /// Merges a change made on another node.
-    @unsafe mutating func merge(_ record: borrowing JournalRecord) {
+    @unsafe mutating func mergeRemoteRecord(_ record: borrowing JournalRecord) {
         guard
             let table = unsafe self.store.findOrAddTable(
                 in: record.space, named: record.table.bytes),
@@ -313,8 +322,8 @@ extension Shard {
             stamp: record.stamp, created: record.created, owner: RecordOwner(rawValue: owner),
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
         let absence = peers.absences[record.stamp.origin]
-        if let absence { unsafe countLoss(of: key, to: record.stamp, during: absence) }
-        var flush = absence.flatMap { lastFlush(of: table, before: $0.upperBound) }
+        if let absence { unsafe countLostWrite(of: key, replacedBy: record.stamp, during: absence) }
+        var flush = absence.flatMap { lastTableFlushStamp(of: table, before: $0.upperBound) }
         if record.valueKind == .log {
             store.updateLogEvictionProtection(of: table)
             if store.hasStrongLogs(table) { flush = nil }
@@ -351,11 +360,13 @@ extension Shard {
                 store.indexPresenceMarker(mark, isStored: true)
             }
         }
-        if applied == .applied, table < ReservedTable.count { unsafe takeEffect(record, in: table) }
+        if applied == .applied, table < ReservedTable.count {
+            unsafe applyInternalRecord(record, in: table)
+        }
     }
 
     /// A flush could not delete the keys that only an absent member had.
-    private func lastFlush(of table: TableNumber, before endMs: Int64) -> Stamp? {
+    private func lastTableFlushStamp(of table: TableNumber, before endMs: Int64) -> Stamp? {
         let ofAll = store.pendingChanges.flushes[nil].flatMap { stamp in
             let databases = 0..<Int64(RESPDatabases.count)
             return databases.contains { store.tables.number(ofDatabase: $0) == table } ? stamp : nil
@@ -364,8 +375,11 @@ extension Shard {
             .filter { $0.milliseconds < endMs }.max()
     }
 
-    /// Counts a write of this node that a later one replaces, if neither node heard the other.
-    private mutating func countLoss(of key: Key, to stamp: Stamp, during time: ClosedRange<Int64>) {
+    /// Counts a write of this node that a later one replaces, if neither node could reach the
+    /// other.
+    private mutating func countLostWrite(
+        of key: Key, replacedBy stamp: Stamp, during time: ClosedRange<Int64>
+    ) {
         guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
             let own = unsafe store.keyspace.recordOrTombstone(for: key)?.stamp, own < stamp,
             own.origin == store.pendingChanges.origin, time.contains(own.milliseconds)
@@ -374,10 +388,12 @@ extension Shard {
     }
 
     /// Applies a record of an internal table as soon as it arrives.
-    @unsafe mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
+    @unsafe mutating func applyInternalRecord(
+        _ record: borrowing JournalRecord, in table: TableNumber
+    ) {
         let recordKey = unsafe RawSpan(unsafeBuffer: record.key)
         let stored = unsafe RawSpan(unsafeBuffer: record.value)
-        if table == ReservedTable.hooks { return hookRecordArrived(Array(recordKey)) }
+        if table == ReservedTable.hooks { return didReceiveHookRecord(key: Array(recordKey)) }
         if table == ReservedTable.apiKeys, let id = Identifier(recordKey) {
             if record.kind == .updated {
                 if let key = StoredKey(encoded: Array(stored)) {
@@ -386,7 +402,7 @@ extension Shard {
             } else if let key = accounts.keyRing.key(id) {
                 accounts.keyRing.remove(id)
                 accounts.authenticator.revoke(key: key)
-                nodeState.wakeAll()
+                nodeState.wakeAllShards()
             }
         }
         guard record.kind == .updated else { return }
@@ -402,49 +418,48 @@ extension Shard {
             _ = store.owners.number(adding: id, name: name)
         case ReservedTable.logins:
             if let id = Identifier(recordKey), let end = EndedLogins.End(id, encoded: stored) {
-                applyEnd(end)
+                applyRevocation(end)
             }
         case ReservedTable.settings
         where Array(recordKey).elementsEqual(StoredSetting.functionsName):
             guard let texts = try? RDBPayload.decodeLibraries(stored) else {
                 return
             }
-            commandServer?.adoptLibraries(texts, on: &self)
+            commandServer?.loadFunctionLibraries(texts, on: &self)
         case ReservedTable.settings:
             if let (option, value) = SharedOption.parseStored(key: recordKey, value: stored) {
-                return enforce(option, value, at: record.stamp)
+                return applyOption(option, value: value, at: record.stamp)
             }
             guard let settings = TableSettingsBody.readStored(Array(stored)),
                 let table = self.store.findOrAddTable(in: .shared, named: recordKey)
             else { return }
             store.registry.changeSettings(of: table, to: settings)
-            nodeState.wakeAll()
+            nodeState.wakeAllShards()
         default: break
         }
     }
 
-    private mutating func adopt(_ accounts: [[UInt8]]) {
+    private mutating func applyRemoteAccounts(_ accounts: [[UInt8]]) {
         guard let service = self.accounts.service else { return }
         for encoded in accounts {
             guard let account = Account(encoded: encoded.bytes) else { continue }
             unsafe service.unsafeValue.addStoredAccount(account)
-            announce(account)
+            announceAccount(account)
         }
     }
 
     // MARK: Walks
 
     /// Sends the next slice of a scan. True: the slice has been sent.
-    private mutating func continueWalk(_ request: ClusterWalk) -> Bool {
+    private mutating func sendNextScanSlice(_ request: ClusterWalk) -> Bool {
         var walk = peers.walks[request.number] ?? Peers.Walk(request: request)
         let startNs = Clock.monotonicNs()
         var entries: [Entry] = []
         var bytes = 0
         while bytes < Peers.sliceBytes, Clock.monotonicNs() - startNs < Peers.sliceNsMax {
             if let long = walk.long.popLast() {
-                guard let entry = store.replicationEntry(of: long), request.scope.has(entry) else {
-                    continue
-                }
+                guard let entry = store.replicationEntry(of: long), request.scope.includes(entry)
+                else { continue }
                 bytes += entry.value.count
                 entries.append(entry)
                 continue
@@ -464,7 +479,9 @@ extension Shard {
                     request.origin.map({ unsafe $0 == record.stamp.origin }) ?? true
                 else { return }
                 let isPart = unsafe record.table == ReservedTable.logs
-                guard unsafe isPart || request.scope.has(record, store.tables) else { return }
+                guard unsafe isPart || request.scope.includes(record, tables: store.tables) else {
+                    return
+                }
                 // The table of a log's part takes a lookup, which has to wait for the step's end.
                 if unsafe record.valueCount >= PendingChanges.longBytesMin || isPart && hasMap {
                     long.append(unsafe RecordName(table: record.table, key: Array(record.key)))

@@ -8,14 +8,14 @@ import Safety
 import Storage
 
 /// A shard's strong requests. They run in a draft, a scratch keyspace, so no reader, subscriber or
-/// journal sees a write before the cluster has agreed on it. The agreed records are then merged
+/// journal sees a write before the cluster has committed it. The committed records are then merged
 /// like those of another node.
 extension Shard {
     /// The size and time limits after which a draft accepts no more requests.
     private static var draftBytesMax: Int { 768 << 10 }
     private static var draftNsMax: UInt64 { 3_000_000 }
     /// So much of each tenant's requests is drafted before more of another's.
-    private static var promptBytesMax: Int { 32 << 10 }
+    private static var tenantShareBytesMax: Int { 32 << 10 }
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
 
@@ -24,81 +24,85 @@ extension Shard {
     // MARK: Waiting
 
     /// Hands a request to the shard of its keys, behind the connection's earlier requests.
-    package mutating func propose(
-        _ request: StrongRequest, bytes: Int, for payer: Tenant, on target: Int
+    package mutating func proposeStrongRequest(
+        _ request: StrongRequest, bytes: Int, for tenant: Tenant, on target: Int
     ) {
-        request.payer = payer
-        request.held = HeldBytes(countedIn: clientMemory, for: payer)
+        request.tenant = tenant
+        request.held = HeldBytes(countedIn: clientMemory, for: tenant)
         _ = request.held?.tryGrow(by: bytes, isNeeded: true)
-        guard target != number else { return enqueue(request) }
-        run(on: target) { $0.enqueue(request) }
+        guard target != shardIndex else { return enqueueStrongRequest(request) }
+        run(onShard: target) { $0.enqueueStrongRequest(request) }
     }
 
     /// Calls `step` once all shards have every strong write that was acknowledged before this call,
     /// or with false if no majority confirms that. Returns false, and never calls it, if too many
     /// requests wait.
-    public mutating func afterAgreement(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
+    public mutating func afterReadBarrier(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
         guard peers.requests.count < Self.strongRequestsMax else { return false }
-        enqueue(StrongRequest(then: step))
+        enqueueStrongRequest(StrongRequest(then: step))
         return true
     }
 
-    private mutating func enqueue(_ request: StrongRequest) {
-        guard request.role != .plain else { return addToRound(request) }
+    private mutating func enqueueStrongRequest(_ request: StrongRequest) {
+        guard request.role != .plain else { return addToConsensusRound(request) }
         let hashes = request.names.map { store.hash(of: $0) }
-        peers.logOrder.add(request, hashes)
-        afterLogRules { $0.addToRound(request) }
+        peers.logOrder.add(request, keyHashes: hashes)
+        afterLogRulesChange { $0.addToConsensusRound(request) }
     }
 
-    private mutating func addToRound(_ request: StrongRequest) {
-        request.endMs = turn.nowMs + StrongRequest.patienceMs
+    private mutating func addToConsensusRound(_ request: StrongRequest) {
+        request.deadlineMs = turn.nowMs + StrongRequest.timeoutMs
         peers.requests.append(request)
-        askForRound()
+        requestConsensusRound()
     }
 
-    private mutating func askForRound() {
+    private mutating func requestConsensusRound() {
         guard !peers.wantsRound, let last = peers.requests.last, last.reply == nil
         else { return }
         peers.wantsRound = true
-        peers.exchange.sendToThread(.wantRound(shard: number))
+        peers.exchange.sendToThread(.wantRound(shard: shardIndex))
     }
 
-    private mutating func takeRequests(while holds: (StrongRequest) -> Bool) -> [StrongRequest] {
+    private mutating func takeStrongRequests(while holds: (StrongRequest) -> Bool)
+        -> [StrongRequest]
+    {
         let taken = Array(peers.requests.prefix(while: holds))
         peers.requests.removeFirst(taken.count)
-        for request in taken { endOrder(of: request) }
+        for request in taken { removeFromLogOrder(request) }
         return taken
     }
 
-    private mutating func endOrder(of request: StrongRequest) {
+    private mutating func removeFromLogOrder(_ request: StrongRequest) {
         guard request.role != .plain else { return }
         for name in request.names {
             let hash = store.hash(of: name)
-            peers.logOrder.remove(request, hash)
+            peers.logOrder.remove(request, keyHash: hash)
         }
     }
 
-    private mutating func giveUp(_ request: StrongRequest) {
-        if request.writes { Self.reportRefusal(.noMajority) }
+    private mutating func failStrongRequest(_ request: StrongRequest) {
+        if request.writes { Self.reportWriteRefusal(.noMajority) }
         request.fail(&self, request.writes && request.reply != nil ? .unconfirmed : .noMajority)
     }
 
     @inline(never)
     mutating func expireStrongRequests() {
         let nowMs = turn.nowMs
-        for request in takeRequests(while: { $0.endMs <= nowMs }) { giveUp(request) }
+        for request in takeStrongRequests(while: { $0.deadlineMs <= nowMs }) {
+            failStrongRequest(request)
+        }
     }
 
-    mutating func giveUpStrongRequests() {
+    mutating func failAllStrongRequests() {
         peers.wantsRound = false
-        for request in takeRequests(while: { _ in true }) { giveUp(request) }
+        for request in takeStrongRequests(while: { _ in true }) { failStrongRequest(request) }
     }
 
-    /// Answers the requests of the last draft. If it was agreed, its records are merged by now.
-    mutating func answerDraft(isAgreed: Bool) {
+    /// Answers the requests of the last draft. If it was committed, its records are merged by now.
+    mutating func completeDraftedRequests(isCommitted: Bool) {
         store.dropTrimmedPages()
-        for request in takeRequests(while: { $0.reply != nil }) {
-            if isAgreed { request.reply?(&self) } else { giveUp(request) }
+        for request in takeStrongRequests(while: { $0.reply != nil }) {
+            if isCommitted { request.reply?(&self) } else { failStrongRequest(request) }
         }
     }
 
@@ -106,37 +110,37 @@ extension Shard {
 
     /// Runs the oldest requests and sends their records to the cluster thread. This replaces the
     /// previous draft.
-    mutating func draft(round: UInt64, after stamp: Stamp) {
-        takeNewRules()
+    mutating func draftStrongRequests(round: UInt64, after stamp: Stamp) {
+        applyNewTableRules()
         var entries: [Entry] = []
         if !peers.requests.isEmpty {
-            let count = runRequests(after: stamp)
-            entries = endDraft()
+            let count = runStrongRequestsInDraft(after: stamp)
+            entries = takeDraftEntries()
             let isTooLarge = StrongLog.bytes(of: entries) > StrongLog.proposalBytesMax
             if let failure = peers.draft?.failure.take() ?? (isTooLarge ? .tooLarge : nil) {
                 // The last request is at fault. Those before it run again in the next round.
                 entries = []
-                forgetReplies()
+                discardDraftedReplies()
                 let request = peers.requests.remove(at: count - 1)
-                endOrder(of: request)
+                removeFromLogOrder(request)
                 request.fail(&self, failure)
             }
         }
-        peers.exchange.sendToThread(.drafted(number: round, shard: number, entries))
+        peers.exchange.sendToThread(.drafted(number: round, shard: shardIndex, entries))
         peers.wantsRound = false
-        askForRound()
+        requestConsensusRound()
     }
 
-    private mutating func forgetReplies() {
+    private mutating func discardDraftedReplies() {
         for request in peers.requests.prefix(while: { $0.reply != nil }) {
             request.reply = nil
         }
     }
 
     /// Returns how many requests the draft covers.
-    private mutating func runRequests(after stamp: Stamp) -> Int {
-        forgetReplies()
-        if peers.hasBacklog { putLargeBacklogsLast() }
+    private mutating func runStrongRequestsInDraft(after stamp: Stamp) -> Int {
+        discardDraftedReplies()
+        if peers.hasBacklog { reorderStrongRequestsFairly() }
         if peers.draft == nil { peers.draft = try? Draft(store.keyspace.makeDraft()) }
         let draft = peers.draft
         draft?.keyspace.enableClusterMode(
@@ -144,7 +148,7 @@ extension Shard {
         let endNs = Clock.monotonicNs() + Self.draftNsMax
         var count = 0
         for request in peers.requests {
-            request.reply = run(request, in: draft)
+            request.reply = runStrongRequest(request, in: draft)
             count += 1
             if let draft, max(draft.bytes, draft.keyspace.liveBytes) > Self.draftBytesMax { break }
             if draft?.failure != nil || Clock.monotonicNs() > endNs { break }
@@ -153,33 +157,37 @@ extension Shard {
         return count
     }
 
-    /// Lets each tenant's first requests pass the others' later ones. A tenant's own keep their
+    /// Lets each tenant's first requests overtake the others' later ones. A tenant's own keep their
     /// order.
-    private mutating func putLargeBacklogsLast() {
+    private mutating func reorderStrongRequestsFairly() {
         var bytes: [Tenant: Int] = [:]
         var first: [StrongRequest] = []
         var later: [StrongRequest] = []
         for request in peers.requests {
-            let before = bytes[request.payer] ?? 0
-            if before >= Self.promptBytesMax {
+            let before = bytes[request.tenant] ?? 0
+            if before >= Self.tenantShareBytesMax {
                 later.append(request)
             } else {
                 first.append(request)
-                bytes[request.payer] = before + max(Key.bytesMax, request.held?.count ?? 0)
+                bytes[request.tenant] = before + max(Key.bytesMax, request.held?.count ?? 0)
             }
         }
         peers.requests = first + later
     }
 
-    private mutating func run(_ request: StrongRequest, in draft: Draft?) -> StrongRequest.Reply {
+    private mutating func runStrongRequest(_ request: StrongRequest, in draft: Draft?)
+        -> StrongRequest.Reply
+    {
         let fail = request.fail
         guard let draft else { return { fail(&$0, .outOfMemory) } }
         // The map is in the strong log, so the shard has the one that is in force at this sequence.
-        if let group = request.names.first.flatMap({ leaseGroup(of: $0) }), !hasAll(of: group) {
+        if let group = request.names.first.flatMap({ leaseGroup(of: $0) }),
+            !hasAllRecords(ofGroup: group)
+        {
             return { fail(&$0, .notHere) }
         }
-        if !request.resolvesConflict, request.names.contains(where: { lacksHead($0) }) {
-            return { fail(&$0, .lacksHead) }
+        if !request.resolvesConflict, request.names.contains(where: { isLogHeadMissing($0) }) {
+            return { fail(&$0, .missingHead) }
         }
         // A read can skip the draft, unless keys are locked: a read removes expired fields, and a
         // long command may rely on the record.
@@ -202,20 +210,20 @@ extension Shard {
         draft.hasScriptAdded = false
         swap(&store.keyspace, &draft.keyspace)
         store.isDrafting = true
-        unsafe store.keyspace.setDraftSource(draft.place)
+        unsafe store.keyspace.setDraftSource(draft.storage)
         let reply = request.run(&self)
         unsafe store.keyspace.setDraftSource(nil)
         store.isDrafting = false
         swap(&store.keyspace, &draft.keyspace)
         let parts = store.takeDraftedParts()
         draft.names.formUnion(parts)
-        collect(request.names + parts, after: stamp, in: draft)
+        collectWrittenRecords(request.names + parts, after: stamp, in: draft)
         if draft.hasScriptAdded, !store.mayGrow(by: draft.bytes) { draft.failure = .outOfMemory }
         return reply
     }
 
     /// Empties the draft, and returns the records that were written in it.
-    private mutating func endDraft() -> [Entry] {
+    private mutating func takeDraftEntries() -> [Entry] {
         guard let draft = peers.draft else { return [] }
         for name in draft.names {
             unsafe name.key.withUnsafeBytes { bytes in
@@ -235,7 +243,9 @@ extension Shard {
     }
 
     /// Adds the records that a request has written, so subscribers get an event for each request.
-    private mutating func collect(_ names: [RecordName], after stamp: Stamp, in draft: Draft) {
+    private mutating func collectWrittenRecords(
+        _ names: [RecordName], after stamp: Stamp, in draft: Draft
+    ) {
         let edits = store.takeDraftedEdits()
         var entries: [Entry] = []
         for name in Set(names) where draft.bytes <= StrongLog.proposalBytesMax {
@@ -247,15 +257,15 @@ extension Shard {
             var entry: Entry
             // An edit will do if it is all that the request has done to the head.
             if let edit = edits[name], edit.base <= stamp, unsafe edit.entry.stamp == record.stamp,
-                !isBeingCopied(name)
+                !isGroupBeingCopied(of: name)
             {
                 entry = edit.entry
-                entry.key = LackingHeads.editMark
+                entry.key = MissingHeads.editMark
             } else {
                 entry = unsafe Store.replicationEntry(
                     of: record, tables: store.tables, owners: store.owners,
                     contentTypes: store.contentTypes)
-                entry.key = headTable(of: name, writtenWith: names[0])
+                entry.key = logHeadTableName(of: name, writtenWith: names[0])
             }
             draft.bytes += StrongLog.bytes(of: [entry])
             entries.append(entry)
@@ -264,14 +274,16 @@ extension Shard {
     }
 
     /// A member that gains the group may get an edit before the copy brings its head.
-    private mutating func isBeingCopied(_ name: RecordName) -> Bool {
+    private mutating func isGroupBeingCopied(of name: RecordName) -> Bool {
         guard let group = leaseGroup(of: name) else { return false }
         return store.mapView?.map.groups[group].roles.values.contains(.gains) == true
     }
 
     /// See `Store.spaceAndTableOfLog`. The anchor may still be in the draft, so the request's key
     /// says it.
-    private mutating func headTable(of name: RecordName, writtenWith first: RecordName) -> [UInt8] {
+    private mutating func logHeadTableName(of name: RecordName, writtenWith first: RecordName)
+        -> [UInt8]
+    {
         guard name.table == ReservedTable.logs, store.mapView != nil else { return [] }
         guard first.table == ReservedTable.logs else { return store.spaceAndName(of: first.table) }
         let key = name.key

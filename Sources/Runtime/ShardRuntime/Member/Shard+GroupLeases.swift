@@ -7,7 +7,7 @@ public import Storage
 /// One shard's view of the groups' leases, and its work that waits for them.
 package struct GroupWaiters {
     var open: GroupSet = []
-    var asked: GroupSet = []
+    var requested: GroupSet = []
     var slow: GroupSet = []
     var refused: GroupSet = []
     var steps: [(group: Int, run: (inout Shard, WriteBlock?) -> Void)] = []
@@ -32,7 +32,7 @@ package struct GroupWaiters {
         return round
     }
 
-    func hasTransactions(upTo end: UInt32) -> Bool {
+    func hasOpenTransactions(upToRound end: UInt32) -> Bool {
         transactions.keys.contains { Int32(bitPattern: end &- $0) >= 0 }
     }
 }
@@ -64,13 +64,13 @@ extension Shard {
     }
 
     /// Whether this node has every record of a group, and so may run its writes.
-    func hasAll(of group: Int) -> Bool {
+    func hasAllRecords(ofGroup group: Int) -> Bool {
         store.mapView.map { $0.map.hasAllRecords(of: group, on: $0.me) } ?? true
     }
 
     /// Whether a request waits for a lease or a draft, in one of these groups that this node no
     /// longer serves.
-    mutating func hasRequests(of groups: GroupSet) -> Bool {
+    mutating func hasPendingRequests(inUnserved groups: GroupSet) -> Bool {
         let groups = groups.subtracting(store.mapView?.served ?? .all)
         let requests = peers.requests
         return peers.groupWaiters.steps.contains { groups.has($0.group) }
@@ -81,37 +81,37 @@ extension Shard {
 
     // MARK: Claiming
 
-    mutating func requestLease(ofGroup group: Int, isPlain: Bool) -> LeaseWaiters.Status {
-        if let block = refusal(of: group) {
-            return isPlain && !block.refusesAll ? .here : .refused(block)
+    mutating func requestLease(ofGroup group: Int, isBlindWrite: Bool) -> LeaseWaiters.Status {
+        if let block = leaseRefusal(ofGroup: group) {
+            return isBlindWrite && !block.refusesAll ? .granted : .refused(block)
         }
         let isOpen = peers.groupWaiters.open.has(group)
-        if isOpen, turn.nowMs < peers.exchange.leaseDeadlineMs(of: group) { return .here }
-        if !peers.groupWaiters.asked.has(group) {
-            peers.groupWaiters.asked.insert(group: group)
+        if isOpen, turn.nowMs < peers.exchange.leaseDeadlineMs(of: group) { return .granted }
+        if !peers.groupWaiters.requested.has(group) {
+            peers.groupWaiters.requested.insert(group: group)
             peers.exchange.sendToThread(.wantGroupLease(group, anew: isOpen))
         }
-        return isPlain && peers.groupWaiters.slow.has(group) ? .here : .waits
+        return isBlindWrite && peers.groupWaiters.slow.has(group) ? .granted : .waits
     }
 
-    private mutating func refusal(of group: Int) -> WriteBlock? {
-        guard hasAll(of: group) else { return .moved }
+    private mutating func leaseRefusal(ofGroup group: Int) -> WriteBlock? {
+        guard hasAllRecords(ofGroup: group) else { return .moved }
         if let refusal = peers.leaseWaiters.refusal { return refusal }
         guard peers.groupWaiters.refused.has(group) else { return nil }
         let nodes = clusterNodes
         return 2 * nodes.count(where: \.isAlive) > nodes.count ? .noMajorityOfGroup : .noMajority
     }
 
-    /// Asks for all leases at once. Returns the worst answer, and the lease that gave it.
-    package mutating func requestLeases(_ leases: NeededLeases, isPlain: Bool) -> (
+    /// Requests all leases at once. Returns the worst status, and the lease that gave it.
+    package mutating func requestLeases(_ leases: NeededLeases, isBlindWrite: Bool) -> (
         LeaseWaiters.Status, group: Int?
     ) {
         var worst: (LeaseWaiters.Status, group: Int?) =
-            (leases.needsCommon ? requestLease(isPlain: isPlain) : .here, nil)
+            (leases.needsCommon ? requestLease(isBlindWrite: isBlindWrite) : .granted, nil)
         for group in leases.groups {
             if case .refused = worst.0 { break }
-            let status = requestLease(ofGroup: group, isPlain: isPlain)
-            if case .here = status { continue }
+            let status = requestLease(ofGroup: group, isBlindWrite: isBlindWrite)
+            if case .granted = status { continue }
             worst = (status, group)
         }
         return worst
@@ -119,48 +119,50 @@ extension Shard {
 
     // MARK: Resuming
 
-    mutating func openLeases(of groups: GroupSet) {
+    mutating func didAcquireLeases(of groups: GroupSet) {
         peers.groupWaiters.open.formUnion(groups)
         peers.leaseWaiters.openedTurn = turn.number
-        takeNewRules()
+        applyNewTableRules()
         commandServer?.serveBlockedClients(on: &self)
-        resumeWaiters(of: groups)
+        resumeLeaseWaiters(of: groups)
     }
 
-    mutating func setBlocks(slow: GroupSet, refused: GroupSet) {
+    mutating func setGroupWriteBlocks(slow: GroupSet, refused: GroupSet) {
         peers.groupWaiters.slow = slow
         peers.groupWaiters.refused = refused
-        reviewGroupWaiters()
+        recheckGroupLeaseWaiters()
     }
 
     /// Call when the map or a reason to refuse writes has changed.
-    mutating func reviewGroupWaiters() {
-        resumeWaiters(of: GroupSet { refusal(of: $0) != nil })
-        // A plain write goes on without a slow lease, and a command may belong to another node now.
-        wakeConnections { connection, _ in connection.sendsCommands }
-        commandServer?.retryBlocked(peers.leaseWaiters.woken, on: &self)
+    mutating func recheckGroupLeaseWaiters() {
+        resumeLeaseWaiters(of: GroupSet { leaseRefusal(ofGroup: $0) != nil })
+        // A blind write goes on without a slow lease, and a command may belong to another node now.
+        wakeConnectionsAwaitingGroupLease { connection, _ in connection.sendsCommands }
+        commandServer?.retryBlockedCommands(peers.leaseWaiters.woken, on: &self)
         peers.leaseWaiters.woken = []
     }
 
     /// Each of these groups has its lease here, or a refusal.
-    private mutating func resumeWaiters(of groups: GroupSet) {
-        peers.groupWaiters.asked.subtract(groups)
+    private mutating func resumeLeaseWaiters(of groups: GroupSet) {
+        peers.groupWaiters.requested.subtract(groups)
         let steps = peers.groupWaiters.steps
         peers.groupWaiters.steps.removeAll { groups.has($0.group) }
         for step in steps where groups.has(step.group) {
-            let refusal = refusal(of: step.group)
+            let refusal = leaseRefusal(ofGroup: step.group)
             step.run(&self, refusal)
         }
-        wakeConnections { _, group in groups.has(group) }
+        wakeConnectionsAwaitingGroupLease { _, group in groups.has(group) }
     }
 
-    private mutating func wakeConnections(where mayGoOn: (Connection, _ group: Int) -> Bool) {
+    private mutating func wakeConnectionsAwaitingGroupLease(
+        where mayResume: (Connection, _ group: Int) -> Bool
+    ) {
         for (number, wait) in peers.waits {
-            guard case .lease(let group?) = wait, mayGoOn(transport.connection(number), group)
+            guard case .lease(let group?) = wait, mayResume(transport.connection(number), group)
             else {
                 continue
             }
-            endWait(of: number, wait)
+            endClusterWait(ofConnection: number, wait: wait)
         }
     }
 }

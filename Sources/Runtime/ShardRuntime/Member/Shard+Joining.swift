@@ -6,7 +6,7 @@ import Storage
 
 /// Requests about the cluster, from clients and from other nodes.
 extension Shard {
-    /// The way to the files of the other members.
+    /// Access to the files of the other members.
     public var filePort: FilePort { FilePort(peers.exchange) }
 
     /// All members; empty: the node is alone.
@@ -17,12 +17,12 @@ extension Shard {
     package mutating func member(named id: UnsafeRawBufferPointer) -> ClusterView.Node? {
         clusterNodes.first { node in
             unsafe id.elementsEqual(node.nodeID.utf8)
-                || id.elementsEqual(Self.clusterID(node.nodeID).utf8)
+                || id.elementsEqual(Self.redisClusterID(of: node.nodeID).utf8)
         }
     }
 
     /// The node's id in the forty hexadecimal digits that cluster clients expect.
-    package static func clusterID(_ nodeID: String) -> String {
+    package static func redisClusterID(of nodeID: String) -> String {
         var text = ""
         for byte in nodeID.utf8 {
             text += byte < 16 ? "0" : ""
@@ -37,7 +37,7 @@ extension Shard {
     }
 
     /// `CLUSTER FORGET` with FORCE, for when the remaining members are not a majority.
-    package mutating func regroup(without gone: [Origin]) {
+    package mutating func reformCluster(without gone: [Origin]) {
         peers.exchange.sendToThread(.regroup(without: gone))
     }
 
@@ -49,16 +49,16 @@ extension Shard {
         store.pendingChanges.isReplicating = false
         commandServer?.membershipDidChange(on: &self)
         store.pendingChanges.changes = []
-        peers.unsafeChanges = []
+        peers.uncommittedChanges = []
         store.pendingChanges.unsafeBytes = 0
         store.pendingChanges.deferred = [:]
         store.pendingChanges.spliced = [:]
         peers.transfers = []
         peers.syncs = []
         peers.walks = [:]
-        reviewLogRules()
-        giveUpStrongRequests()
-        breakFlows(with: nil)
+        updateStrongLogRules()
+        failAllStrongRequests()
+        abortFlows(with: nil)
         let leaseWaiters = peers.leaseWaiters
         peers.leaseWaiters.barriers = []
         peers.leaseWaiters.receiptSteps = [:]
@@ -67,11 +67,11 @@ extension Shard {
         for step in leaseWaiters.querySteps.values { step(&self, nil) }
         peers.isDiskFull = false
         peers.absences = [:]
-        setBlock(nil)
-        resumeAsLeader(hasMajority: true)
+        setWriteBlock(nil)
+        didBecomeWriteLeader(hasMajority: true)
         peers.leaseWaiters.isOpen = false
-        setBlocks(slow: [], refused: [])
-        openLeases(of: .all)
+        setGroupWriteBlocks(slow: [], refused: [])
+        didAcquireLeases(of: .all)
         peers.groupWaiters.open = []
     }
 }
@@ -83,7 +83,7 @@ extension ClusterExchange {
         if Clock.kernelMonotonicNs() > view.expiresNs {
             return "The node's cluster thread has been silent for longer than --ttl"
         }
-        if let trouble = view.notReadyMessage { return ErrorText(trouble) }
+        if let problem = view.notReadyMessage { return ErrorText(problem) }
         return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
     }
 }

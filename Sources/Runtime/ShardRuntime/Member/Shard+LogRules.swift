@@ -21,7 +21,7 @@ struct LogRules {
 extension Shard {
     /// Call when anything that decides about strong logs may have changed.
     @inline(never)
-    mutating func reviewLogRules() {
+    mutating func updateStrongLogRules() {
         guard store.journal != nil else { return }
         let options = nodeState.options
         let keepsLogsStrong = peers.exchange.keepsLogsStrong.load(ordering: .relaxed)
@@ -36,68 +36,68 @@ extension Shard {
         peers.logRules.digest = digest
         peers.logRules.changeCount += 1
         guard !isRestart, store.isInCluster else {
-            peers.exchange.setLogRulesDigest(digest, of: number)
-            return endChangeOfLogRules()
+            peers.exchange.setLogRulesDigest(digest, of: shardIndex)
+            return endLogRulesChange()
         }
-        changeLogRules(to: digest)
+        beginLogRulesChange(to: digest)
     }
 
-    private mutating func changeLogRules(to digest: [UInt8]) {
+    private mutating func beginLogRulesChange(to digest: [UInt8]) {
         if peers.logRules.waiting == nil { peers.logRules.waiting = [] }
         let change = peers.logRules.changeCount
-        afterLogWrites { shard in
+        afterPendingLogWrites { shard in
             guard change == shard.peers.logRules.changeCount else { return }
-            shard.peers.exchange.setLogRulesDigest(digest, of: shard.number)
-            shard.askPeers(.logRules(digest)) { shard, result in
+            shard.peers.exchange.setLogRulesDigest(digest, of: shard.shardIndex)
+            shard.queryPeers(.logRules(digest)) { shard, result in
                 guard change == shard.peers.logRules.changeCount else { return }
                 if result == nil {
                     shard.log.warn(
                         "rule logs is not confirmed by all nodes",
                         ("hint", "appends that a silent or older node takes meanwhile may be lost"))
                 }
-                shard.endChangeOfLogRules()
+                shard.endLogRulesChange()
             }
         }
     }
 
     /// Waits for the strong writes under the former rules.
-    private mutating func afterLogWrites(_ step: @escaping (inout Shard) -> Void) {
+    private mutating func afterPendingLogWrites(_ step: @escaping (inout Shard) -> Void) {
         guard peers.requests.contains(where: { $0.role != .plain }) else { return step(&self) }
-        retry { $0.afterLogWrites(step) }
+        scheduleRetry { $0.afterPendingLogWrites(step) }
     }
 
-    private mutating func endChangeOfLogRules() {
+    private mutating func endLogRulesChange() {
         for step in peers.logRules.waiting.take() ?? [] { step(&self) }
     }
 
     /// Whether an eventual write to a log of this table has to wait for the end of a change.
-    public mutating func awaitsLogRules(in table: TableNumber) -> Bool {
+    public mutating func mustWaitForLogRulesChange(in table: TableNumber) -> Bool {
         guard peers.logRules.waiting != nil else { return false }
         store.ensureTableIsKnown(table)
         // The logs of such a database were never strong.
         return !(store.tables[table].isDatabase && store.tables[table].logs == .inherited)
     }
 
-    mutating func awaitsLogRules(_ work: TableWork) -> Bool {
-        unsafe work.writesLog && awaitsLogRules(in: work.table)
+    mutating func mustWaitForLogRulesChange(_ work: TableWork) -> Bool {
+        unsafe work.writesLog && mustWaitForLogRulesChange(in: work.table)
     }
 
     /// Calls `step` at once, unless the rules are changing.
-    mutating func afterLogRules(_ step: @escaping (inout Shard) -> Void) {
+    mutating func afterLogRulesChange(_ step: @escaping (inout Shard) -> Void) {
         guard peers.logRules.waiting != nil else { return step(&self) }
         peers.logRules.waiting?.append(step)
     }
 
     /// Pauses a connection during a change. `then` gets it, unless it has closed.
-    package mutating func pauseForLogRules(
+    package mutating func pauseForLogRulesChange(
         _ connection: Connection, then: @escaping (inout Shard, Connection?) -> Void
     ) {
         peers.leaseWaiters.lastWait += 1
         let index = connection.number
         let wait = ClusterWait.logRules(wait: peers.leaseWaiters.lastWait)
-        awaitCluster(connection, wait)
-        afterLogRules { shard in
-            let connection = shard.endWait(of: index, wait)
+        pauseForCluster(connection, until: wait)
+        afterLogRulesChange { shard in
+            let connection = shard.endClusterWait(ofConnection: index, wait: wait)
             then(&shard, connection)
         }
     }

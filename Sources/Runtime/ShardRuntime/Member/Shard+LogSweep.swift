@@ -6,10 +6,10 @@ import Replication
 import Safety
 import Storage
 
-/// The chores that a shard has begun.
-struct LogChores {
-    var left: [LogCleanupTask] = []
-    /// When `left` was found, on the monotonic clock.
+/// The cleanup tasks that a shard has begun.
+struct LogCleanupTasks {
+    var remaining: [LogCleanupTask] = []
+    /// When `remaining` was found, on the monotonic clock.
     var foundMs: UInt64 = 0
     var isWaiting = false
 }
@@ -19,103 +19,108 @@ struct LogChores {
 extension Shard {
     private static var droppedPerTurnMax: Int { 256 }
     private static var sweepNsMax: UInt64 { 500_000 }
-    /// A DEL across shards still holds its lock when the sweep comes, so a chore waits for a lock.
+    /// A DEL across shards still holds its lock when the sweep comes, so a task waits for a lock.
     /// After this time it gives way to the other logs, and the next round finds it again.
-    private static var lockPatienceMs: UInt64 { 250 }
+    private static var lockTimeoutMs: UInt64 { 250 }
 
     @inline(never)
     mutating func sweepLogs() {
         store.keyspace.sweepDueMs = turn.wallMs + LogSweep.roundPauseMs
-        guard !peers.chores.isWaiting, !acceptsNoMoreRequests, peers.logRules.waiting == nil else {
+        guard !peers.logCleanup.isWaiting, !acceptsNoMoreRequests, peers.logRules.waiting == nil
+        else {
             return
         }
-        if peers.chores.left.isEmpty {
-            peers.chores.left = store.findLogCleanupTasks()
-            peers.chores.foundMs = turn.nowMs
+        if peers.logCleanup.remaining.isEmpty {
+            peers.logCleanup.remaining = store.findLogCleanupTasks()
+            peers.logCleanup.foundMs = turn.nowMs
         }
-        guard !peers.chores.left.isEmpty else { return }
-        guard store.isInCluster else { return runLogChores { _ in true } }
+        guard !peers.logCleanup.remaining.isEmpty else { return }
+        guard store.isInCluster else { return runLogCleanupTasks { _ in true } }
         // One of two members may write alone. Its trim must not replace the other's appends, and it
         // must keep the pages of an expired log, which the other may have renewed.
         let nodes = clusterNodes
         if 2 * nodes.count(where: \.isAlive) <= nodes.count {
-            peers.chores.left.removeAll(where: \.needsMajority)
+            peers.logCleanup.remaining.removeAll(where: \.needsMajority)
         }
         if let mapView = store.mapView {
-            let left = peers.chores.left
-            peers.chores.left = left.filter {
+            let left = peers.logCleanup.remaining
+            peers.logCleanup.remaining = left.filter {
                 leaseGroup(of: $0.head).map(mapView.served.has) ?? true
             }
         }
-        guard let first = peers.chores.left.first else { return }
-        let decider = decider(of: first)
+        guard let first = peers.logCleanup.remaining.first else { return }
+        let authority = sweepAuthority(for: first)
         let step = { (shard: inout Shard, mayRun: Bool) in
-            shard.peers.chores.isWaiting = false
-            if mayRun { return shard.runLogChores { $0 == decider } }
-            let left = shard.peers.chores.left
-            shard.peers.chores.left = left.filter { shard.decider(of: $0) != decider }
+            shard.peers.logCleanup.isWaiting = false
+            if mayRun { return shard.runLogCleanupTasks { $0 == authority } }
+            let left = shard.peers.logCleanup.remaining
+            shard.peers.logCleanup.remaining = left.filter {
+                shard.sweepAuthority(for: $0) != authority
+            }
         }
-        peers.chores.isWaiting = true
-        if decider.isStrong {
-            if !afterAgreement(step) { step(&self, false) }
+        peers.logCleanup.isWaiting = true
+        if authority.isStrong {
+            if !afterReadBarrier(step) { step(&self, false) }
             return
         }
-        switch requestLease(decider.group) {
-        case .here: step(&self, true)
+        switch requestLease(authority.group) {
+        case .granted: step(&self, true)
         case .refused: step(&self, false)
-        case .waits: asLeader(decider.group) { step(&$0, $1 == nil) }
+        case .waits: whenWriteLeader(of: authority.group) { step(&$0, $1 == nil) }
         }
     }
 
-    /// Who must agree to a chore: the strong log, or the leader of a group, or the common one.
-    private struct Decider: Equatable {
+    /// Who must approve a cleanup task: the strong log, or the leader of a group, or the common
+    /// one.
+    private struct SweepAuthority: Equatable {
         var isStrong: Bool
         var group: Int?
     }
 
-    private mutating func decider(of chore: LogCleanupTask) -> Decider {
-        let table = chore.head.table
-        return Decider(
+    private mutating func sweepAuthority(for task: LogCleanupTask) -> SweepAuthority {
+        let table = task.head.table
+        return SweepAuthority(
             isStrong: store.isStrong(table) || store.hasStrongLogs(table),
-            group: leaseGroup(of: chore.head))
+            group: leaseGroup(of: task.head))
     }
 
-    private mutating func runLogChores(_ mayRun: (Decider) -> Bool) {
+    private mutating func runLogCleanupTasks(_ mayRun: (SweepAuthority) -> Bool) {
         let endNs = Clock.monotonicNs() + Self.sweepNsMax
         var budget = Self.droppedPerTurnMax
-        let chores = peers.chores.left
-        let waitsForLocks = turn.nowMs < peers.chores.foundMs + Self.lockPatienceMs
+        let tasks = peers.logCleanup.remaining
+        let waitsForLocks = turn.nowMs < peers.logCleanup.foundMs + Self.lockTimeoutMs
         var lockedCount = 0
-        peers.chores.left = chores.filter { chore in
-            let decider = decider(of: chore)
-            guard mayRun(decider), budget > 0, Clock.monotonicNs() < endNs else { return true }
+        peers.logCleanup.remaining = tasks.filter { task in
+            let authority = sweepAuthority(for: task)
+            guard mayRun(authority), budget > 0, Clock.monotonicNs() < endNs else { return true }
             // The strong records of a group that has moved away are out of date.
-            guard decider.group.map({ hasAll(of: $0) }) ?? true else { return false }
-            if lacksHead(chore.head) { return false }
-            let key = chore.head.key
-            let hash = store.keyspace.hasher.hash(chore.head.table, key.bytes)
-            if hasLocks, mustWait(hash) {
+            guard authority.group.map({ hasAllRecords(ofGroup: $0) }) ?? true else { return false }
+            if isLogHeadMissing(task.head) { return false }
+            let key = task.head.key
+            let hash = store.keyspace.hasher.hash(task.head.table, key.bytes)
+            if hasLocks, mustWaitForLock(hash) {
                 if waitsForLocks { lockedCount += 1 }
                 return waitsForLocks
             }
             var isDone = true
-            if chore.trims, decider.isStrong {
+            if task.trims, authority.isStrong {
                 let request = StrongRequest(
-                    [chore.head], writes: true,
+                    [task.head], writes: true,
                     run: { shard in
-                        _ = shard.store.trimLog(for: chore)
+                        _ = shard.store.trimLog(for: task)
                         return { _ in }
                     }, fail: { _, _ in })
-                if store.hasStrongLogs(chore.head.table) { request.role = .logWrite }
-                propose(request, bytes: chore.head.key.count, for: .backend, on: number)
-            } else if chore.trims {
-                isDone = store.trimLog(for: chore)
+                if store.hasStrongLogs(task.head.table) { request.role = .logWrite }
+                proposeStrongRequest(
+                    request, bytes: task.head.key.count, for: .backend, on: shardIndex)
+            } else if task.trims {
+                isDone = store.trimLog(for: task)
             }
-            return !(store.dropLogParts(for: chore, budget: &budget) && isDone)
+            return !(store.dropLogParts(for: task, budget: &budget) && isDone)
         }
-        if lockedCount > 0, lockedCount == peers.chores.left.count {
+        if lockedCount > 0, lockedCount == peers.logCleanup.remaining.count {
             store.keyspace.sweepDueMs = turn.wallMs + 1
-        } else if !peers.chores.left.isEmpty || store.keyspace.hasEndedLogs {
+        } else if !peers.logCleanup.remaining.isEmpty || store.keyspace.hasEndedLogs {
             store.keyspace.sweepDueMs = turn.wallMs
         } else if store.isSweeping {
             store.keyspace.sweepDueMs = turn.wallMs + LogSweep.slicePauseMs

@@ -10,50 +10,51 @@ extension Shard {
     private static var queriesMax: Int { 4096 }
 
     /// Calls `step` with the result. nil: there was none in time, or too many clients wait.
-    package mutating func askPeers(
+    package mutating func queryPeers(
         _ subject: PeerQuery.Subject, _ step: @escaping (inout Shard, Int?) -> Void
     ) {
         guard peers.leaseWaiters.querySteps.count < Self.queriesMax else {
             return step(&self, nil)
         }
         peers.leaseWaiters.lastWait += 1
-        let query = PeerQuery(subject: subject, shard: number, number: peers.leaseWaiters.lastWait)
+        let query = PeerQuery(
+            subject: subject, shard: shardIndex, number: peers.leaseWaiters.lastWait)
         peers.leaseWaiters.querySteps[query.number] = step
         peers.exchange.sendToThread(.queryPeers(query))
     }
 
-    /// `step` gets the answers that came in time.
-    public mutating func askPeers(
+    /// `step` gets the replies that came in time.
+    public mutating func queryPeers(
         forRows subject: PeerQuery.Subject,
         _ step: @escaping (inout Shard, [Origin: ConnectionRows]) -> Void
     ) {
         let wait = peers.leaseWaiters.lastWait + 1
-        askPeers(subject) { shard, _ in
+        queryPeers(subject) { shard, _ in
             step(&shard, shard.peers.leaseWaiters.connectionRows.removeValue(forKey: wait) ?? [:])
         }
     }
 
     /// Calls `step` once this node has every write that a living member has acknowledged, strong
     /// ones too. `hasAll` is false if that cannot be confirmed.
-    public mutating func afterAllWrites(_ step: @escaping (inout Shard, _ hasAll: Bool) -> Void) {
+    public mutating func afterCatchingUp(_ step: @escaping (inout Shard, _ hasAll: Bool) -> Void) {
         guard store.isInCluster else { return step(&self, true) }
-        askPeers(.allWrites) { shard, result in
-            if result == nil || !shard.afterAgreement(step) { step(&shard, false) }
+        queryPeers(.allWrites) { shard, result in
+            if result == nil || !shard.afterReadBarrier(step) { step(&shard, false) }
         }
     }
 
     /// The same for one log. With `hasAll`, an offset that this node does not find is gone.
-    public mutating func afterAllEntries(
-        of name: RecordName, _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
+    public mutating func afterCatchingUp(
+        onLog name: RecordName, _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
         guard store.isInCluster, !store.isStrong(name.table), !store.hasStrongLogs(name.table)
         else {
-            return afterAllWrites { shard, hasAll in
-                let lacksHead = shard.lacksHead(name)
-                step(&shard, hasAll && !lacksHead)
+            return afterCatchingUp { shard, hasAll in
+                let isHeadMissing = shard.isLogHeadMissing(name)
+                step(&shard, hasAll && !isHeadMissing)
             }
         }
-        askPeers(.allWrites) { shard, result in
+        queryPeers(.allWrites) { shard, result in
             // If eventual appends need a majority, one may have gone on without this node.
             let nodes = shard.clusterNodes
             let isCutOff =
@@ -66,12 +67,12 @@ extension Shard {
     /// Tells another member how many subscribers a key has here. Every shard is asked, and the
     /// key's shard answers.
     mutating func sendSubscriberCount(
-        _ name: [UInt8], _ key: [UInt8], id: UInt64, to caller: Origin
+        table name: [UInt8], key: [UInt8], id: UInt64, to caller: Origin
     ) {
         let table = store.registry.number(includingAwaited: name.bytes, updating: &store.tables)
         let count: Int? = unsafe key.withUnsafeBytes { key in
-            guard let table else { return number == 0 ? 0 : nil }
-            guard unsafe store.shard(of: key.bytes, in: table) == number else { return nil }
+            guard let table else { return shardIndex == 0 ? 0 : nil }
+            guard unsafe store.shard(of: key.bytes, in: table) == shardIndex else { return nil }
             let hash = unsafe store.keyspace.hasher.hash(table, key.bytes)
             return unsafe store.events.interest.subscriberCount(
                 in: table, hash: hash, key: key.bytes)

@@ -8,40 +8,40 @@ import Keyspace
 /// Passes the committed changes in the store's outbox to the cluster thread.
 extension Shard {
     /// Sends the changes that are now committed. Called after the commit point.
-    mutating func sendChanges() {
+    mutating func replicateChanges() {
         if acceptsNoMoreRequests {
-            _ = flushChanges()
+            _ = flushLongRecordChanges()
         } else if !store.pendingChanges.deferred.isEmpty,
             turn.nowMs >= store.pendingChanges.deferredDueMs,
             !peers.isSendingWhole
         {
-            transferLate()
+            transferDelayedRecords()
         }
-        sendSafeChanges()
-        if !peers.transfers.isEmpty { continueTransfers() }
-        answerSyncs()
+        queueCommittedChanges()
+        if !peers.transfers.isEmpty { continueRecordTransfers() }
+        reportCompletedSyncs()
         if peers.isDiskFull != (metrics.counters.diskTrouble != 0) {
             peers.isDiskFull.toggle()
-            peers.exchange.sendToThread(.disk(shard: number, isFull: peers.isDiskFull))
+            peers.exchange.sendToThread(.disk(shard: shardIndex, isFull: peers.isDiskFull))
         }
-        if !peers.leaseWaiters.barriers.isEmpty { passBarriers() }
+        if !peers.leaseWaiters.barriers.isEmpty { reportReachedBarriers() }
     }
 
-    mutating func sendSafeChanges() {
+    mutating func queueCommittedChanges() {
         let limit = store.deliverable
         if !store.pendingChanges.changes.isEmpty {
             let bytes = store.pendingChanges.changes.reduce(0) { $0 + $1.value.count }
-            peers.unsafeChanges.append(
+            peers.uncommittedChanges.append(
                 (store.keyspace.position, store.pendingChanges.changes, bytes))
             store.pendingChanges.unsafeBytes += bytes
             store.pendingChanges.changes = []
         }
-        while let first = peers.unsafeChanges.first, first.position <= limit {
+        while let first = peers.uncommittedChanges.first, first.position <= limit {
             peers.exchange.enqueueForThread(.changed(first.entries))
             peers.hasQueued = true
             peers.sentCount += UInt64(first.entries.count)
             store.pendingChanges.unsafeBytes -= first.bytes
-            peers.unsafeChanges.removeFirst()
+            peers.uncommittedChanges.removeFirst()
         }
     }
 
@@ -55,8 +55,8 @@ extension Shard {
 
     // MARK: Syncs
 
-    mutating func beginSync(_ number: UInt64) {
-        let flush = flushChanges()
+    mutating func beginJournalSyncForCluster(number: UInt64) {
+        let flush = flushLongRecordChanges()
         let stamp = store.keyspace.stampBeforeFutureChanges(at: turn.wallMs)
         let position = store.keyspace.position
         peers.syncs.append(
@@ -66,13 +66,14 @@ extension Shard {
         }
     }
 
-    private mutating func answerSyncs() {
+    private mutating func reportCompletedSyncs() {
         while let first = peers.syncs.first, let journal = store.journal,
             unsafe journal.unsafeValue.isSynced(upTo: first.position, from: 0),
-            peers.isDone(first.flush), !peers.holdsSyncs
+            peers.isFlushComplete(first.flush), !peers.blocksSyncs
         {
             peers.exchange.sendToThread(
-                .synced(number: first.number, first.stamp, shard: number, position: first.position))
+                .synced(
+                    number: first.number, first.stamp, shard: shardIndex, position: first.position))
             peers.syncs.removeFirst()
         }
     }
@@ -80,8 +81,8 @@ extension Shard {
 
 extension Shard {
     /// The number of changes sent to the cluster thread, and of those that are still to be sent.
-    var notedChangeCount: UInt64 {
-        let count = peers.unsafeChanges.reduce(store.pendingChanges.changes.count) {
+    var recordedChangeCount: UInt64 {
+        let count = peers.uncommittedChanges.reduce(store.pendingChanges.changes.count) {
             $0 + $1.entries.count
         }
         return peers.sentCount + UInt64(count)

@@ -26,46 +26,50 @@ extension Shard {
     }
 
     /// Whether an eventual request for a key of this shard has to go through the strong log.
-    package mutating func mustDivert(_ key: Key, writes: Bool) -> Bool {
-        unsafe peers.logOrder.followsDiverted(key.hash, writes: writes)
+    package mutating func mustDivertToStrongLog(_ key: Key, writes: Bool) -> Bool {
+        unsafe peers.logOrder.followsDivertedRequest(keyHash: key.hash, writes: writes)
             || (writes && store.holdsStrongLog(key))
     }
 
     @inline(never)
-    mutating func mustDivert(_ work: TableWork) -> Bool {
+    mutating func mustDivertToStrongLog(_ work: TableWork) -> Bool {
         guard !work.isDraft, store.hasStrongLogs(work.table) else { return false }
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         switch work.kind {
         case .check, .publish, .addUse, .listeners: return false
-        case .get: return unsafe mustDivert(key, writes: false)
+        case .get: return unsafe mustDivertToStrongLog(key, writes: false)
         case .put, .patch, .delete, .append, .logStep, .deleteEntry:
             if unsafe work.writesLog { return true }
             let record = unsafe store.keyspace.get(key, at: turn.wallMs)
             // A WebSocket does not wait for the append that makes the log.
             let followsAppend =
                 unsafe record == nil && !work.readsFirst
-                && peers.logOrder.hasRequest(work.hash, of: Tenant(work.caller))
-            guard unsafe followsAppend || mustDivert(key, writes: true) else { return false }
-            return unsafe accessRefusal(work, record) == nil
+                && peers.logOrder.isLastRequest(keyHash: work.hash, from: Tenant(work.caller))
+            guard unsafe followsAppend || mustDivertToStrongLog(key, writes: true) else {
+                return false
+            }
+            return unsafe writeAccessRefusal(work, record: record) == nil
         }
     }
 
     /// Takes work that `runWork` has put off. False: it waits for something else.
     @inline(never)
-    mutating func divert(_ work: TableWork, ticket: UInt64, from shard: Int) -> Bool {
-        guard unsafe !followsWaitingWrite(work), unsafe mustDivert(work) else { return false }
+    mutating func divertToStrongLog(_ work: TableWork, ticket: UInt64, from shard: Int) -> Bool {
+        guard unsafe !followsWaitingWrite(work), unsafe mustDivertToStrongLog(work) else {
+            return false
+        }
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if unsafe work.readsFirst, unsafe !work.writesLog, unsafe !store.holdsStrongLog(key) {
             // Only the write leader may decide that on a plain value.
             let refusal = Outcome.error(
                 .serviceUnavailable, "The key's log is being replaced: try again")
-            unsafe postAnswer(refusal, to: shard, ticket: ticket)
-        } else if mayDivert, unsafe mayPropose(bytes: work.value.count) {
-            unsafe propose(work, ticket: ticket, divertedFrom: shard)
+            unsafe postOutcome(refusal, to: shard, ticket: ticket)
+        } else if mayDivert, unsafe hasMemoryToCopy(bytes: work.value.count) {
+            unsafe proposeWork(work, ticket: ticket, divertedFrom: shard)
         } else {
             let busy = Outcome.error(
                 .serviceUnavailable, "Too many requests wait for other nodes: try again")
-            unsafe postAnswer(busy, to: shard, ticket: ticket)
+            unsafe postOutcome(busy, to: shard, ticket: ticket)
         }
         return true
     }

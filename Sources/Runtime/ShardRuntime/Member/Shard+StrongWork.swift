@@ -12,8 +12,8 @@ import Wire
 extension Shard {
     /// A request may raise the consistency of its table. Only a read may lower it. nil stands for
     /// a table that this node does not know.
-    public mutating func needsAgreement(
-        _ table: TableNumber?, _ wanted: TableConsistency, isRead: Bool
+    public mutating func needsConsensus(
+        table: TableNumber?, requested wanted: TableConsistency, isRead: Bool
     ) -> Bool {
         if wanted == .strong { return store.isInCluster }
         if isRead, wanted == .eventual { return false }
@@ -23,124 +23,129 @@ extension Shard {
 
     /// Whether this work has to go through the strong log.
     @inline(never)
-    public mutating func needsAgreement(_ work: TableWork) -> Bool {
+    public mutating func needsConsensus(_ work: TableWork) -> Bool {
         unsafe writesStrongLog(work)
-            || needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
+            || needsConsensus(
+                table: work.table, requested: work.consistency, isRead: work.kind == .get)
     }
 
     /// Requests can wait for other nodes for seconds.
     public var mayWaitForCluster: Bool {
-        mutating get { replySlots.admits(.clusterRequest) }
+        mutating get { replySlots.hasFreeSlots(.clusterRequest) }
     }
 
-    /// Whether client memory has room for a copy of a request. Short requests always pass, because
-    /// the reply slots limit their number.
-    package mutating func mayPropose(bytes: Int) -> Bool {
+    /// Whether client memory has capacity for a copy of a request. Short requests always pass,
+    /// because the reply slots limit their number.
+    package mutating func hasMemoryToCopy(bytes: Int) -> Bool {
         bytes <= Key.bytesMax || replyMemory.admits(bytes)
     }
 
     /// Proposes a connection's work. The outcome is delivered to the ticket.
     @inline(never)
-    mutating func propose(_ work: TableWork, from connection: Connection, ticket: UInt64) {
+    mutating func proposeWork(_ work: TableWork, from connection: Connection, ticket: UInt64) {
         if unsafe writesStrongLog(work) {
             connection.flags.insert(.writesStrongLog)
-        } else if let place = mail.pending.place(of: ticket),
-            case .connection = mail.pending.recipient(place)
+        } else if let index = mail.pending.index(ofTicket: ticket),
+            case .connection = mail.pending.recipient(at: index)
         {
             // A later eventual request could overtake this strong one.
-            if !store.isStrong(work.table) { pause(connection, until: ticket) }
+            if !store.isStrong(work.table) { pauseRequests(of: connection, until: ticket) }
         }
-        unsafe propose(work, ticket: ticket)
+        unsafe proposeWork(work, ticket: ticket)
     }
 
     /// Proposes work on a table that this node does not know. A strong write on another node may
     /// have just created the table. False: too many requests wait.
     @inline(never)
-    package mutating func propose(
-        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ connection: Connection,
-        _ shape: ReplyFormat
+    package mutating func proposeWork(
+        _ work: TableWork, inUnknownTable table: UnsafeRawBufferPointer, for connection: Connection,
+        format: ReplyFormat
     ) -> Bool {
         guard let slot = replySlots.reserve(for: .clusterRequest),
-            unsafe mayPropose(bytes: work.value.count)
+            unsafe hasMemoryToCopy(bytes: work.value.count)
         else { return false }
-        let kept = unsafe KeptWork(work)
+        let owned = unsafe OwnedWork(work)
         let name = unsafe Array(table)
-        let ticket = awaitAnswer(connection, shape.union(.committed), in: slot, pauses: true)
-        let request = StrongRequest(then: { shard, isAgreed in
+        let ticket = enqueuePendingReply(
+            connection, format: format.union(.committed), in: slot, pauses: true)
+        let request = StrongRequest(then: { shard, isCommitted in
             let table = shard.store.table(name.bytes, adding: false)
-            guard isAgreed, let table else {
-                let outcome = isAgreed ? .keyNotFound : Self.outcome(of: .noMajority)
-                return unsafe shard.sendAnswer(outcome, to: shard.number, ticket: ticket)
+            guard isCommitted, let table else {
+                let outcome = isCommitted ? .keyNotFound : Self.outcome(of: .noMajority)
+                return unsafe shard.sendOutcomeNow(outcome, to: shard.shardIndex, ticket: ticket)
             }
-            var work = unsafe kept.work
+            var work = unsafe owned.work
             work.table = table
             work.hash = unsafe shard.store.keyspace.hasher.hash(table, work.key.bytes)
-            unsafe shard.propose(work, ticket: ticket)
+            unsafe shard.proposeWork(work, ticket: ticket)
         })
-        propose(request, bytes: kept.byteCount, for: Tenant(work.caller), on: number)
+        proposeStrongRequest(
+            request, bytes: owned.byteCount, for: Tenant(work.caller), on: shardIndex)
         return true
     }
 
     /// `divertedFrom`: the shard that has the ticket, for work that was sent as eventual.
-    package mutating func propose(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
-        let kept = unsafe KeptWork(work)
-        let caller = divertedFrom ?? number
+    package mutating func proposeWork(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
+        let owned = unsafe OwnedWork(work)
+        let caller = divertedFrom ?? shardIndex
         let request = StrongRequest(
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
             growthBytes: work.grows
-                ? kept.byteCount + store.keyspace.bytesWithheld(from: work.caller) : 0,
-            run: { $0.draft(kept, for: caller, ticket: ticket) },
+                ? owned.byteCount + store.keyspace.bytesWithheld(from: work.caller) : 0,
+            run: { $0.runWorkInDraft(owned, for: caller, ticket: ticket) },
             fail: { shard, failure in
                 // The repeat of a stored append needs no memory.
                 var repeated =
-                    unsafe failure == .outOfMemory ? shard.repeatedAppend(kept.work) : nil
-                repeated?.extras.isAgreed = true
-                unsafe shard.answer(
-                    kept, repeated ?? Self.outcome(of: failure), to: caller, ticket: ticket)
+                    unsafe failure == .outOfMemory ? shard.outcomeOfRepeatedAppend(owned.work) : nil
+                repeated?.extras.isStrong = true
+                unsafe shard.completeStrongWork(
+                    owned, with: repeated ?? Self.outcome(of: failure), to: caller, ticket: ticket)
             })
         if divertedFrom != nil {
             request.role = .diverted
         } else if unsafe writesStrongLog(work) {
             request.role = .logWrite
         }
-        propose(
-            request, bytes: kept.byteCount, for: Tenant(work.caller),
+        proposeStrongRequest(
+            request, bytes: owned.byteCount, for: Tenant(work.caller),
             on: unsafe store.shard(of: work.key.bytes, in: work.table))
     }
 
-    private mutating func draft(
-        _ kept: KeptWork, for caller: Int, ticket: UInt64
+    private mutating func runWorkInDraft(
+        _ owned: OwnedWork, for caller: Int, ticket: UInt64
     ) -> StrongRequest.Reply {
-        var outcome = unsafe runWork(kept.work)
+        var outcome = unsafe runWork(owned.work)
         let owners = store.owners
         let replicas = peers.replicas
-        let isRead = unsafe kept.work.kind == .get || outcome.status == .preconditionFailed
-        if unsafe outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
-            outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
+        let isRead = unsafe owned.work.kind == .get || outcome.status == .preconditionFailed
+        if unsafe outcome.mustWait
+            || (isRead && !hasMemoryToCopy(bytes: outcome.bodyByteCount(owners)))
+        {
+            outcome = .error(.serviceUnavailable, Outcome.outOfClientMemory)
         }
-        let body = unsafe SharedBytes(outcome.bodyCount(owners), countedIn: clientMemory) {
+        let body = unsafe SharedBytes(outcome.bodyByteCount(owners), countedIn: clientMemory) {
             guard case .stored(let text) = outcome.body else {
                 return unsafe outcome.writeBody(owners, into: &$0)
             }
             unsafe text.write(replicas: replicas, into: &$0)
         }
-        outcome.extras.isAgreed = true
+        outcome.extras.isStrong = true
         if outcome.reason == .none { outcome.body = unsafe .json(body.bytes) }
         return { [outcome] shard in
-            unsafe shard.answer(kept, outcome, to: caller, ticket: ticket)
+            unsafe shard.completeStrongWork(owned, with: outcome, to: caller, ticket: ticket)
             withExtendedLifetime(body) {}
         }
     }
 
-    @unsafe private mutating func answer(
-        _ kept: KeptWork, _ outcome: Outcome, to caller: Int, ticket: UInt64
+    @unsafe private mutating func completeStrongWork(
+        _ owned: OwnedWork, with outcome: Outcome, to caller: Int, ticket: UInt64
     ) {
-        if unsafe kept.work.form == .value { unsafe countUse(kept.work, outcome) }
+        if unsafe owned.work.form == .value { unsafe countUsage(of: owned.work, outcome: outcome) }
         let outcome =
-            unsafe outcome.status.isTrouble
-            ? explain(outcome, of: kept.work, to: caller, ticket: ticket) : outcome
-        unsafe sendAnswer(outcome, to: caller, ticket: ticket)
+            unsafe outcome.status.isReportable
+            ? explainRefusal(outcome, of: owned.work, to: caller, ticket: ticket) : outcome
+        unsafe sendOutcomeNow(outcome, to: caller, ticket: ticket)
     }
 
     static func outcome(of failure: StrongRequest.Failure) -> Outcome {
@@ -148,7 +153,7 @@ extension Shard {
         case .noMajority: .error(.serviceUnavailable, noMajority)
         case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
         case .notHere: .refused(.moved)
-        case .lacksHead: incompleteLog
+        case .missingHead: incompleteLog
         case .outOfMemory: .outOfMemory
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")
@@ -170,18 +175,18 @@ extension Shard {
         of table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
     ) {
         let absent = Self.needsAllNodes
-        let isWaiting = afterAgreement { shard, isAgreed in
-            guard isAgreed, shard.clusterNodes.allSatisfy(\.isAlive) else {
+        let isWaiting = afterReadBarrier { shard, isCommitted in
+            guard isCommitted, shard.clusterNodes.allSatisfy(\.isAlive) else {
                 return step(&shard, absent)
             }
-            shard.withMajority { shard, hasMajority in
-                hasMajority ? shard.checkEmpty(table, step) : step(&shard, absent)
+            shard.acquireLeaseFromMajority { shard, hasMajority in
+                hasMajority ? shard.checkTableIsEmpty(table, step) : step(&shard, absent)
             }
         }
         if !isWaiting { step(&self, Self.outcome(of: .noMajority)) }
     }
 
-    private mutating func checkEmpty(
+    private mutating func checkTableIsEmpty(
         _ table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
     ) {
         pinLease()
@@ -198,7 +203,7 @@ extension Shard {
         }
         let census = unsafe TableCensus(.anyRecord(Array(store.tableName(table))))
         if store.isSpread(table) {
-            return gather(census, from: .all, having: [.heard, .agreed], then: finish)
+            return gather(census, from: .all, having: [.acknowledged, .committed], then: finish)
         }
         runOnAllShards(census) { finish(&$0, .success(TableSizes(joining: $1))) }
     }
@@ -207,7 +212,7 @@ extension Shard {
 /// A `TableWork` that owns a copy of its bytes.
 ///
 /// It is safe because only code marked `unsafe` can take `work`, which must not outlive this object.
-@safe private final class KeptWork {
+@safe private final class OwnedWork {
     let work: TableWork
     private let copies: [OwnedBytes]
     let byteCount: Int

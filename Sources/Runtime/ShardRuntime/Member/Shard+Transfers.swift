@@ -15,8 +15,8 @@ struct Transfer {
     enum Step: Equatable {
         /// Ask the members whether they have these versions, once `sentCount` changes have been
         /// sent.
-        case ask([Entry], sentCount: UInt64)
-        case awaitAnswer
+        case queryVersions([Entry], sentCount: UInt64)
+        case awaitReply
         case sendWhole
         /// The transfer ends once `sentCount` changes have been sent.
         case end(sentCount: UInt64)
@@ -28,7 +28,7 @@ struct Transfer {
 /// that they have them. See docs/internals/decisions/0030.
 extension Shard {
     /// Up to this size, records are sent without asking first. Asking costs each member a sync.
-    private static var unaskedBytesMax: Int { 64 << 10 }
+    private static var unqueriedBytesMax: Int { 64 << 10 }
 
     /// What finding a record counts for in a slice, so that many short ones do not make a long turn.
     private static var lookupBytes: Int { 512 }
@@ -36,90 +36,92 @@ extension Shard {
     // MARK: Sending
 
     /// Starts to send all long records that were delayed or sent as splices.
-    mutating func flushChanges() -> Peers.Flush {
-        if !store.pendingChanges.deferred.isEmpty { transferLate() }
-        if !store.pendingChanges.spliced.isEmpty { transferSpliced() }
-        return Peers.Flush(changeCount: notedChangeCount, transfer: peers.lastTransfer)
+    mutating func flushLongRecordChanges() -> Peers.Flush {
+        if !store.pendingChanges.deferred.isEmpty { transferDelayedRecords() }
+        if !store.pendingChanges.spliced.isEmpty { transferSplicedRecords() }
+        return Peers.Flush(changeCount: recordedChangeCount, transfer: peers.lastTransfer)
     }
 
-    mutating func transferLate() {
-        beginTransfer(of: Set(store.pendingChanges.deferred.values), with: .sendWhole)
+    mutating func transferDelayedRecords() {
+        beginRecordTransfer(of: Set(store.pendingChanges.deferred.values), with: .sendWhole)
         store.pendingChanges.deferred = [:]
         store.pendingChanges.deferredDueMs = turn.nowMs + PendingChanges.deferredIntervalMs
     }
 
-    private mutating func transferSpliced() {
+    private mutating func transferSplicedRecords() {
         let names = Set(store.pendingChanges.spliced.values)
         store.pendingChanges.spliced = [:]
         let bytes = names.reduce(0) { unsafe $0 + (store.lastVersion(of: $1)?.valueCount ?? 0) }
-        guard bytes > Self.unaskedBytesMax, !acceptsNoMoreRequests else {
-            return beginTransfer(of: names, with: .sendWhole)
+        guard bytes > Self.unqueriedBytesMax, !acceptsNoMoreRequests else {
+            return beginRecordTransfer(of: names, with: .sendWhole)
         }
         let versions = names.compactMap { store.replicationEntry(of: $0, withValue: false) }
-        beginTransfer(of: names, with: .ask(versions, sentCount: notedChangeCount))
+        beginRecordTransfer(
+            of: names, with: .queryVersions(versions, sentCount: recordedChangeCount))
     }
 
-    private mutating func beginTransfer(of names: Set<RecordName>, with step: Transfer.Step) {
+    private mutating func beginRecordTransfer(of names: Set<RecordName>, with step: Transfer.Step) {
         peers.lastTransfer += 1
         let transfer = Transfer(
             number: peers.lastTransfer, names: names, order: Array(names), step: step)
         peers.transfers.append(transfer)
     }
 
-    mutating func continueTransfers() {
-        var room = store.pendingChanges.isBacklogged ? 0 : Peers.sliceBytes
-        if acceptsNoMoreRequests { room = .max }
-        for place in peers.transfers.indices {
-            switch peers.transfers[place].step {
-            case .ask(let versions, ...peers.sentCount): ask(about: versions, at: place)
-            case .sendWhole: sendWhole(at: place, room: &room)
-            case .ask, .awaitAnswer, .end: break
+    mutating func continueRecordTransfers() {
+        var budgetBytes = store.pendingChanges.isBacklogged ? 0 : Peers.sliceBytes
+        if acceptsNoMoreRequests { budgetBytes = .max }
+        for index in peers.transfers.indices {
+            switch peers.transfers[index].step {
+            case .queryVersions(let versions, ...peers.sentCount):
+                queryPeerVersions(versions, forTransferAt: index)
+            case .sendWhole: sendWholeRecords(ofTransferAt: index, budgetBytes: &budgetBytes)
+            case .queryVersions, .awaitReply, .end: break
             }
         }
-        sendSafeChanges()
+        queueCommittedChanges()
         let sent = peers.sentCount
         peers.transfers.removeAll { if case .end(...sent) = $0.step { true } else { false } }
     }
 
-    private mutating func ask(about versions: [Entry], at place: Int) {
-        let number = peers.transfers[place].number
-        peers.transfers[place].step = .awaitAnswer
-        askPeers(.versions(versions)) { shard, result in
+    private mutating func queryPeerVersions(_ versions: [Entry], forTransferAt index: Int) {
+        let number = peers.transfers[index].number
+        peers.transfers[index].step = .awaitReply
+        queryPeers(.versions(versions)) { shard, result in
             guard
-                let place = shard.peers.transfers.firstIndex(where: { $0.number == number })
+                let index = shard.peers.transfers.firstIndex(where: { $0.number == number })
             else { return }
-            shard.peers.transfers[place].step =
+            shard.peers.transfers[index].step =
                 result == nil ? .sendWhole : .end(sentCount: 0)
         }
     }
 
-    private mutating func sendWhole(at place: Int, room: inout Int) {
-        while let name = peers.transfers[place].order.last {
-            guard room > 0 else { return }
-            room -= Self.lookupBytes
-            peers.transfers[place].order.removeLast()
-            guard peers.transfers[place].names.contains(name) else { continue }
+    private mutating func sendWholeRecords(ofTransferAt index: Int, budgetBytes: inout Int) {
+        while let name = peers.transfers[index].order.last {
+            guard budgetBytes > 0 else { return }
+            budgetBytes -= Self.lookupBytes
+            peers.transfers[index].order.removeLast()
+            guard peers.transfers[index].names.contains(name) else { continue }
             // The record is sent in its current state, so later transfers need not send it again.
-            for other in place..<peers.transfers.count {
+            for other in index..<peers.transfers.count {
                 peers.transfers[other].names.remove(name)
             }
             guard let entry = store.replicationEntry(of: name) else { continue }
-            room -= entry.value.count
+            budgetBytes -= entry.value.count
             store.pendingChanges.changes.append(entry)
         }
-        peers.transfers[place].step = .end(sentCount: notedChangeCount)
+        peers.transfers[index].step = .end(sentCount: recordedChangeCount)
     }
 
-    // MARK: Answering
+    // MARK: Queries from other members
 
     /// Whether this shard lacks a version of one of its keys, and has no newer one.
-    mutating func lacks(_ version: Entry) -> Bool {
+    mutating func isMissingVersion(_ version: Entry) -> Bool {
         unsafe version.value.withUnsafeBytes { bytes in
             guard let record = unsafe JournalRecord(encoded: bytes),
                 let table = unsafe self.store.findOrAddTable(
                     in: record.space, named: record.table.bytes)
             else { return true }
-            guard unsafe store.shard(of: record.key.bytes, in: table) == number else {
+            guard unsafe store.shard(of: record.key.bytes, in: table) == shardIndex else {
                 return false
             }
             if let group = unsafe leaseGroup(of: record.key.bytes, in: table),
@@ -132,7 +134,7 @@ extension Shard {
                 return true
             }
             // A crash would undo the write of a transaction that still locks the key.
-            let isUncommitted = stamp > record.stamp && hasLocks && mustWait(key.hash)
+            let isUncommitted = stamp > record.stamp && hasLocks && mustWaitForLock(key.hash)
             return stamp < record.stamp || isUncommitted
         }
     }

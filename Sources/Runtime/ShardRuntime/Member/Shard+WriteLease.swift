@@ -26,21 +26,21 @@ package struct LeaseWaiters {
         case synced(CommitPosition, untilMs: UInt64)
     }
 
-    package enum Status { case here, waits, refused(WriteBlock) }
+    package enum Status { case granted, waits, refused(WriteBlock) }
 
     var isOpen = false
     package internal(set) var block: WriteBlock?
-    var hasAsked = false
+    var hasRequested = false
     var openedTurn: UInt32 = 0
     /// How many admitted changes of accounts and rules are running.
-    var users = 0
+    var pinCount = 0
     var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
     /// The tickets of blocked clients that were woken while the lease was refused.
     package var woken: [UInt64] = []
     var barriers: [(number: UInt64, condition: Condition)] = []
     var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
     var querySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
-    /// The answers to a query, until its step runs.
+    /// The replies to a query, until its step runs.
     var connectionRows: [UInt64: [Origin: ConnectionRows]] = [:]
     package var lastWait: UInt64 = 0
 
@@ -66,7 +66,7 @@ extension Shard {
 
     /// Call when a write is refused. The other reasons are on the list of problems while they last.
     @inline(never)
-    package static func reportRefusal(_ block: WriteBlock?) {
+    package static func reportWriteRefusal(_ block: WriteBlock?) {
         guard block == .noMajority || block == .noMajorityOfGroup else { return }
         problems.raise(
             .noMajority, "Writes were refused for lack of a majority in the last minute.",
@@ -76,29 +76,31 @@ extension Shard {
     // MARK: Waiting for the lease
 
     /// Whether this node is the write leader, and so may run a write. If not, it asks to become the
-    /// write leader. A plain write, which does not read first, goes on without a lease that is slow
+    /// write leader. A blind write, which does not read first, goes on without a lease that is slow
     /// or out of reach. `group` comes from `leaseGroup`.
     @inline(never)
-    package mutating func requestLease(_ group: Int? = nil, isPlain: Bool = false)
+    package mutating func requestLease(_ group: Int? = nil, isBlindWrite: Bool = false)
         -> LeaseWaiters.Status
     {
-        guard store.isInCluster else { return .here }
-        if let group { return requestLease(ofGroup: group, isPlain: isPlain) }
+        guard store.isInCluster else { return .granted }
+        if let group { return requestLease(ofGroup: group, isBlindWrite: isBlindWrite) }
         if let block = peers.leaseWaiters.refusal {
-            return isPlain && !block.refusesAll ? .here : .refused(block)
+            return isBlindWrite && !block.refusesAll ? .granted : .refused(block)
         }
         let isOpen = peers.leaseWaiters.isOpen
         if isOpen, turn.nowMs < peers.exchange.leaseUntilMs.load(ordering: .acquiring) {
-            return .here
+            return .granted
         }
-        if !peers.leaseWaiters.hasAsked { peers.exchange.sendToThread(.wantLease(anew: isOpen)) }
-        peers.leaseWaiters.hasAsked = true
-        return isPlain && peers.leaseWaiters.block == .slow ? .here : .waits
+        if !peers.leaseWaiters.hasRequested {
+            peers.exchange.sendToThread(.wantLease(anew: isOpen))
+        }
+        peers.leaseWaiters.hasRequested = true
+        return isBlindWrite && peers.leaseWaiters.block == .slow ? .granted : .waits
     }
 
     @inline(never)
     mutating func requestLease(for work: TableWork) -> LeaseWaiters.Status {
-        unsafe awaitsLogRules(work)
+        unsafe mustWaitForLogRulesChange(work)
             ? .waits : requestLease(unsafe leaseGroup(of: work.key.bytes, in: work.table))
     }
 
@@ -114,11 +116,11 @@ extension Shard {
         of group: Int? = nil, _ then: @escaping (inout Shard, WriteBlock?) -> Void
     ) {
         switch requestLease(group) {
-        case .here: then(&self, nil)
+        case .granted: then(&self, nil)
         case .refused(let block):
-            Self.reportRefusal(block)
+            Self.reportWriteRefusal(block)
             then(&self, block)
-        case .waits: asLeader(group, then)
+        case .waits: whenWriteLeader(of: group, then)
         }
     }
 
@@ -127,11 +129,11 @@ extension Shard {
 
     /// Call after `requestLease` has failed. Calls `then` once this node is the write leader, or
     /// with the reason why it cannot be.
-    package mutating func asLeader(
-        _ group: Int? = nil, _ then: @escaping (inout Shard, WriteBlock?) -> Void
+    package mutating func whenWriteLeader(
+        of group: Int? = nil, _ then: @escaping (inout Shard, WriteBlock?) -> Void
     ) {
         let step = { (shard: inout Shard, block: WriteBlock?) in
-            Self.reportRefusal(block)
+            Self.reportWriteRefusal(block)
             then(&shard, block)
         }
         if let group { return peers.groupWaiters.steps.append((group, step)) }
@@ -141,33 +143,37 @@ extension Shard {
         }
     }
 
-    /// The same for a connection, whose later requests wait. `awaitsRules`: see `awaitsLogRules`.
-    mutating func asLeader(
-        _ group: Int?, pausing connection: Connection, awaitsRules: Bool,
+    /// The same for a connection, whose later requests wait. `awaitsRules`: see
+    /// `mustWaitForLogRulesChange`.
+    mutating func whenWriteLeader(
+        of group: Int?, pausing connection: Connection, awaitsRules: Bool,
         _ then: @escaping (inout Shard, WriteBlock?) -> Void
     ) {
         guard awaitsRules else {
-            awaitCluster(connection, .lease(group: group))
-            return asLeader(group, then)
+            pauseForCluster(connection, until: .lease(group: group))
+            return whenWriteLeader(of: group, then)
         }
-        pauseForLogRules(connection) { shard, connection in
+        pauseForLogRulesChange(connection) { shard, connection in
             switch shard.requestLease(group) {
-            case .here: then(&shard, nil)
+            case .granted: then(&shard, nil)
             case .refused(let block): then(&shard, block)
             case .waits:
-                if let connection { shard.awaitCluster(connection, .lease(group: group)) }
-                shard.asLeader(group, then)
+                if let connection { shard.pauseForCluster(connection, until: .lease(group: group)) }
+                shard.whenWriteLeader(of: group, then)
             }
         }
     }
 
     /// Asks all members to make this node the write leader. Calls `then` with whether a majority
     /// has answered.
-    public mutating func withMajority(_ then: @escaping (inout Shard, _ hasMajority: Bool) -> Void)
-    {
+    public mutating func acquireLeaseFromMajority(
+        _ then: @escaping (inout Shard, _ hasMajority: Bool) -> Void
+    ) {
         guard store.isInCluster else { return then(&self, true) }
         let step = { (shard: inout Shard, hasMajority: Bool) in
-            if !hasMajority { Self.reportRefusal(shard.peers.leaseWaiters.refusal ?? .noMajority) }
+            if !hasMajority {
+                Self.reportWriteRefusal(shard.peers.leaseWaiters.refusal ?? .noMajority)
+            }
             then(&shard, hasMajority)
         }
         guard peers.leaseWaiters.refusal == nil else { return step(&self, false) }
@@ -176,45 +182,45 @@ extension Shard {
     }
 
     /// This node stays the write leader from `pinLease` until `unpinLease`.
-    package mutating func pinLease() { peers.leaseWaiters.users += 1 }
-    package mutating func unpinLease() { peers.leaseWaiters.users -= 1 }
+    package mutating func pinLease() { peers.leaseWaiters.pinCount += 1 }
+    package mutating func unpinLease() { peers.leaseWaiters.pinCount -= 1 }
 
-    mutating func resumeAsLeader(hasMajority: Bool) {
+    mutating func didBecomeWriteLeader(hasMajority: Bool) {
         peers.leaseWaiters.isOpen = true
         peers.leaseWaiters.openedTurn = turn.number
-        takeNewRules()
+        applyNewTableRules()
         commandServer?.serveBlockedClients(on: &self)
-        runSteps(hasMajority: hasMajority)
-        wakeConnections()
+        runLeaseWaiters(hasMajority: hasMajority)
+        wakeConnectionsAwaitingLease()
     }
 
-    mutating func setBlock(_ block: WriteBlock?) {
+    mutating func setWriteBlock(_ block: WriteBlock?) {
         peers.leaseWaiters.block = block
         if peers.leaseWaiters.refusal != nil {
-            runSteps(hasMajority: false)
+            runLeaseWaiters(hasMajority: false)
         } else {
-            commandServer?.retryBlocked(peers.leaseWaiters.woken, on: &self)
+            commandServer?.retryBlockedCommands(peers.leaseWaiters.woken, on: &self)
             peers.leaseWaiters.woken = []
         }
-        wakeConnections()
-        if store.mapView != nil { reviewGroupWaiters() }
+        wakeConnectionsAwaitingLease()
+        if store.mapView != nil { recheckGroupLeaseWaiters() }
     }
 
-    private mutating func runSteps(hasMajority: Bool) {
+    private mutating func runLeaseWaiters(hasMajority: Bool) {
         let steps = peers.leaseWaiters.steps
         peers.leaseWaiters.steps = []
-        peers.leaseWaiters.hasAsked = false
+        peers.leaseWaiters.hasRequested = false
         for step in steps { step(&self, hasMajority) }
     }
 
     /// Lets the connections that wait for the lease try again.
-    private mutating func wakeConnections() {
+    private mutating func wakeConnectionsAwaitingLease() {
         for (number, wait) in peers.waits where wait == .lease(group: nil) {
             // The request of another protocol is a step, which its successors must not overtake.
             if !peers.leaseWaiters.steps.isEmpty, !transport.connection(number).sendsCommands {
                 continue
             }
-            endWait(of: number, wait)
+            endClusterWait(ofConnection: number, wait: wait)
         }
     }
 
@@ -222,24 +228,24 @@ extension Shard {
 
     /// Calls `step` once all living members, or `count` members, have applied the changes that this
     /// node has made so far, or when the time is over. With `groups`, only their replicas count.
-    public mutating func afterReceipts(
+    public mutating func afterReplicaAcks(
         count: Int? = nil, of groups: GroupSet = [], timeoutMs: Int64? = nil,
         _ step: @escaping (inout Shard, Receipts) -> Void
     ) {
         guard store.isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
         peers.leaseWaiters.lastWait += 1
         let wait = ReceiptWait(
-            shard: number, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
+            shard: shardIndex, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
             timeoutMs: timeoutMs ?? Self.receiptWaitMs)
         peers.leaseWaiters.receiptSteps[wait.number] = step
         peers.exchange.sendToThread(.wantReceipts(wait))
     }
 
     /// Delivers a reply once all living members have applied the change that it reports.
-    public mutating func deliverAfterReceipts(
+    public mutating func deliverReplyOnceReplicated(
         _ ticket: UInt64, _ render: @escaping (inout Shard, Connection, ReplyFormat) -> Void
     ) {
-        afterReceipts { shard, _ in shard.deliverInOrder(ticket, render) }
+        afterReplicaAcks { shard, _ in shard.deliverReplyInOrder(ticket, render) }
     }
 
     // MARK: Barriers
@@ -249,9 +255,9 @@ extension Shard {
         let condition: LeaseWaiters.Condition
         switch barrier {
         case .merged: condition = .sent(Peers.Flush())
-        case .sent: condition = .sent(flushChanges())
+        case .sent: condition = .sent(flushLongRecordChanges())
         case .stored(let versions):
-            guard !versions.contains(where: { lacks($0) }) else {
+            guard !versions.contains(where: { isMissingVersion($0) }) else {
                 peers.exchange.sendToThread(.barrierFailed(number: number))
                 return true
             }
@@ -279,11 +285,11 @@ extension Shard {
     }
 
     /// Reports the barriers that the shard has reached. Called after the commit point.
-    mutating func passBarriers() {
+    mutating func reportReachedBarriers() {
         let barriers = peers.leaseWaiters.barriers
         peers.leaseWaiters.barriers = []
         for (number, var condition) in barriers {
-            if isMet(&condition) {
+            if isBarrierReached(&condition) {
                 peers.exchange.sendToThread(.barrierPassed(number: number))
             } else if case .synced(_, let untilMs) = condition, turn.nowMs >= untilMs {
                 peers.exchange.sendToThread(.barrierFailed(number: number))
@@ -293,33 +299,33 @@ extension Shard {
         }
     }
 
-    private mutating func isMet(_ condition: inout LeaseWaiters.Condition) -> Bool {
+    private mutating func isBarrierReached(_ condition: inout LeaseWaiters.Condition) -> Bool {
         switch condition {
         case .closed(let round, let isCommon):
             publishMailboxes()
-            if isCommon, peers.leaseWaiters.users > 0 { return false }
+            if isCommon, peers.leaseWaiters.pinCount > 0 { return false }
             let end = store.mapView == nil ? peers.groupWaiters.round : round
-            return !peers.groupWaiters.hasTransactions(upTo: end) && !hasUnsentMail()
+            return !peers.groupWaiters.hasOpenTransactions(upToRound: end) && !hasUnsentMail()
         case .mailRun(let end, let groups):
-            guard scheduling.mail.hasPassed(end) else { return false }
+            guard scheduling.mail.hasRunAllMessages(below: end) else { return false }
             let waitingEnd = transactions.locks.waitingNumbers.upperBound
             condition = groups.map { .idle($0) } ?? .unlocked(waitingEnd)
-            return isMet(&condition)
+            return isBarrierReached(&condition)
         case .unlocked(let end):
             guard transactions.locks.waitingNumbers.lowerBound >= end else { return false }
             // Under a map the leases that stay open admit more long writes.
             condition = .finished(sinceMs: store.mapView == nil ? .max : turn.nowMs)
-            return isMet(&condition)
+            return isBarrierReached(&condition)
         case .finished(let sinceMs):
             guard commandServer?.hasLongWrite(since: sinceMs, on: &self) != true else {
                 return false
             }
-            condition = .sent(flushChanges())
-            sendSafeChanges()
-            continueTransfers()
-            return isMet(&condition)
-        case .idle(let groups): return !hasRequests(of: groups)
-        case .sent(let flush): return peers.isDone(flush)
+            condition = .sent(flushLongRecordChanges())
+            queueCommittedChanges()
+            continueRecordTransfers()
+            return isBarrierReached(&condition)
+        case .idle(let groups): return !hasPendingRequests(inUnserved: groups)
+        case .sent(let flush): return peers.isFlushComplete(flush)
         case .synced(let position, _):
             return unsafe store.journal?.unsafeValue.isSynced(upTo: position, from: 0) == true
         }

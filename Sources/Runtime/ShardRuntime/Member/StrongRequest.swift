@@ -16,7 +16,7 @@ package final class StrongRequest {
         /// This node no longer holds the group of the request's keys. The request has no effect.
         case notHere
         /// This node waits for the present head of a log. The request has no effect.
-        case lacksHead
+        case missingHead
         case outOfMemory
         /// The request's records do not fit in one proposal.
         case tooLarge
@@ -36,8 +36,8 @@ package final class StrongRequest {
 
     package typealias Reply = (inout Shard) -> Void
 
-    /// How long a request waits for agreement. This is longer than a leader election in the engine.
-    static let patienceMs: UInt64 = 10_000
+    /// How long a request waits for consensus. This is longer than a leader election in the engine.
+    static let timeoutMs: UInt64 = 10_000
 
     /// All keys that the request reads or writes.
     let names: [RecordName]
@@ -50,10 +50,10 @@ package final class StrongRequest {
     package var role = Role.plain
     /// It runs although the key's head is in doubt, because it ends that doubt.
     var resolvesConflict = false
-    var payer = Tenant.backend
+    var tenant = Tenant.backend
     /// Counts the request as client memory.
     var held: HeldBytes?
-    var endMs: UInt64 = 0
+    var deadlineMs: UInt64 = 0
     /// The request's result in the shard's last draft; nil: the request was not in that draft.
     var reply: Reply?
 
@@ -68,7 +68,7 @@ package final class StrongRequest {
         self.fail = fail
     }
 
-    /// A request that only waits for one round of agreement. `step` gets whether a majority has
+    /// A request that only waits for one round of consensus. `step` gets whether a majority has
     /// confirmed the round.
     convenience init(then step: @escaping (inout Shard, Bool) -> Void) {
         self.init(run: { _ in { step(&$0, true) } }, fail: { shard, _ in step(&shard, false) })
@@ -80,10 +80,10 @@ package final class StrongRequest {
 /// It is safe because it owns the keyspace's memory, and frees it only with itself.
 @safe package final class Draft {
     /// While a request runs, the shard's own keyspace is here, and the draft reads logs' pages from it.
-    let place = UnsafeMutablePointer<Keyspace>.allocate(capacity: 1)
+    let storage = UnsafeMutablePointer<Keyspace>.allocate(capacity: 1)
     var keyspace: Keyspace {
-        unsafeAddress { unsafe UnsafePointer(place) }
-        unsafeMutableAddress { unsafe place }
+        unsafeAddress { unsafe UnsafePointer(storage) }
+        unsafeMutableAddress { unsafe storage }
     }
     /// The keys that were copied into the draft.
     var names: Set<RecordName> = []
@@ -95,9 +95,9 @@ package final class StrongRequest {
     /// Why the last request must have no effect. The whole draft is dropped then.
     package var failure: StrongRequest.Failure?
 
-    init(_ keyspace: consuming Keyspace) { unsafe place.initialize(to: keyspace) }
+    init(_ keyspace: consuming Keyspace) { unsafe storage.initialize(to: keyspace) }
 
-    deinit { unsafe place.deinitialize(count: 1).deallocate() }
+    deinit { unsafe storage.deinitialize(count: 1).deallocate() }
 
     func add(_ entry: Entry) {
         entries.append(entry)

@@ -11,19 +11,19 @@ import Synchronization
 ///
 /// The main thread runs it once a second while shards work, and a shard before it shows the list.
 package final class ProblemCheck: @unchecked Sendable {
-    private struct Seen {
+    private struct ShardSample {
         var refusedForMemory: UInt64 = 0
         var oldestLock: UInt64 = 0
         var journalSync = PendingSync()
     }
 
-    /// The sync that was in progress at the last look.
+    /// The sync that was in progress at the last check.
     private struct PendingSync {
         private var number: UInt64 = 0
         private var sinceMs: UInt64 = 0
 
         /// How long the sync with this number has been seen; 0 stands for none.
-        mutating func waitedMs(_ number: UInt64, at nowMs: UInt64) -> UInt64 {
+        mutating func pendingDurationMs(ofSync number: UInt64, at nowMs: UInt64) -> UInt64 {
             if number == 0 || number != self.number { sinceMs = nowMs }
             self.number = number
             return nowMs - sinceMs
@@ -36,22 +36,22 @@ package final class ProblemCheck: @unchecked Sendable {
     private let state: Immortal<NodeState>
     private let durability: Durability
     private let exchange: ClusterExchange
-    private let seen: Guarded<[Seen]>
+    private let seen: Guarded<[ShardSample]>
     private let clusterFileSync = Guarded(PendingSync())
     private let unfairRefusals = Guarded([PoolName: UInt64]())
 
     package init(
-        _ state: Immortal<NodeState>, _ durability: Durability, _ exchange: ClusterExchange
+        _ state: Immortal<NodeState>, durability: Durability, exchange: ClusterExchange
     ) {
         self.state = state
         self.durability = durability
         self.exchange = exchange
         let count = state.value.shardCount
-        seen = Guarded(Array(repeating: Seen(), count: count))
+        seen = Guarded(Array(repeating: ShardSample(), count: count))
     }
 
     /// Why the node should get no clients, apart from a disk that refuses writes. nil: it is ready.
-    package var whyNotReady: ErrorText? {
+    package var notReadyError: ErrorText? {
         if state.value.stage.load(ordering: .relaxed) != .serving {
             return "The node is shutting down"
         }
@@ -59,30 +59,31 @@ package final class ProblemCheck: @unchecked Sendable {
         return exchange.refusal
     }
 
-    package func run() {
+    package func checkForProblems() {
         seen.withLock { seen in
             let isMember = exchange.view.withLock { $0 != nil }
-            checkSyncs(&seen, isMember: isMember)
-            let reason = whyNotReady
+            checkStalledSyncs(&seen, isMember: isMember)
+            let reason = notReadyError
             problems.raiseOrClear(.notReady, reason.map { "Not ready. " + $0.string + "." })
             // This may end without a turn of any shard. On a member it may also begin so.
             if reason != nil || isMember { problems.scheduleCheck() }
-            for shard in seen.indices { check(shard, &seen[shard]) }
+            for shard in seen.indices { checkShard(shard, seen: &seen[shard]) }
             checkPools()
             checkTCPMemory()
             checkDiskSpace()
         }
     }
 
-    private func checkSyncs(_ seen: inout [Seen], isMember: Bool) {
+    private func checkStalledSyncs(_ seen: inout [ShardSample], isMember: Bool) {
         let nowMs = Clock.monotonicMs()
         var waitedMs = clusterFileSync.withLock {
-            $0.waitedMs(exchange.fileWriter.writingNumber, at: nowMs)
+            $0.pendingDurationMs(ofSync: exchange.fileWriter.writingNumber, at: nowMs)
         }
         for shard in seen.indices {
             let number = state.value.metrics[shard].counters.pendingSync
             if number != 0 { problems.scheduleCheck() }
-            waitedMs = max(waitedMs, seen[shard].journalSync.waitedMs(number, at: nowMs))
+            waitedMs = max(
+                waitedMs, seen[shard].journalSync.pendingDurationMs(ofSync: number, at: nowMs))
         }
         let limitMs = isMember ? Self.memberSyncMsMax : Problem.stallMs
         let isStalled = waitedMs >= limitMs
@@ -125,18 +126,18 @@ package final class ProblemCheck: @unchecked Sendable {
 
     private func checkDiskSpace() {
         let wasSnapshotRunning = durability.signals.isRunning
-        guard let disk = DiskUsage(of: state.value.facts.directory) else { return }
+        guard let disk = DiskUsage(of: state.value.info.directory) else { return }
         let free = "The disk has \(disk.freeBytes >> 20) MiB free"
         problems.raiseOrClear(.diskLow, disk.isNearlyFull ? "\(free), which is under 5 %." : nil)
         let neededBytes = nextSnapshotBytes
-        let lacksSpace = disk.freeBytes < neededBytes
+        let isShortOfSpace = disk.freeBytes < neededBytes
         // This may end without a turn of any shard.
-        if disk.isNearlyFull || lacksSpace { problems.scheduleCheck() }
+        if disk.isNearlyFull || isShortOfSpace { problems.scheduleCheck() }
         // A running snapshot has already taken a part of what it needs.
-        if lacksSpace, wasSnapshotRunning || durability.signals.isRunning { return }
+        if isShortOfSpace, wasSnapshotRunning || durability.signals.isRunning { return }
         problems.raiseOrClear(
             .diskLow,
-            lacksSpace
+            isShortOfSpace
                 ? "\(free), and the next snapshot may need \(neededBytes >> 20 + 1) MiB." : nil,
             source: 1)
     }
@@ -153,7 +154,7 @@ package final class ProblemCheck: @unchecked Sendable {
         return min(storedBytes, memoryBytes)
     }
 
-    private func check(_ shard: Int, _ seen: inout Seen) {
+    private func checkShard(_ shard: Int, seen: inout ShardSample) {
         let counters = state.value.metrics[shard].counters
         let evicts = state.value.options.evicts
         let isFull = counters.memoryLimitReached != 0 && !evicts

@@ -33,15 +33,15 @@ extension Shard {
         connection.turnRequests = max(0, connection.turnRequests - 8)
     }
 
-    /// Call `wasRefused` after the request's handler.
+    /// Call `endTrackingRefusal` after the request's handler.
     @inline(__always)
-    public mutating func beginServing(_ connection: Connection) {
+    public mutating func beginTrackingRefusal(on connection: Connection) {
         metrics.refusal.servedConnection = connection.number
     }
 
     /// True: the caller describes the request, for `recordPendingRefusal`.
     @inline(__always)
-    public mutating func wasRefused(_ connection: Connection) -> Bool {
+    public mutating func endTrackingRefusal(on connection: Connection) -> Bool {
         metrics.refusal.servedConnection = RefusalContext.noConnection
         return metrics.refusal.pending?.connection == connection.number
     }
@@ -49,64 +49,65 @@ extension Shard {
     /// `event` is nil for a request whose refusal is no news.
     public mutating func recordPendingRefusal(of event: ActivityEvent?) {
         guard let (_, status, reason) = metrics.refusal.pending.take(), let event else { return }
-        recordRefusal(of: event, status, reason)
+        recordRefusal(of: event, status: status, message: reason)
     }
 
     /// Describes the request whose error the connection gets next in this turn.
-    public mutating func expectRefusal(of event: ActivityEvent, on connection: Connection) {
+    public mutating func describePendingRefusal(as event: ActivityEvent, on connection: Connection)
+    {
         metrics.refusal.expected = (connection.number, UInt64(turn.number), event)
     }
 
-    /// The same for work on a key, before its answer is delivered to the ticket.
-    mutating func expectRefusal(of caller: Caller, topic: String, ticket: UInt64) {
-        guard let place = mail.pending.place(of: ticket) else { return }
-        var connection = connection(of: ticket)
-        if case .operation(let id) = mail.pending.recipient(place) {
+    /// The same for work on a key, before its reply is delivered to the ticket.
+    mutating func describePendingRefusal(of caller: Caller, topic: String, ticket: UInt64) {
+        guard let index = mail.pending.index(ofTicket: ticket) else { return }
+        var connection = connection(ofTicket: ticket)
+        if case .operation(let id) = mail.pending.recipient(at: index) {
             connection = transport.connection(mail.operations[id].connection)
         }
         guard let connection, connection.state == .open else { return }
-        expectRefusal(of: caller, topic: topic, on: connection)
+        describePendingRefusal(of: caller, topic: topic, on: connection)
     }
 
     /// The same, by the request's sender and topic.
-    public mutating func expectRefusal(of caller: Caller, topic: String, on connection: Connection)
-    {
+    public mutating func describePendingRefusal(
+        of caller: Caller, topic: String, on connection: Connection
+    ) {
         // A request that is still being served tells more.
         guard metrics.refusal.servedConnection != connection.number else { return }
-        var event = describe(connection)
-        identify(caller, in: &event)
+        var event = activityEvent(for: connection)
+        addIdentity(of: caller, to: &event)
         event.topics = [topic]
-        expectRefusal(of: event, on: connection)
+        describePendingRefusal(as: event, on: connection)
     }
 
     /// Every error of HTTP and `/ws` passes here.
     @inline(never)
     public mutating func recordRefusal(
-        _ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?
+        _ connection: Connection, status: HTTPStatus, error: ErrorText?
     ) {
-        guard status.isTrouble else { return }
+        guard status.isReportable else { return }
         chargeRefusal(to: connection)
         let reason = error?.string ?? (unsafe String(decoding: status.reason, as: UTF8.self))
         if let expected = metrics.refusal.expected.take(), expected.connection == connection.number,
             expected.turn == turn.number
         {
-            recordRefusal(of: expected.event, status, reason)
+            recordRefusal(of: expected.event, status: status, message: reason)
         } else if metrics.refusal.servedConnection == connection.number {
             metrics.refusal.pending = (connection.number, status, reason)
         } else {
-            recordRefusal(of: describe(connection), status, reason)
+            recordRefusal(of: activityEvent(for: connection), status: status, message: reason)
         }
     }
 
-    mutating func recordRefusal(of request: ActivityEvent, _ status: HTTPStatus, _ message: String)
-    {
+    mutating func recordRefusal(of request: ActivityEvent, status: HTTPStatus, message: String) {
         var event = request
         event.status = Int(status.rawValue)
         if status == .forbidden, let (reason, topic) = TopicText.parseRefusalMessage(message) {
             event.topics = [topic]
-            return record(.refused, event, because: reason)
+            return recordActivity(.refused, event: event, because: reason)
         }
-        record(.refused, event, because: LoggedRequest.withoutQuotes(message))
+        recordActivity(.refused, event: event, because: LoggedRequest.withoutQuotes(message))
     }
 
     /// Records a refusal that a protocol has sent in a form of its own.
@@ -114,21 +115,22 @@ extension Shard {
         _ connection: Connection, of topic: String?, status: Int?, because reason: String
     ) {
         chargeRefusal(to: connection)
-        var event = describe(connection)
+        var event = activityEvent(for: connection)
         event.status = status
         if let topic { event.topics = [topic] }
-        record(.refused, event, because: reason)
+        recordActivity(.refused, event: event, because: reason)
     }
 
     // MARK: Streams
 
-    /// Call before the node ends a connection against its client's will. Only listeners are recorded.
+    /// Call before the node ends a connection against its client's will. Only subscribers are
+    /// recorded.
     @inline(never)
-    public mutating func recordEnding(_ connection: Connection, because reason: String) {
+    public mutating func recordForcedClose(of connection: Connection, because reason: String) {
         guard connection.state == .open else { return }
         if case .http2(let session) = connection.session {
             return unsafe session.forEachStream {
-                recordEnding(transport.connection($1), because: reason)
+                recordForcedClose(of: transport.connection($1), because: reason)
             }
         }
         if let handler = streamHandler(of: connection) {
@@ -136,13 +138,13 @@ extension Shard {
         } else if case .events(let stream) = connection.stream {
             guard !streamServer.summary(of: stream, on: &self).hasEnded else { return }
         } else {
-            guard listensToChannels(connection) else { return }
+            guard hasChannelSubscriptions(connection) else { return }
         }
-        record(.ended, describeStream(connection), because: reason)
+        recordActivity(.ended, event: streamActivityEvent(for: connection), because: reason)
     }
 
-    package mutating func record(
-        _ kind: ActivityEvent.Kind, _ event: ActivityEvent, because reason: String
+    package mutating func recordActivity(
+        _ kind: ActivityEvent.Kind, event: ActivityEvent, because reason: String
     ) {
         var event = event
         event.kind = kind
@@ -155,9 +157,9 @@ extension Shard {
 
     /// The client of a connection, as far as it is known without a request. The connection's tenant
     /// does not count: a proxy or a backend sends the requests of many users on one connection.
-    public mutating func describe(_ connection: Connection) -> ActivityEvent {
+    public mutating func activityEvent(for connection: Connection) -> ActivityEvent {
         var event: ActivityEvent
-        if let address = handler(of: connection)?.client(of: connection).address {
+        if let address = handler(of: connection)?.describeClient(of: connection).address {
             event = ActivityEvent(from: address)
         } else if case .events(let stream) = connection.stream {
             event = ActivityEvent(network: streamServer.summary(of: stream, on: &self).network)
@@ -166,27 +168,27 @@ extension Shard {
         }
         if let credential = credential(of: connection) {
             event.user = userName(of: connection)
-            event.lists = lists(of: credential.caller(atMs: turn.wallMs))
+            event.lists = tokenTopicLists(of: credential.caller(atMs: turn.wallMs))
         }
         return event
     }
 
     /// The same with the topics of the connection's stream.
-    package mutating func describeStream(_ connection: Connection) -> ActivityEvent {
-        var event = describe(connection)
-        event.topics = topics(of: connection, most: ActivityEvent.topicsMax).map {
-            store.text(of: $0)
+    package mutating func streamActivityEvent(for connection: Connection) -> ActivityEvent {
+        var event = activityEvent(for: connection)
+        event.topics = subscribedTopics(of: connection, limit: ActivityEvent.topicsMax).map {
+            store.displayText(of: $0)
         }
         return event
     }
 
-    package mutating func identify(_ caller: Caller, in event: inout ActivityEvent) {
-        event.user = caller.isSignedIn ? userName(caller.principal) : nil
-        event.lists = lists(of: caller)
+    package mutating func addIdentity(of caller: Caller, to event: inout ActivityEvent) {
+        event.user = caller.isSignedIn ? userName(ofOwner: caller.principal) : nil
+        event.lists = tokenTopicLists(of: caller)
     }
 
     /// Names the subject of a token that was refused, if its signature is good.
-    public mutating func identify(refusedToken token: RawSpan, in event: inout ActivityEvent) {
+    public mutating func addIdentity(ofRefusedToken token: RawSpan, to event: inout ActivityEvent) {
         guard let subject = accounts.authenticator.subjectForDiagnostics(of: token) else { return }
         event.user = String(decoding: subject.name, as: UTF8.self)
         event.lists = subject.lists.map { TokenLists(read: $0.read, write: $0.write) }
@@ -205,18 +207,20 @@ extension Shard {
 
     /// Who has signed in on the connection, even if the token has expired since.
     mutating func userName(of connection: Connection) -> String? {
-        if let name = handler(of: connection)?.client(of: connection).userName { return name }
+        if let name = handler(of: connection)?.describeClient(of: connection).userName {
+            return name
+        }
         guard let credential = credential(of: connection), credential.hasSignedIn else {
             return nil
         }
-        return userName(credential.principal)
+        return userName(ofOwner: credential.principal)
     }
 
-    private mutating func userName(_ principal: RecordOwner) -> String {
+    private mutating func userName(ofOwner principal: RecordOwner) -> String {
         String(decoding: store.owners.name(of: principal.rawValue))
     }
 
-    mutating func lists(of caller: Caller) -> TokenLists? {
+    mutating func tokenTopicLists(of caller: Caller) -> TokenLists? {
         guard caller.grants != 0, let packed = accounts.grants.topicList(numbered: caller.grants)
         else {
             return nil
@@ -228,9 +232,9 @@ extension Shard {
         return lists
     }
 
-    mutating func topics(of connection: Connection, most: Int) -> [Topic] {
+    mutating func subscribedTopics(of connection: Connection, limit: Int) -> [Topic] {
         guard case .events(let number) = connection.stream else { return [] }
-        return streamServer.topics(of: number, most: most, on: &self)
+        return streamServer.topics(of: number, limit: limit, on: &self)
     }
 }
 
@@ -245,25 +249,25 @@ extension ActivityEvent {
 }
 
 extension Store {
-    mutating func shownName(of table: TableNumber) -> [UInt8] {
+    mutating func displayName(of table: TableNumber) -> [UInt8] {
         space(of: table) == .shared ? unsafe Array(tableName(table)) : TopicText.privateSpace
     }
 
-    package mutating func text(of topic: Topic) -> String {
-        text(in: topic.table, key: topic.key, isKey: topic.isKey)
+    package mutating func displayText(of topic: Topic) -> String {
+        displayText(in: topic.table, key: topic.key, isKey: topic.isKey)
     }
 
-    package mutating func text(in table: TableNumber, key: [UInt8], isKey: Bool) -> String {
-        TopicText.make(table: shownName(of: table), key: key, isKey: isKey)
+    package mutating func displayText(in table: TableNumber, key: [UInt8], isKey: Bool) -> String {
+        TopicText.make(table: displayName(of: table), key: key, isKey: isKey)
     }
 }
 
 extension HTTPStatus {
-    /// A 404 is an ordinary answer: the key is absent.
+    /// A 404 is an ordinary reply: the key is absent.
     @inline(__always)
     public var isRefusal: Bool { rawValue >= 400 && self != .notFound }
     /// A 412 is a step of every read-modify-write that meets another.
     @inline(__always)
-    public var isTrouble: Bool { isRefusal && self != .preconditionFailed }
+    public var isReportable: Bool { isRefusal && self != .preconditionFailed }
 
 }

@@ -16,8 +16,8 @@ extension Shard {
     /// The topics that one row names.
     private static var shownTopicsMax: Int { 16 }
 
-    /// Gives `then` this node's answer.
-    public mutating func answer(
+    /// Gives `then` this node's reply.
+    public mutating func handleAdminQuery(
         _ question: AdminQuestion, then: @escaping (inout Shard, ConnectionRows) -> Void
     ) {
         switch question {
@@ -26,7 +26,7 @@ extension Shard {
                 then(&$0, $1.reduce(ConnectionRows(), +))
             }
         case .close(let address):
-            runOnAllShards(SingleStep { $0.closeConnections(from: address) }) {
+            runOnAllShards(SingleStep { $0.closeConnections(fromAddress: address) }) {
                 then(&$0, ConnectionRows(count: $1.reduce(0, +)))
             }
         case .activity(let search, let limit):
@@ -40,11 +40,11 @@ extension Shard {
     /// The address under which the other nodes know this one.
     public var ownAddress: String {
         mutating get {
-            clusterNodes.first(where: \.isMe)?.address ?? nodeState.facts.address
+            clusterNodes.first(where: \.isMe)?.address ?? nodeState.info.address
         }
     }
 
-    private mutating func isClient(_ connection: Connection) -> Bool {
+    private mutating func isClientConnection(_ connection: Connection) -> Bool {
         connection.state == .open && protocolName(of: connection) != nil
             && transport.flow(of: connection) == nil
     }
@@ -54,21 +54,23 @@ extension Shard {
         case .unknown, .http: "http"
         case .http2: "http2"
         case .resp: "resp"
-        case .handler(let id): handlers[id].handler.client(of: connection).protocolName
+        case .handler(let id): handlers[id].handler.describeClient(of: connection).protocolName
         }
     }
 
-    private mutating func address(of connection: Connection) -> String {
+    private mutating func peerAddress(of connection: Connection) -> String {
         SocketAddress.peer(of: transport.fd(of: connection))?.text ?? ""
     }
 
-    private mutating func closeConnections(from wanted: String) -> Int {
+    private mutating func closeConnections(fromAddress wanted: String) -> Int {
         var count = 0
         for index in transport.connectionNumbers {
             let connection = transport.connection(index)
-            guard isClient(connection), address(of: connection) == wanted else { continue }
+            guard isClientConnection(connection), peerAddress(of: connection) == wanted else {
+                continue
+            }
             if transport.hasSocket(connection) {
-                recordEnding(connection, because: "The admin closed the connection")
+                recordForcedClose(of: connection, because: "The admin closed the connection")
             }
             close(connection)
             count += 1
@@ -76,37 +78,39 @@ extension Shard {
         return count
     }
 
-    fileprivate mutating func addConnections(
-        _ connections: Range<UInt32>, _ search: ClientSearch, to rows: inout ConnectionRows
+    fileprivate mutating func addConnectionRows(
+        _ connections: Range<UInt32>, matching search: ClientSearch, to rows: inout ConnectionRows
     ) {
         let node = ownAddress
         for index in connections {
             let connection = transport.connection(index)
-            guard isClient(connection),
+            guard isClientConnection(connection),
                 search.names.isEmpty || search.matches(user: userName(of: connection)),
-                search.topic.isEmpty || !topics(of: connection, foundBy: search).isEmpty
+                search.topic.isEmpty || !topicNames(of: connection, matching: search).isEmpty
             else { continue }
             rows.count += 1
             if rows.text.count < Self.rowBytesMax / store.shardCount {
-                rows.text += row(connection, search, node: node)
+                rows.text += connectionRowJSON(connection, search: search, node: node)
             }
         }
     }
 
-    private mutating func topics(of connection: Connection, foundBy search: ClientSearch)
+    private mutating func topicNames(of connection: Connection, matching search: ClientSearch)
         -> [[UInt8]]
     {
-        topics(of: connection, most: search.topic.isEmpty ? Self.shownTopicsMax : .max)
-            .map { store.name(of: $0) }
+        subscribedTopics(of: connection, limit: search.topic.isEmpty ? Self.shownTopicsMax : .max)
+            .map { store.fullName(of: $0) }
             .filter { search.matches(topic: String(decoding: $0, as: UTF8.self)) }
     }
 
     /// One connection as JSON, with a comma behind it.
-    private mutating func row(_ connection: Connection, _ search: ClientSearch, node: String)
+    private mutating func connectionRowJSON(
+        _ connection: Connection, search: ClientSearch, node: String
+    )
         -> [UInt8]
     {
         var text = JSONText([
-            "address": address(of: connection), "protocol": protocolName(of: connection) ?? "",
+            "address": peerAddress(of: connection), "protocol": protocolName(of: connection) ?? "",
             "user": JSONText(logged: userName(of: connection)), "node": node,
         ])
         var topicCount = 0
@@ -123,10 +127,10 @@ extension Shard {
             text = text.addingFields(of: times)
             if !search.isEmpty {
                 text = text.addingFields(
-                    of: lists(of: subscriber.credential.caller(atMs: turn.wallMs))?.json)
+                    of: tokenTopicLists(of: subscriber.credential.caller(atMs: turn.wallMs))?.json)
             }
         }
-        let topics = topics(of: connection, foundBy: search).prefix(Self.shownTopicsMax)
+        let topics = topicNames(of: connection, matching: search).prefix(Self.shownTopicsMax)
         let shown = topics.map { JSONText(string: $0) }
         return text.addingFields(of: JSONText(["topic_count": topicCount, "topics": shown])).bytes
             + ",".utf8
@@ -145,7 +149,7 @@ private struct ConnectionListJob: ShardJob {
         let connections = shard.transport.connectionNumbers.clamped(to: next..<UInt32.max)
             .prefix(Self.connectionsPerStep)
         if connections.isEmpty { return .done(rows) }
-        shard.addConnections(connections, search, to: &rows)
+        shard.addConnectionRows(connections, matching: search, to: &rows)
         next = connections.upperBound
         return .more
     }
@@ -153,8 +157,8 @@ private struct ConnectionListJob: ShardJob {
 
 extension Store {
     /// `table/key` or `table/prefix*`, at full length.
-    fileprivate mutating func name(of topic: Topic) -> [UInt8] {
-        var name = shownName(of: topic.table) + "/".utf8
+    fileprivate mutating func fullName(of topic: Topic) -> [UInt8] {
+        var name = displayName(of: topic.table) + "/".utf8
         name += topic.key
         return topic.isKey ? name : name + "*".utf8
     }

@@ -10,9 +10,9 @@ import Storage
 /// Collects the node's metrics, and publishes those of this shard.
 extension Shard {
     /// The node's metrics, as the shards last published them.
-    public mutating func snapshot() -> NodeSnapshot {
+    public mutating func metricsSnapshot() -> NodeSnapshot {
         var snapshot = NodeSnapshot(
-            nodeState.facts, metrics: nodeState.metrics,
+            nodeState.info, metrics: nodeState.metrics,
             memory: nodeState.checks.memory.withLock { $0 }, store: &store)
         snapshot.isDraining = acceptsNoMoreRequests
         snapshot.bodyBytes = nodeState.bodies.withLock { $0.count }
@@ -31,13 +31,13 @@ extension Shard {
 
     /// The node's problems, up to the last turn of each shard.
     public var currentProblems: [Problems.Entry] {
-        nodeState.problemCheck.run()
+        nodeState.problemCheck.checkForProblems()
         return problems.all
     }
 
     /// The node's recent metrics, up to now.
     public var metricsHistory: MetricsHistory {
-        nodeState.extendHistory()
+        nodeState.sampleMetricsHistory()
         return nodeState.history.withLock { $0 }
     }
 
@@ -50,7 +50,7 @@ extension Shard {
     /// were.
     mutating func publishMetrics() {
         let ns = Clock.monotonicNs() &- turn.startNs
-        if ns > turnNsMax { endLongTurn() }
+        if ns > turnNsMax { reportSlowTurn() }
         if ns > Self.backedUpMs * 1_000_000 { extendSendDeadlines(byMs: ns / 1_000_000) }
         let all = metrics.counters.requests
         let requests = all &- metrics.timedRequests
@@ -61,7 +61,7 @@ extension Shard {
         metrics.counters.blocksInUse = UInt64(truncatingIfNeeded: transport.pool.used)
         metrics.counters.oldestLock = oldestLock
         publishCounters()
-        metrics.shown.countTurn(ns: ns, requests: requests)
+        metrics.published.countTurn(ns: ns, requests: requests)
     }
 
     @inline(__always)
@@ -72,27 +72,27 @@ extension Shard {
         metrics.counters.evicted = store.counts.evicted
         metrics.counters.refusedForMemory = store.counts.refusedForMemory
         metrics.counters.memoryLimitReached = store.counts.memoryLimitReached
-        metrics.shown.publish(&metrics.counters)
+        metrics.published.publish(&metrics.counters)
     }
 
     /// Counts the time that a turn has spent on a snapshot or a dump.
-    mutating func countSlice(since startNs: UInt64) {
+    mutating func countSnapshotSlice(since startNs: UInt64) {
         let ns = Clock.monotonicNs() &- startNs
-        metrics.shown.countSlice(ns: ns)
+        metrics.published.countSlice(ns: ns)
         metrics.counters.sliceNs &+= ns
     }
 
     /// Measures the keyspace before the replies to writes leave, so that clients find their own
     /// writes counted. Not called every turn, because the compiler copies the keyspace's struct to
     /// read it.
-    mutating func measureKeyspace() {
+    mutating func updateKeyspaceMetrics() {
         var own = 0
         for table in 0..<ReservedTable.count { own += store.keyspace.recordCount(of: table) }
         metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
         metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
         let bytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
         if bytes < metrics.counters.keyspaceBytes {
-            metrics.shown.recordPeak(bytes: metrics.counters.keyspaceBytes)
+            metrics.published.recordPeak(bytes: metrics.counters.keyspaceBytes)
         }
         metrics.counters.keyspaceBytes = bytes
         // A user who has gone keeps a record and a number. Both count against `--max-memory`.
@@ -113,7 +113,7 @@ extension Shard {
 }
 
 extension NodeState {
-    package func extendHistory() {
+    package func sampleMetricsHistory() {
         history.withLock { $0.add(.init(metrics.map(\.counters), atMs: Clock.wallMs())) }
     }
 }

@@ -8,85 +8,95 @@ public import Wire
 
 /// Logs refused requests at `debug`.
 ///
-/// A connection with the flag `logsRefusals` notes each request before it is served. The places
-/// that write errors find that note, and log it with the status and the reason.
+/// A connection with the flag `logsRefusals` records each request before it is served. The code
+/// that writes an error finds that `LoggedRequest`, and logs it with the status and the reason.
 extension Shard {
     package var logsRefusals: Bool { log.level == .debug }
 
-    /// Ties the open note to the slot in which its reply is awaited, if there is one.
-    package mutating func endNote(_ connection: Connection) {
-        guard metrics.notes.isOpen else { return }
-        metrics.notes.isOpen = false
-        let place = connection.lastPending
-        guard place != PendingReplies.none,
-            var note = metrics.notes.byConnection[connection.number]?.popLast(),
-            !mail.pending[place].isReady
+    /// Ties the current request to the slot in which its reply is awaited, if there is one.
+    package mutating func attachLoggedRequestToReply(on connection: Connection) {
+        guard metrics.loggedRequests.isOpen else { return }
+        metrics.loggedRequests.isOpen = false
+        let index = connection.lastPending
+        guard index != PendingReplies.none,
+            var request = metrics.loggedRequests.byConnection[connection.number]?.popLast(),
+            !mail.pending[index].isReady
         else { return }
-        note.ticket = mail.pending.ticket(place)
+        request.ticket = mail.pending.ticket(at: index)
         // The slot is an earlier request's if this one has written nothing yet.
-        guard metrics.notes.byConnection[connection.number]?.last?.ticket != note.ticket else {
+        guard metrics.loggedRequests.byConnection[connection.number]?.last?.ticket != request.ticket
+        else {
             return
         }
-        metrics.notes.byConnection[connection.number]?.append(note)
+        metrics.loggedRequests.byConnection[connection.number]?.append(request)
     }
 
     /// Gives a refusal to the activity, and at `debug` to the log.
     @inline(never)
     public mutating func reportRefusal(
-        _ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?
+        _ connection: Connection, status: HTTPStatus, error: ErrorText?
     ) {
-        recordRefusal(connection, status, error)
+        recordRefusal(connection, status: status, error: error)
         guard connection.flags.contains(.logsRefusals) else { return }
         // A reply that is not next in order is written into its slot. Any other has given its slot
         // back, or never had one.
-        let all = metrics.notes.byConnection[connection.number] ?? []
-        let place = mail.deferringPlace
-        let ticket = place == PendingReplies.none ? nil : mail.pending.ticket(place)
-        let note = all.first { ticket != nil && $0.ticket == ticket } ?? all.last { !isAwaited($0) }
-        write(note ?? LoggedRequest(), connection, status, error)
+        let all = metrics.loggedRequests.byConnection[connection.number] ?? []
+        let index = mail.deferringIndex
+        let ticket = index == PendingReplies.none ? nil : mail.pending.ticket(at: index)
+        let request =
+            all.first { ticket != nil && $0.ticket == ticket }
+            ?? all.last { !isReplyPending(for: $0) }
+        logHTTPRefusal(request ?? LoggedRequest(), on: connection, status: status, error: error)
     }
 
-    // MARK: Operations whose answers come in any order
+    // MARK: Operations whose replies come in any order
 
-    /// Notes an operation by its id, if the connection `logsRefusals`. `isAlone`: no other is pending.
-    public mutating func noteOperation(
-        _ note: LoggedRequest, by caller: Caller, on connection: Connection, isAlone: Bool
+    /// Records an operation by its id, if the connection `logsRefusals`. `isAlone`: no other is
+    /// pending.
+    public mutating func rememberOperationForLog(
+        _ request: LoggedRequest, by caller: Caller, on connection: Connection, isAlone: Bool
     ) {
-        var note = note
-        note.principal = principalName(caller)
-        // A page of keys leaves its note behind.
-        var all = metrics.notes.byConnection.removeValue(forKey: connection.number) ?? []
+        var request = request
+        request.principal = principalName(caller)
+        // A page of keys leaves its entry behind.
+        var all = metrics.loggedRequests.byConnection.removeValue(forKey: connection.number) ?? []
         if isAlone { all = [] }
         if all.count >= Int(settings.pipelineDepthMax) { all.removeFirst() }
-        all.append(note)
-        metrics.notes.byConnection[connection.number] = all
+        all.append(request)
+        metrics.loggedRequests.byConnection[connection.number] = all
     }
 
-    /// Forgets the note of an operation that is answered, and logs it if it is refused.
-    public mutating func endNote(
-        ofOperation id: RawSpan, on connection: Connection, _ status: HTTPStatus,
-        _ error: ErrorText?
+    /// Forgets an operation that is answered, and logs it if it is refused.
+    public mutating func logOperationIfRefused(
+        id: RawSpan, on connection: Connection, status: HTTPStatus,
+        error: ErrorText?
     ) {
         let id = Array(id)
-        let index = metrics.notes.byConnection[connection.number]?.lastIndex { $0.id == id }
-        let note = index.flatMap { metrics.notes.byConnection[connection.number]?.remove(at: $0) }
+        let index = metrics.loggedRequests.byConnection[connection.number]?.lastIndex {
+            $0.id == id
+        }
+        let request = index.flatMap {
+            metrics.loggedRequests.byConnection[connection.number]?.remove(at: $0)
+        }
         guard status.isRefusal else { return }
-        write(note ?? LoggedRequest(method: "ws"), connection, status, error)
+        logHTTPRefusal(
+            request ?? LoggedRequest(method: "ws"), on: connection, status: status, error: error)
     }
 
-    // MARK: Notes and lines
+    // MARK: Recorded requests and log lines
 
-    package mutating func beginNote(_ note: LoggedRequest, _ connection: Connection) {
-        var all = metrics.notes.byConnection.removeValue(forKey: connection.number) ?? []
-        all.removeFirst(all.firstIndex { isAwaited($0) } ?? all.count)
-        all.append(note)
-        metrics.notes.byConnection[connection.number] = all
-        metrics.notes.isOpen = true
+    package mutating func rememberRequestForLog(_ request: LoggedRequest, on connection: Connection)
+    {
+        var all = metrics.loggedRequests.byConnection.removeValue(forKey: connection.number) ?? []
+        all.removeFirst(all.firstIndex { isReplyPending(for: $0) } ?? all.count)
+        all.append(request)
+        metrics.loggedRequests.byConnection[connection.number] = all
+        metrics.loggedRequests.isOpen = true
     }
 
-    private mutating func isAwaited(_ note: LoggedRequest) -> Bool {
-        guard let ticket = note.ticket else { return false }
-        return mail.pending.place(of: ticket) != nil
+    private mutating func isReplyPending(for request: LoggedRequest) -> Bool {
+        guard let ticket = request.ticket else { return false }
+        return mail.pending.index(ofTicket: ticket) != nil
     }
 
     package mutating func principalName(_ caller: Caller) -> String {
@@ -95,24 +105,25 @@ extension Shard {
     }
 
     /// A 412 that shows the record has no error.
-    private mutating func write(
-        _ note: LoggedRequest, _ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?
+    private mutating func logHTTPRefusal(
+        _ request: LoggedRequest, on connection: Connection, status: HTTPStatus, error: ErrorText?
     ) {
         let reason = error.map {
             LoggedRequest.withoutQuotes(LoggedRequest.printable(Array($0.string.utf8)))
         }
         let phrase = unsafe String(decoding: status.reason, as: UTF8.self)
-        logRefusal(note, connection, status: Int(status.rawValue), reason: reason ?? phrase)
+        logRefusal(request, on: connection, status: Int(status.rawValue), reason: reason ?? phrase)
     }
 
     package mutating func logRefusal(
-        _ note: LoggedRequest, _ connection: Connection, status: any LogValue, reason: String
+        _ request: LoggedRequest, on connection: Connection, status: any LogValue, reason: String
     ) {
         let taken = nodeState.refusalLines.withLock { $0.admitLine(nowMs: Clock.wallMs()) }
         guard let skipped = taken else { return }
         let address = SocketAddress.peer(of: transport.fd(of: connection))?.text ?? "-"
         log.debug(
-            "refused", ("method", note.method), ("path", note.path), ("principal", note.principal),
+            "refused", ("method", request.method), ("path", request.path),
+            ("principal", request.principal),
             ("status", status), ("reason", reason), ("addr", address), ("skipped", skipped))
     }
 }

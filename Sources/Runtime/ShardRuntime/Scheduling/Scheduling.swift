@@ -21,8 +21,8 @@ package struct Scheduling: ~Copyable {
     /// and those have limits.
     private var work = Slab<ScheduledWork>(countMax: Int(Int32.max))
 
-    mutating func add(_ new: ScheduledWork, as kind: Scheduler.Kind, for payer: Tenant) {
-        scheduler.enqueue(work.insertAssumingCapacity(new).rawValue, as: kind, for: payer)
+    mutating func add(_ new: ScheduledWork, as kind: Scheduler.Kind, for tenant: Tenant) {
+        scheduler.enqueue(work.insertAssumingCapacity(new).rawValue, as: kind, for: tenant)
     }
 
     /// Takes out the work that the scheduler has named.
@@ -33,7 +33,9 @@ package struct Scheduling: ~Copyable {
 
     /// Call when a waiting connection has closed.
     mutating func cancel(connection number: UInt32) {
-        guard connections.cancel(number, waitingCount: scheduler.count) else { return }
+        guard connections.invalidateTicket(of: number, waitingCount: scheduler.count) else {
+            return
+        }
         let scheduler = scheduler
         scheduler.removeAll { number in
             guard case .connection(let ticket) = work[SlotID(rawValue: number)],
@@ -52,7 +54,7 @@ package struct WaitingConnections {
         fileprivate let generation: UInt32
     }
 
-    /// Fewer stale tickets are not worth a look at all that wait.
+    /// Fewer stale tickets are not worth a scan of all waiting work.
     private static let staleCountMin = 1024
 
     private var generations: [UInt32] = []
@@ -67,7 +69,7 @@ package struct WaitingConnections {
 
     /// Call when a waiting connection has closed. True: it is time to remove the stale tickets from
     /// among the `waitingCount`.
-    mutating func cancel(_ number: UInt32, waitingCount: Int) -> Bool {
+    mutating func invalidateTicket(of number: UInt32, waitingCount: Int) -> Bool {
         generations[Int(number)] &+= 1
         staleCount += 1
         guard staleCount > max(Self.staleCountMin, waitingCount / 2) else { return false }

@@ -7,7 +7,8 @@ package import Pools
 ///
 /// A turn begins by serving everything in the order of arrival, and only reads the cycle counter.
 /// When it has taken about a millisecond it is *busy*. From then on each step is timed and charged,
-/// and a tenant without budget waits. Work for a tenant stands between `beginStep` and `endStep`.
+/// and a tenant without budget waits. Work for a tenant stands between `beginTimedStep` and
+/// `endTimedStep`.
 extension Shard {
     /// A turn becomes busy after this many ticks. They take 0.5 to 2 ms, depending on the processor.
     private static var busyTicks: UInt64 { 1 << 21 }
@@ -19,20 +20,20 @@ extension Shard {
     // MARK: Turns
 
     @inline(__always)
-    mutating func beginScheduling(isIdle: Bool) {
+    mutating func beginTurnScheduling(isIdle: Bool) {
         turn.startTicks = Clock.cycleCount()
         turn.isIdle = isIdle
-        if scheduling.isActive || nodeState.quota.isPacing { continueScheduling() }
+        if scheduling.isActive || nodeState.quota.isPacing { updateSchedulerAndQuota() }
     }
 
     @inline(never)
-    private mutating func continueScheduling() {
+    private mutating func updateSchedulerAndQuota() {
         let wasPaused = turn.isPaused
         let quota = nodeState.quota
         let nowNs = turn.startNs
         if quota.isPacing, !isLoading, !acceptsNoMoreRequests {
             scheduling.pause.update(atNs: nowNs, workedNs: metrics.counters.turnNs) {
-                quota.resumeNs(atNs: nowNs)
+                quota.bulkWorkPausedUntilNs(atNs: nowNs)
             }
         } else {
             scheduling.pause = QuotaPause()
@@ -49,24 +50,24 @@ extension Shard {
 
     /// In how many milliseconds the work that waits needs a turn; nil if none does.
     @inline(never)
-    mutating func schedulingWaitMs() -> UInt64? {
+    mutating func msUntilScheduledWork() -> UInt64? {
         let scheduler = scheduling.scheduler
         if let untilNs = scheduling.pause.untilNs {
             if scheduler.hasReadyWork(where: \.isFromNewClient) { return 0 }
             let isAwaited =
                 scheduler.count > 0 || streamServer.hasPausedTopics(on: &self) || hasSnapshotWork
                 || commandServer?.hasLongCommands(on: &self) == true
-            return isAwaited ? Self.waitMs(untilNs: untilNs) : nil
+            return isAwaited ? Self.remainingMs(untilNs: untilNs) : nil
         }
-        guard scheduler.hasReadyWork() else { return scheduler.cooldownEndNs.map(Self.waitMs) }
-        guard lacksRoom else { return 0 }
+        guard scheduler.hasReadyWork() else { return scheduler.cooldownEndNs.map(Self.remainingMs) }
+        guard isOutOfCapacity else { return 0 }
         return scheduler.hasReadyWork { $0.isMail || $0.isFromNewClient } ? 0 : 1
     }
 
     /// Requests that are resumed would only find again that they have to wait.
-    private var lacksRoom: Bool { transport.pool.isExhausted || mail.awaitsMailRoom }
+    private var isOutOfCapacity: Bool { transport.pool.isExhausted || mail.awaitsMailCapacity }
 
-    private static func waitMs(untilNs: UInt64) -> UInt64 {
+    private static func remainingMs(untilNs: UInt64) -> UInt64 {
         let nowNs = Clock.monotonicNs()
         return untilNs <= nowNs ? 0 : 1 + (untilNs - nowNs) / 1_000_000
     }
@@ -82,21 +83,21 @@ extension Shard {
 
     /// Steps may be nested. The time is then charged at each end.
     @inline(__always)
-    package mutating func beginStep() {
-        if turn.stepDepth == 0, isCharging { chargeStep(to: nil) }
+    package mutating func beginTimedStep() {
+        if turn.stepDepth == 0, isCharging { chargeStepTime(to: nil) }
         turn.stepDepth &+= 1
     }
 
     @inline(__always)
-    package mutating func endStep(of connection: Connection, addingNs: UInt64 = 0) {
+    package mutating func endTimedStep(of connection: Connection, addingNs: UInt64 = 0) {
         turn.stepDepth &-= 1
-        if isCharging { chargeStep(to: payer(of: connection), addingNs: addingNs) }
+        if isCharging { chargeStepTime(to: tenant(of: connection), addingNs: addingNs) }
     }
 
     @inline(__always)
-    package mutating func endStep(of payer: Tenant?) {
+    package mutating func endTimedStep(of tenant: Tenant?) {
         turn.stepDepth &-= 1
-        if isCharging { chargeStep(to: payer) }
+        if isCharging { chargeStepTime(to: tenant) }
     }
 
     @inline(__always)
@@ -104,7 +105,7 @@ extension Shard {
 
     /// Charges the time since the step began. `tenant` is nil for the node's own work.
     @inline(never)
-    mutating func chargeStep(to payer: Tenant?, addingNs: UInt64 = 0) {
+    mutating func chargeStepTime(to tenant: Tenant?, addingNs: UInt64 = 0) {
         let nowNs = Clock.monotonicNs()
         var ns = nowNs &- turn.stepStartNs
         if !turn.isBusy {
@@ -116,83 +117,87 @@ extension Shard {
             scheduling.isActive = true
         }
         turn.stepStartNs = nowNs
-        guard let payer else { return }
+        guard let tenant else { return }
         if ns > Scheduler.longStepNs {
             // Nobody pays for time in which the thread did not run.
             ns = min(
                 ns, metrics.checks.time.minimumUsedInTurnNs(processorNs: Clock.threadCPUTimeNs()))
         }
-        scheduling.scheduler.charge(ns + addingNs, to: payer, atNs: nowNs)
+        scheduling.scheduler.charge(ns + addingNs, to: tenant, atNs: nowNs)
     }
 
-    /// For work that waits elsewhere than in the scheduler. False: its tenant rests after a long
-    /// step.
+    /// For work that waits elsewhere than in the scheduler. False: its tenant is in a cooldown
+    /// after a long step.
     @inline(__always)
-    package mutating func mayTakeStep(for payer: Tenant) -> Bool {
-        !turn.isBusy || scheduling.scheduler.tryEndCooldown(of: payer, isIdle: isIdle)
+    package mutating func mayRunStep(for tenant: Tenant) -> Bool {
+        !turn.isBusy || scheduling.scheduler.tryEndCooldown(of: tenant, isIdle: isIdle)
     }
 
     // MARK: Waiting
 
-    package mutating func schedule(
-        _ work: ScheduledWork, as kind: Scheduler.Kind, for payer: Tenant
+    package mutating func scheduleWork(
+        _ work: ScheduledWork, as kind: Scheduler.Kind, for tenant: Tenant
     ) {
-        if !turn.isBusy { chargeStep(to: payer) }
-        scheduling.add(work, as: kind, for: payer)
+        if !turn.isBusy { chargeStepTime(to: tenant) }
+        scheduling.add(work, as: kind, for: tenant)
     }
 
     /// Whether a connection's input has to wait for its tenant's turn. It stays unread until then.
     @inline(never)
-    package mutating func postponeInput(of connection: Connection, isFirst: Bool = false) -> Bool {
-        guard !scheduling.scheduler.hasBudget(payer(of: connection)) else { return false }
+    package mutating func postponeInputIfNeeded(of connection: Connection, isFirst: Bool = false)
+        -> Bool
+    {
+        guard !scheduling.scheduler.hasBudget(tenant(of: connection)) else { return false }
         if isFirst, transport.hasSocket(connection) {
-            postpone(connection, as: .firstRequest)
+            postponeConnection(connection, as: .firstRequest)
         } else {
-            postpone(connection, as: connection.isGreedy ? .bulk : .request)
+            postponeConnection(connection, as: connection.isGreedy ? .bulk : .request)
         }
         return true
     }
 
     /// The same for the next slice of a reply, which also waits for the CPU quota.
     @inline(never)
-    package mutating func postponeOutput(of connection: Connection) -> Bool {
-        if !turn.isPaused, scheduling.scheduler.hasBudget(payer(of: connection)) { return false }
-        postpone(connection, as: .bulk)
+    package mutating func postponeOutputIfNeeded(of connection: Connection) -> Bool {
+        if !turn.isPaused, scheduling.scheduler.hasBudget(tenant(of: connection)) { return false }
+        postponeConnection(connection, as: .bulk)
         return true
     }
 
     /// A connection that is `runnable` is resumed anyway.
-    package mutating func postpone(
-        _ connection: Connection, as kind: Scheduler.Kind, for payer: Tenant? = nil
+    package mutating func postponeConnection(
+        _ connection: Connection, as kind: Scheduler.Kind, for tenant: Tenant? = nil
     ) {
         guard !connection.flags.contains(.runnable) else { return }
         connection.flags.formUnion([.runnable, .scheduled])
         let ticket = scheduling.connections.ticket(for: connection.number)
-        schedule(.connection(ticket), as: kind, for: payer ?? self.payer(of: connection))
+        scheduleWork(.connection(ticket), as: kind, for: tenant ?? self.tenant(of: connection))
     }
 
     /// A connection has closed while it was waiting.
     @inline(never)
-    mutating func unschedule(_ connection: Connection) {
+    mutating func unscheduleConnection(_ connection: Connection) {
         connection.flags.subtract([.runnable, .scheduled])
         scheduling.cancel(connection: connection.number)
     }
 
     /// Whether a message from another shard has to wait. The later ones of its line then wait too.
-    mutating func postponeMail(_ message: MessageView, from shard: Int, in line: WaitingMail.Line)
+    mutating func postponeMailIfNeeded(
+        _ message: MessageView, from shard: Int, in line: WaitingMail.Line
+    )
         -> Bool
     {
-        let payer = line.payer
-        guard scheduling.mail.contains(line) || !scheduling.scheduler.hasBudget(payer) else {
+        let tenant = line.tenant
+        guard scheduling.mail.contains(line) || !scheduling.scheduler.hasBudget(tenant) else {
             return false
         }
         let waiting = WaitingMail.Message(
-            kept: KeptMessage(copying: message), shard: shard, line: line)
-        clientMemory.forceAcquire(message.count, for: payer)
-        schedule(.mail(waiting), as: line.kind, for: payer)
+            owned: OwnedMessage(copying: message), shard: shard, line: line)
+        clientMemory.forceAcquire(message.count, for: tenant)
+        scheduleWork(.mail(waiting), as: line.kind, for: tenant)
         guard scheduling.mail.add(waiting) else { return true }
-        run(on: shard) { sender in
-            sender.scheduling.scheduler.block(payer)
+        run(onShard: shard) { sender in
+            sender.scheduling.scheduler.block(tenant)
             sender.scheduling.isActive = true
         }
         return true
@@ -200,15 +205,15 @@ extension Shard {
 
     /// Calls `then` once the other shards have run all that waits there in the tenant's ordinary
     /// line.
-    package mutating func awaitEarlierMail(of payer: Tenant, then: @escaping (inout Shard) -> Void)
+    package mutating func afterEarlierMail(of tenant: Tenant, then: @escaping (inout Shard) -> Void)
     {
-        runOnAllShards(SingleStep { _ in true }, for: payer) { shard, _ in then(&shard) }
+        runOnAllShards(SingleStep { _ in true }, for: tenant) { shard, _ in then(&shard) }
     }
 
     // MARK: Resuming
 
     /// Serves the connections that can go on without new input.
-    mutating func resumeRunnable() {
+    mutating func resumeRunnableConnections() {
         var turns = transport.runnable.count
         while turns > 0, let index = transport.runnable.popFirst() {
             turns -= 1
@@ -216,63 +221,63 @@ extension Shard {
             connection.flags.remove(.runnable)
             guard connection.state == .open else { continue }
             if turn.isBusy, connection.isGreedy {
-                postpone(connection, as: .bulk)
+                postponeConnection(connection, as: .bulk)
             } else {
-                resume(connection)
+                resumeConnection(connection)
             }
         }
     }
 
     /// Runs waiting work, for as long as the scheduler gives this turn.
     @inline(never)
-    mutating func resumeScheduled() {
+    mutating func runScheduledWork() {
         let scheduler = scheduling.scheduler
         let isPaused = turn.isPaused
         while scheduler.count > 0,
-            let (number, payer) = scheduler.grantNext(
+            let (number, tenant) = scheduler.grantNext(
                 isIdle: isIdle, where: { !isPaused || $0.isFromNewClient })
         {
-            beginStep()
-            perform(scheduling.remove(number), for: payer)
-            endStep(of: payer)
+            beginTimedStep()
+            performScheduledWork(scheduling.remove(number), for: tenant)
+            endTimedStep(of: tenant)
             scheduler.finishGrant()
         }
     }
 
-    private mutating func perform(_ work: ScheduledWork, for payer: Tenant) {
+    private mutating func performScheduledWork(_ work: ScheduledWork, for tenant: Tenant) {
         switch work {
         case .connection(let ticket):
             guard scheduling.connections.isValid(ticket) else { return }
             let connection = transport.connection(ticket.number)
             connection.flags.subtract([.runnable, .scheduled])
-            if connection.state == .open { resume(connection) }
+            if connection.state == .open { resumeConnection(connection) }
         case .mail(let message):
             for shard in scheduling.mail.remove(message) {
-                run(on: shard) { $0.scheduling.scheduler.unblock(payer) }
+                run(onShard: shard) { $0.scheduling.scheduler.unblock(tenant) }
             }
-            clientMemory.release(message.kept.count, from: payer)
+            clientMemory.release(message.owned.count, from: tenant)
             turn.shareStartNs = turn.stepStartNs
-            receivePostponed(message.kept.view, from: message.shard)
+            receivePostponedMessage(message.owned.view, from: message.shard)
         case .job(let step):
-            replyMemory.tenant = payer
+            replyMemory.tenant = tenant
             step(&self)
         }
     }
 
     @inline(__always)
-    private mutating func resume(_ connection: Connection) {
+    private mutating func resumeConnection(_ connection: Connection) {
         if connection.flags.contains(.holdsHandshake) { return resumeHandshake(connection) }
         turn.shareStartNs = Clock.monotonicNs()
         if case .events(let stream) = connection.stream { streamServer.resume(stream, on: &self) }
-        if mayPauseOutput(of: connection) {
-            makeDirty(connection)
-            if turn.isBusy { chargeSlice(of: connection) }
+        if isNextSendBulkOutput(of: connection) {
+            scheduleFlush(connection)
+            if turn.isBusy { chargeOutputSlice(of: connection) }
         }
-        outputLeft(connection)
+        resumeAfterOutputDrained(connection)
     }
 
-    private mutating func chargeSlice(of connection: Connection) {
-        beginStep()
-        endStep(of: connection, addingNs: Self.sliceNs)
+    private mutating func chargeOutputSlice(of connection: Connection) {
+        beginTimedStep()
+        endTimedStep(of: connection, addingNs: Self.sliceNs)
     }
 }

@@ -13,7 +13,7 @@ package final class SharedQuota: Sendable {
         var usedNs: UInt64 = 0
         var throttling = CPUQuota.Throttling()
 
-        mutating func takeSample(atNs nowNs: UInt64) {
+        mutating func sampleCPUUsage(atNs nowNs: UInt64) {
             let new = CPUQuota.cpuTimeUsedNs()
             // A NATS that was restarted begins at 0.
             let childNs = new.child - min(new.child, sample.child)
@@ -31,18 +31,18 @@ package final class SharedQuota: Sendable {
     private let state = Guarded(State())
     private let paces = Atomic(false)
 
-    init() { refresh() }
+    init() { reloadCgroupQuota() }
 
     /// False without a quota, and with one that the node's processors can't use up.
     var isPacing: Bool { paces.load(ordering: .relaxed) }
 
     /// Reads the cgroup's files again: an operator may change the quota at any time.
-    package func refresh() {
+    package func reloadCgroupQuota() {
         let quota = CPUQuota.current()
         let throttling = quota?.readThrottling()
         let limit = quota.flatMap { $0.thousandths < 1000 * CPU.affinityCount() ? $0 : nil }
         state.withLock { state in
-            if quota != nil { state.takeSample(atNs: Clock.monotonicNs()) }
+            if quota != nil { state.sampleCPUUsage(atNs: Clock.monotonicNs()) }
             if quota != state.quota {
                 state.quota = quota
                 state.pacer = limit.map { QuotaPacer(quotaNs: $0.quotaNs, periodNs: $0.periodNs) }
@@ -53,9 +53,9 @@ package final class SharedQuota: Sendable {
     }
 
     /// When to ask again. nil: bulk work may run now.
-    func resumeNs(atNs nowNs: UInt64) -> UInt64? {
+    func bulkWorkPausedUntilNs(atNs nowNs: UInt64) -> UInt64? {
         state.withLock { state in
-            if nowNs > state.sampledNs + Self.sampleAgeNsMax { state.takeSample(atNs: nowNs) }
+            if nowNs > state.sampledNs + Self.sampleAgeNsMax { state.sampleCPUUsage(atNs: nowNs) }
             return state.pacer?.pausedUntilNs(atNs: nowNs)
         }
     }

@@ -7,20 +7,20 @@ package import Pools
 package struct WaitingMail {
     /// Messages that keep their order.
     package struct Line: Hashable {
-        let payer: Tenant
+        let tenant: Tenant
         let kind: Scheduler.Kind
 
-        package init(of payer: Tenant, isLocking: Bool = false) {
-            self.payer = payer
-            kind = isLocking && Self.letsLocksOvertake(payer) ? .lockingMail : .mail
+        package init(of tenant: Tenant, isLocking: Bool = false) {
+            self.tenant = tenant
+            kind = isLocking && Self.letsLocksOvertake(tenant) ? .lockingMail : .mail
         }
 
-        /// Backends are trusted. Their transactions are spared `awaitEarlierMail`.
-        package static func letsLocksOvertake(_ payer: Tenant) -> Bool { payer != .backend }
+        /// Backends are trusted. Their transactions are spared `afterEarlierMail`.
+        package static func letsLocksOvertake(_ tenant: Tenant) -> Bool { tenant != .backend }
     }
 
     package struct Message {
-        let kept: KeptMessage
+        let owned: OwnedMessage
         let shard: Int
         let line: Line
     }
@@ -43,7 +43,7 @@ package struct WaitingMail {
     func contains(_ line: Line) -> Bool { !backlogs.isEmpty && backlogs[line] != nil }
 
     /// Whether all messages below this number have left.
-    func hasPassed(_ number: UInt64) -> Bool {
+    func hasRunAllMessages(below number: UInt64) -> Bool {
         backlogs.values.allSatisfy { $0.numbers.first ?? number >= number }
     }
 
@@ -53,7 +53,7 @@ package struct WaitingMail {
         defer { backlogs[message.line] = backlog }
         backlog.numbers.append(nextNumber)
         nextNumber += 1
-        backlog.bytes += message.kept.count
+        backlog.bytes += message.owned.count
         guard backlog.bytes > Self.bytesMax, !backlog.blockingShards.contains(message.shard) else {
             return false
         }
@@ -65,7 +65,7 @@ package struct WaitingMail {
     mutating func remove(_ message: Message) -> [Int] {
         guard var backlog = backlogs.removeValue(forKey: message.line) else { return [] }
         backlog.numbers.removeFirst()
-        backlog.bytes -= message.kept.count
+        backlog.bytes -= message.owned.count
         let shards =
             backlog.bytes <= Self.bytesMax / 2 ? exchange(&backlog.blockingShards, with: []) : []
         if !backlog.numbers.isEmpty { backlogs[message.line] = backlog }

@@ -12,21 +12,21 @@ package import Storage
 package protocol StreamServer {
     // MARK: One stream
 
-    /// Does the work of `Shard.settle` for a connection that only listens.
-    static func settle(_ connection: Connection, on shard: inout Shard)
-    static func holdsEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool
+    /// Does the work of `Shard.updateState` for a connection that only receives events.
+    static func updateState(of connection: Connection, on shard: inout Shard)
+    static func hasUnsentEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool
     /// Starts the stream's next send, unless one is in flight.
     static func flush(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard)
     static func didSend(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard)
     /// The connection's turn has come, which it has asked for with `Shard.makeRunnable`.
     static func resume(_ stream: SubscriberID, on shard: inout Shard)
     /// The stream is about to end, so it gets the events that wait in its topics.
-    static func deliverWaiting(to connection: Connection, on shard: inout Shard)
+    static func deliverWaitingEvents(to connection: Connection, on shard: inout Shard)
     static func didClose(_ connection: Connection, on shard: inout Shard)
     /// Sends the heartbeats that are due on the streams of an HTTP/2 connection.
     static func sendHeartbeats(in session: HTTP2Session, on shard: inout Shard)
     static func summary(of stream: SubscriberID, on shard: inout Shard) -> StreamSummary
-    static func topics(of stream: SubscriberID, most: Int, on shard: inout Shard) -> [Topic]
+    static func topics(of stream: SubscriberID, limit: Int, on shard: inout Shard) -> [Topic]
 
     // MARK: A turn
 
@@ -35,12 +35,12 @@ package protocol StreamServer {
     /// Called when the turn's output has left. Returns `hasSpareMemory`, which spares each turn a call.
     static func endTurn(on shard: inout Shard) -> Bool
     /// When the server needs a turn, even without input; `.max` if it needs none.
-    static func nextWorkMs(on shard: inout Shard) -> UInt64
+    static func nextWorkDueMs(on shard: inout Shard) -> UInt64
     /// Whether events wait for the end of this turn.
     static func hasEventsToDeliver(on shard: inout Shard) -> Bool
     /// The events that have arrived on this shard and were not delivered yet.
     static func queuedEventCount(on shard: inout Shard) -> Int
-    /// How much work `PacedTopic.advance` may do in this turn.
+    /// How much work `PacedTopic.deliverEvents` may do in this turn.
     static func deliveryBudget(on shard: inout Shard) -> Int
     /// Whether topics wait for the end of a pause for the CPU quota.
     static func hasPausedTopics(on shard: inout Shard) -> Bool
@@ -48,11 +48,12 @@ package protocol StreamServer {
 
     // MARK: Messages
 
-    /// Takes a message of the kind `listen`, `ask`, `event` or `lost`.
-    static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard)
-    /// For whose turn a message of the kind `ask` waits on a busy shard; nil: it never waits.
-    static func payer(of message: MessageView) -> Tenant?
-    /// The subscription that has sent a message of the kind `ask`.
+    /// Handles a message of the kind `subscribe`, `subscriptionRequest`, `event` or `lost`.
+    static func handleMessage(_ message: MessageView, from sender: Int, on shard: inout Shard)
+    /// For whose turn a message of the kind `subscriptionRequest` waits on a busy shard; nil: it
+    /// never waits.
+    static func tenant(of message: MessageView) -> Tenant?
+    /// The subscription that has sent a message of the kind `subscriptionRequest`.
     static func subscription(of message: MessageView) -> SubscriptionID
 
     // MARK: Publishers
@@ -62,20 +63,21 @@ package protocol StreamServer {
     @unsafe static func publish(
         _ work: TableWork, isJSON: Bool, hasWaited: Bool, on shard: inout Shard
     ) -> Outcome
-    /// Keeps such work until its topic has room.
-    static func delay(_ message: MessageView, from sender: Int, on shard: inout Shard)
+    /// Keeps such work until its topic has capacity.
+    static func delayPublish(_ message: MessageView, from sender: Int, on shard: inout Shard)
     /// Why such work would have to wait; nil: it would not.
-    @unsafe static func delay(
+    @unsafe static func publishDelayReason(
         of work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
     ) -> MessageDelay?
     /// Counts a message that has waited in vain.
     static func countRefusal(of caller: Caller, after delay: MessageDelay, on shard: inout Shard)
-    /// Wakes this shard when any topic next gets room.
-    static func watchTopics(on shard: inout Shard)
+    /// Wakes this shard when any topic next has capacity.
+    static func wakeWhenTopicsHaveCapacity(on shard: inout Shard)
     /// Makes a publisher pause, because these bytes of its messages wait for the link.
-    static func slow(
+    static func throttle(
         _ publisher: Principal, in scope: TopicScope, forBytes bytes: Int, on shard: inout Shard)
-    static func isSlowed(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard) -> Bool
+    static func isThrottled(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard)
+        -> Bool
 
     // MARK: The node and its cluster
 
@@ -83,37 +85,37 @@ package protocol StreamServer {
     static func didLoad(on shard: inout Shard)
     static func rulesDidChange(after generation: Int, on shard: inout Shard)
     /// Logins were revoked: ends what they have opened.
-    static func loginsDidEnd(on shard: inout Shard)
+    static func loginsWereRevoked(on shard: inout Shard)
     static func didJoinCluster(on shard: inout Shard)
     static func mapDidChange(from former: MapView?, on shard: inout Shard)
-    /// The node is not fit to serve, so its listeners must go elsewhere.
-    static func dismissListeners(on shard: inout Shard)
+    /// The node is not ready to serve, so its subscribers must go elsewhere.
+    static func disconnectSubscribers(on shard: inout Shard)
     /// Delivers a message that a client of another node has published.
-    static func deliver(_ message: TopicMessage, on shard: inout Shard)
+    static func deliverRemoteMessage(_ message: TopicMessage, on shard: inout Shard)
     /// Such messages were lost.
-    static func reportMissed(_ counts: MessageCounts, on shard: inout Shard)
+    static func reportLostMessages(_ counts: MessageCounts, on shard: inout Shard)
     /// Ends the next streams of a long drain.
     static func shedStreams(on shard: inout Shard)
     /// Whether the events from before a drain have arrived, so that the streams may end.
-    static func hasLastEvents(on shard: inout Shard) -> Bool
+    static func hasReceivedFinalEvents(on shard: inout Shard) -> Bool
 
     // MARK: Memory
 
     /// Whether a tenant has taken some of the stream's memory.
-    static func isCharged(_ stream: SubscriberID, to payer: Tenant, on shard: inout Shard) -> Bool
+    static func isCharged(_ stream: SubscriberID, to tenant: Tenant, on shard: inout Shard) -> Bool
     /// Counts the events that the stream has not sent yet.
-    static func addBuffers(
-        of stream: SubscriberID, to count: inout BufferCount, on shard: inout Shard)
+    static func countBuffers(
+        of stream: SubscriberID, into count: inout BufferCount, on shard: inout Shard)
     /// The memory of the frames that all streams share.
     static func frameBytes(on shard: inout Shard) -> Int
     /// Who holds too many subscriptions.
-    static func excessOfSubscriptions(on shard: inout Shard) -> Pool.Excess?
-    /// Whether `releaseMemory` has something to release.
+    static func subscriptionExcess(on shard: inout Shard) -> Pool.Excess?
+    /// Whether `releaseSpareFrames` has something to release.
     static func hasSpareMemory(on shard: inout Shard) -> Bool
-    /// Frees up to `most` unused frames. Returns whether more remain.
-    static func releaseMemory(most: Int, on shard: inout Shard) -> Bool
+    /// Frees up to `limit` unused frames. Returns whether more remain.
+    static func releaseSpareFrames(limit: Int, on shard: inout Shard) -> Bool
     /// What is left at the end of a drain.
-    static func leftovers(on shard: inout Shard) -> Leftovers
+    static func countLeakedResources(on shard: inout Shard) -> Leftovers
 }
 
 /// Stands for the state of a stream, which the runtime doesn't see.
@@ -152,7 +154,9 @@ package struct StreamSummary {
 /// A topic that waits for its turn on the link. See `Pacer`.
 package protocol PacedTopic: AnyObject {
     /// Delivers events. `share` limits the work, and `wireBytes` the bytes. Returns what it used of each.
-    func advance(share: Int, wireBytes: Int, on shard: inout Shard) -> (work: Int, wireBytes: Int)
+    func deliverEvents(share: Int, wireBytes: Int, on shard: inout Shard) -> (
+        work: Int, wireBytes: Int
+    )
 }
 
 /// Why a message can't be accepted now.
@@ -160,7 +164,7 @@ package enum MessageDelay {
     case ownFlood
     /// The messages of other users fill the topic.
     case fullTopic
-    /// Memory, or the way to other shards or nodes, has no room.
+    /// Memory is full, or a queue to other shards or nodes is.
     case busyNode
 }
 

@@ -17,7 +17,7 @@ package final class LiveOptions: Sendable {
     private let values = Guarded(Values())
     private let areScriptsOpen = Atomic(false)
     private let isEvicting = Atomic(false)
-    private let takesMinorityWrites = Atomic(false)
+    private let acceptsMinorityWrites = Atomic(false)
     private let isRedirecting = Atomic(false)
 
     package var current: Configuration { values.withLock { $0.configuration } }
@@ -26,7 +26,7 @@ package final class LiveOptions: Sendable {
     /// `--resp-cluster redirect`.
     package var redirects: Bool { isRedirecting.load(ordering: .relaxed) }
 
-    package func signup(isLocalMode: Bool) -> Signup {
+    package func signupPolicy(isLocalMode: Bool) -> Signup {
         switch values.withLock({ $0.configuration.signup }) {
         case .open: .open
         case .closed: .closed
@@ -35,31 +35,32 @@ package final class LiveOptions: Sendable {
     }
 
     /// Called before the node serves records.
-    package func begin(with configuration: Configuration, _ registry: TableRegistry) {
+    package func initialize(with configuration: Configuration, registry: TableRegistry) {
         values.withLock { $0.configuration = configuration }
-        enforce(configuration, registry)
+        apply(configuration, to: registry)
     }
 
     /// Applies an option unless it has a newer value. A local change arrives here only after its
     /// sync, so a later change from another node may arrive first.
-    func set(_ option: SharedOption, to value: String, at stamp: Stamp, _ registry: TableRegistry) {
+    func set(_ option: SharedOption, to value: String, at stamp: Stamp, registry: TableRegistry) {
         values.withLock { values in
             guard stamp >= values.stamps[option] ?? stamp,
                 values.configuration.set(option, to: value)
             else { return }
             values.stamps[option] = stamp
-            enforce(values.configuration, registry)
+            apply(values.configuration, to: registry)
         }
     }
 
-    private func enforce(_ configuration: Configuration, _ registry: TableRegistry) {
+    private func apply(_ configuration: Configuration, to registry: TableRegistry) {
         let isOpen = configuration.scripts == .everyone
         areScriptsOpen.store(isOpen, ordering: .relaxed)
         isRedirecting.store(configuration.respCluster == .redirect, ordering: .relaxed)
         let evicts = configuration.eviction == .lru
         let evicted = isEvicting.exchange(evicts, ordering: .relaxed)
-        let took = takesMinorityWrites.exchange(configuration.minorityWrites, ordering: .relaxed)
-        let isNew = evicted != evicts || took != configuration.minorityWrites
+        let accepted = acceptsMinorityWrites.exchange(
+            configuration.minorityWrites, ordering: .relaxed)
+        let isNew = evicted != evicts || accepted != configuration.minorityWrites
         registry.setDefaultRules(Self.inheritedRules(configuration), notifiesAnyway: isNew)
     }
 

@@ -34,7 +34,7 @@ package import Synchronization
     /// After a restart under systemd, accepted sockets wait until the node can serve them.
     package let holdsClients = Atomic<Bool>(false)
     /// Whether a shard still accepts connections, which it may assign to the others.
-    let listens = Atomic<Bool>(true)
+    let isAccepting = Atomic<Bool>(true)
     /// Sockets within `--max-connections`, and HTTP/2 streams within `--client-memory`. Refused
     /// ones are counted by their shards.
     let sockets: Guarded<ConnectionLimit>
@@ -71,13 +71,14 @@ package import Synchronization
     /// A mailbox for each pair of shards: `[from * shardCount + to]`.
     @usableFromInline let mailboxes: ImmortalArray<Mailbox>
     let wakeFlags: ImmortalArray<WakeFlag>
-    /// Whether a shard has steps to retry. They may wait for room in a mailbox, so its readers wake it.
+    /// Whether a shard has steps to retry. They may wait for space in a mailbox, so its readers
+    /// wake it.
     let isWaiting: ImmortalArray<Atomic<Bool>>
     package let wakers: ImmortalArray<Waker>
     package let inboxes: [ShardInbox]
     /// The metrics of each shard. Any shard may read them.
     package let metrics: [ShardMetrics]
-    package let facts: NodeInfo
+    package let info: NodeInfo
     package let backendAddresses: BackendAddresses
     /// The bytes of files. A backup has them, whether or not a feature serves them.
     let files: FileStore
@@ -87,7 +88,7 @@ package import Synchronization
 
     package static func make(
         shardCount: Int, socketsMax: Int, clientBytesMax: Int, mailboxBytes: Int,
-        bodyBytesMax: Int, valueBytesMax: Int, facts: NodeInfo, files: FileStore, limitBytes: Int
+        bodyBytesMax: Int, valueBytesMax: Int, info: NodeInfo, files: FileStore, limitBytes: Int
     ) throws(SystemError) -> Immortal<NodeState> {
         let counts = ImmortalArray(count: shardCount) { _ in Atomic(0) }
         let flags = ImmortalArray(count: shardCount) { _ in WakeFlag() }
@@ -100,7 +101,7 @@ package import Synchronization
         return Immortal(
             NodeState(
                 shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
-                wakeFlags: flags, wakers: wakers, facts: facts,
+                wakeFlags: flags, wakers: wakers, info: info,
                 files: files,
                 socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax,
                 valueBytesMax: valueBytesMax,
@@ -112,7 +113,7 @@ package import Synchronization
         shardConnections: ImmortalArray<Atomic<Int>>, shardCount: Int,
         mailboxes: ImmortalArray<Mailbox>, wakeFlags: ImmortalArray<WakeFlag>,
         wakers: ImmortalArray<Waker>,
-        facts: NodeInfo, files: FileStore, socketsMax: Int, clientBytesMax: Int,
+        info: NodeInfo, files: FileStore, socketsMax: Int, clientBytesMax: Int,
         bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
     ) {
         self.shardConnections = shardConnections
@@ -123,8 +124,8 @@ package import Synchronization
         self.wakers = wakers
         inboxes = (0..<shardCount).map { ShardInbox(wakers[$0]) }
         metrics = (0..<shardCount).map { _ in .make() }
-        self.facts = facts
-        backendAddresses = BackendAddresses(directory: facts.directory)
+        self.info = info
+        backendAddresses = BackendAddresses(directory: info.directory)
         self.files = files
         checks = NodeChecks(limitBytes: limitBytes)
 
@@ -135,8 +136,8 @@ package import Synchronization
                 .requestBodies, capacity: min(bodyBytesMax, clientBytesMax), itemMax: valueBytesMax)
         )
         let sessionMemory = SessionMemory(
-            machineBytes: Memory.availableBytes(), shardBytes: ShardMemory.bytes(shards: shardCount)
-        )
+            machineBytes: Memory.availableBytes(),
+            shardBytes: ShardMemory.overheadBytes(shards: shardCount))
         self.sessionMemory = sessionMemory
         sessions = Guarded(
             ConnectionLimit(.sessions, capacity: 0, reserve: sessionMemory.reserveBytes))
@@ -149,13 +150,13 @@ package import Synchronization
     }
 
     /// Moves every shard to the next stage of the shutdown.
-    package func enter(_ stage: Stage) {
+    package func enterStage(_ stage: Stage) {
         self.stage.store(stage, ordering: .sequentiallyConsistent)
-        wakeAll()
+        wakeAllShards()
     }
 
     /// Whether no shard has a connection, and none is being assigned to one.
-    var isDeserted: Bool {
+    var hasNoConnections: Bool {
         for shard in 0..<shardCount {
             if shardConnections[shard].load(ordering: .sequentiallyConsistent) != 0 {
                 return false
@@ -164,12 +165,12 @@ package import Synchronization
         return true
     }
 
-    package func wakeAll() {
+    package func wakeAllShards() {
         for shard in 0..<shardCount { wakers[shard].wake() }
     }
 
     /// The shard with the fewest connections. If several have equally few, the lowest number.
-    var leastBurdened: Int {
+    var leastLoadedShard: Int {
         var best = 0
         var fewest = Int.max
         for shard in 0..<shardCount {
@@ -186,9 +187,9 @@ package import Synchronization
 extension NodeState {
     package var socketCount: Int { sockets.withLock { $0.all.count } }
 
-    package func releaseBody(_ bytes: Int, of payer: Tenant) {
+    package func releaseBodyMemory(_ bytes: Int, of tenant: Tenant) {
         guard bytes > 0 else { return }
-        bodies.withLock { $0.release(bytes, from: payer) }
-        clientMemory.release(bytes, from: payer)
+        bodies.withLock { $0.release(bytes, from: tenant) }
+        clientMemory.release(bytes, from: tenant)
     }
 }

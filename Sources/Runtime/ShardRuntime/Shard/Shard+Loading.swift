@@ -15,18 +15,18 @@ extension Shard {
     ///
     /// Called each turn, and again when another shard sends work: that shard may have seen the end
     /// of loading a moment earlier.
-    mutating func takeLoaded() {
+    mutating func installLoadedRecords() {
         guard store.journal == nil, store.durability.isLoaded else { return }
-        let loaded = nodeState.loaded.withLock { $0[number] }.take()
+        let loaded = nodeState.loaded.withLock { $0[shardIndex] }.take()
         if let service = accounts.service {
             for account in loaded.accounts { unsafe service.unsafeValue.addStoredAccount(account) }
         }
         store.takeOverLoadedData(
-            loaded.keyspace, loaded.writer, waker: nodeState.wakers[number],
+            loaded.keyspace, loaded.writer, waker: nodeState.wakers[shardIndex],
             evicts: nodeState.options.evicts)
-        reviewLogRules()
+        updateStrongLogRules()
         store.loadPresenceMarkers()
-        measureKeyspace()
+        updateKeyspaceMetrics()
         store.durability.markShardReady()
         if store.keyspace.recordCount(of: ReservedTable.hooks) > 0 || hooks.isInUse {
             hooks.wakeService()

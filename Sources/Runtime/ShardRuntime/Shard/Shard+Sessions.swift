@@ -7,55 +7,59 @@ import Wire
 extension Shard {
     /// Serves as many of the bytes as this turn allows and returns how many were used.
     ///
-    /// A request is parsed only when there is room for its reply and the connection has not used up
-    /// its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
+    /// A request is parsed only when there is space for its reply and the connection has not used
+    /// up its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
     @inline(always)
-    mutating func serve(_ connection: Connection, _ input: RawSpan) -> Int {
-        if turn.isBusy, !awaitsSender(connection), postponeInput(of: connection) { return 0 }
-        beginStep()
-        defer { endStep(of: connection, addingNs: Self.socketNs) }
+    mutating func serveInput(_ connection: Connection, _ input: RawSpan) -> Int {
+        if turn.isBusy, !isTenantUnknown(connection), postponeInputIfNeeded(of: connection) {
+            return 0
+        }
+        beginTimedStep()
+        defer { endTimedStep(of: connection, addingNs: Self.socketNs) }
         let count = input.count
         if connection.turn != UInt16(truncatingIfNeeded: turn.number) {
             // A connection that used its whole share last turn gets a smaller one now. Short turns
             // for everyone matter more than throughput for one greedy client.
             var share = (requests: settings.turnRequestsMax, bytes: settings.turnBytesMax)
             if connection.isGreedy {
-                share.requests /= ShardSettings.greedyPart
-                share.bytes /= ShardSettings.greedyPart
+                share.requests /= ShardSettings.greedyDivisor
+                share.bytes /= ShardSettings.greedyDivisor
             }
             connection.turn = UInt16(truncatingIfNeeded: turn.number)
             connection.turnRequests = max(1, share.requests)
             connection.turnBytes = max(1, share.bytes)
         }
         if case .unknown = connection.session, count > 0 {
-            if let used = beginSession(connection, input) { return used }
-            if turn.isBusy, !awaitsSender(connection), postponeInput(of: connection, isFirst: true)
+            if let used = detectProtocolAndBeginSession(connection, input) { return used }
+            if turn.isBusy, !isTenantUnknown(connection),
+                postponeInputIfNeeded(of: connection, isFirst: true)
             {
                 return 0
             }
         }
-        replyMemory.tenant = payer(of: connection)
+        replyMemory.tenant = tenant(of: connection)
         let used =
             switch connection.session {
-            case .http, .unknown: requestServer.receive(connection, input, on: &self)
-            case .resp: commandServer!.receive(connection, input, on: &self)
-            case .http2: requestServer.http2.receive(connection, input, on: &self)
+            case .http, .unknown: requestServer.consumeRequests(connection, input, on: &self)
+            case .resp: commandServer!.consumeRequests(connection, input, on: &self)
+            case .http2: requestServer.http2.consumeRequests(connection, input, on: &self)
             case .handler: 0
             }
         // A request may have installed the handler just now.
         guard connection.handlerID != nil else { return used }
         return used
-            + HandlerInput.receive(connection, input.extracting(droppingFirst: used), on: &self)
+            + HandlerInput.consumeRequests(
+                connection, input.extracting(droppingFirst: used), on: &self)
     }
 
     /// Whether the connection's next request may begin. If it has to wait, it gets a later turn.
     @usableFromInline
     mutating func admitsRequest(from connection: Connection) -> Bool {
-        guard mayServe(connection) else { return false }
-        if !connection.isGreedy, hasReplyRoom(connection) {
+        guard mayServeNextRequest(connection) else { return false }
+        if !connection.isGreedy, hasReplyCapacity(connection) {
             // The request would be refused if it needed a slot or a mailbox, so it waits instead.
-            if replySlots.admits(.request), hasMailRoom() { return true }
-            mail.awaitsMailRoom = true
+            if replySlots.hasFreeSlots(.request), hasMailCapacity() { return true }
+            mail.awaitsMailCapacity = true
         }
         makeRunnable(connection)
         return false
@@ -63,10 +67,10 @@ extension Shard {
 
     /// Whether it is too early to say whose turn the connection has to wait for. A handshake has a
     /// lane of its own, and each request of a proxy names its client.
-    private mutating func awaitsSender(_ connection: Connection) -> Bool {
+    private mutating func isTenantUnknown(_ connection: Connection) -> Bool {
         switch connection.session {
         case .unknown: true
-        case .http: connection.phase == .head && isProxied(connection)
+        case .http: connection.phase == .head && isFromTrustedProxy(connection)
         default: false
         }
     }
@@ -74,7 +78,9 @@ extension Shard {
     /// The first bytes choose the protocol. Returns nil when it is chosen. Otherwise more bytes are
     /// needed or the client is refused, and the result is how many bytes were used.
     @inline(never)
-    private mutating func beginSession(_ connection: Connection, _ bytes: RawSpan) -> Int? {
+    private mutating func detectProtocolAndBeginSession(_ connection: Connection, _ bytes: RawSpan)
+        -> Int?
+    {
         // 0x16 is the first byte of a TLS handshake, and of nothing else.
         if bytes[0] == 0x16, connection.layer == nil, transport.hasTLS {
             return beginTLS(connection, bytes)
@@ -104,16 +110,16 @@ extension Shard {
         return nil
     }
 
-    mutating func rest(_ connection: Connection) {
+    mutating func updateSessionDeadline(of connection: Connection) {
         switch connection.session {
-        case .http: requestServer.rest(connection, on: &self)
-        case .resp: commandServer?.rest(connection, on: &self)
-        case .http2: requestServer.http2.rest(connection, on: &self)
-        case .handler(let id): restHandler(id, of: connection)
+        case .http: requestServer.updateDeadline(of: connection, on: &self)
+        case .resp: commandServer?.updateDeadline(of: connection, on: &self)
+        case .http2: requestServer.http2.updateDeadline(of: connection, on: &self)
+        case .handler(let id): updateHandlerDeadline(id, of: connection)
         case .unknown:
             // A TLS handshake has the same timeout as a request's head.
             guard isInHandshake(connection) else {
-                return requestServer.rest(connection, on: &self)
+                return requestServer.updateDeadline(of: connection, on: &self)
             }
             if connection.deadlineMeaning != .head {
                 setDeadline(connection, .head, after: settings.headerTimeoutMs)
@@ -122,7 +128,7 @@ extension Shard {
     }
 
     /// The driver or TLS receives no more from a socket.
-    mutating func socketEnded(_ connection: Connection, result: Int32) {
+    mutating func handleSocketEnd(_ connection: Connection, result: Int32) {
         if result == 0, connection.state == .open, connection.flags.contains(.holdsHandshake) {
             connection.flags.insert(.holdsEnd)
             return
@@ -130,32 +136,33 @@ extension Shard {
         if handler(of: connection)?.inputDidEnd(of: connection, result: result, on: &self) == true {
             return
         }
-        peerEnded(connection, result: result)
+        handlePeerEnd(connection, result: result)
     }
 
-    mutating func loginAnswered(_ connection: Connection, _ shape: ReplyFormat, _ reply: LoginReply)
-    {
+    mutating func deliverLoginReply(
+        to connection: Connection, format: ReplyFormat, reply: LoginReply
+    ) {
         switch connection.session {
-        case .resp: commandServer?.loginWasAnswered(reply, for: connection, on: &self)
-        case .handler: handler(of: connection)?.loginWasAnswered(reply, on: &self)
+        case .resp: commandServer?.loginDidComplete(reply, for: connection, on: &self)
+        case .handler: handler(of: connection)?.loginDidComplete(reply, on: &self)
         default:
-            requestServer.reply(
-                to: connection, shape: shape, status: reply.status, extras: reply.extras,
+            requestServer.sendReply(
+                to: connection, format: format, status: reply.status, extras: reply.extras,
                 body: reply.body, on: &self)
         }
     }
 
-    mutating func expireSession(_ connection: Connection) {
+    mutating func handleSessionTimeout(_ connection: Connection) {
         switch connection.session {
-        case .http, .unknown: requestServer.expire(connection, on: &self)
-        case .resp: commandServer?.expire(connection, on: &self)
-        case .http2: requestServer.http2.expire(connection, on: &self)
-        case .handler: handler(of: connection)?.expire(connection, on: &self)
+        case .http, .unknown: requestServer.handleTimeout(of: connection, on: &self)
+        case .resp: commandServer?.handleTimeout(of: connection, on: &self)
+        case .http2: requestServer.http2.handleTimeout(of: connection, on: &self)
+        case .handler: handler(of: connection)?.handleTimeout(of: connection, on: &self)
         }
     }
 
     package mutating func drainSession(_ connection: Connection) {
-        streamServer.deliverWaiting(to: connection, on: &self)
+        streamServer.deliverWaitingEvents(to: connection, on: &self)
         switch connection.session {
         case .http, .unknown: requestServer.drain(connection, on: &self)
         case .resp: commandServer?.drain(connection, on: &self)
@@ -186,7 +193,7 @@ extension Shard {
 
     /// Whether the connection sends commands, and has subscribed with one.
     @inline(never)
-    package mutating func listensToChannels(_ connection: Connection) -> Bool {
+    package mutating func hasChannelSubscriptions(_ connection: Connection) -> Bool {
         (commandServer?.session(of: connection, on: &self)?.subscriptionCount ?? 0) > 0
     }
 }

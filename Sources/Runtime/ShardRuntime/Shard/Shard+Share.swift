@@ -16,31 +16,35 @@ extension Shard {
     /// The clock is read when the number of requests left in a share is a multiple of this.
     package static var clockedRequests: Int32 { 32 }
 
-    package func isShareOver() -> Bool { Clock.monotonicNs() &- turn.shareStartNs > Self.shareNs }
+    package func isTimeShareUsedUp() -> Bool {
+        Clock.monotonicNs() &- turn.shareStartNs > Self.shareNs
+    }
 
     /// Whether this turn's time for paused transactions is used up.
-    package func isTurnOver(since startNs: UInt64) -> Bool {
+    package func isResumeBudgetUsedUp(since startNs: UInt64) -> Bool {
         turn.shareStartNs &- startNs > Self.resumedNs
     }
 
     /// Ends the connection's share if its time is over.
     @usableFromInline @inline(never)
-    package mutating func watchShare(_ connection: Connection) {
+    package mutating func endShareIfTimeIsUp(_ connection: Connection) {
         turn.isClockDue = false
-        guard isShareOver() else { return }
+        guard isTimeShareUsedUp() else { return }
         connection.turnRequests = min(connection.turnRequests, 0)
     }
 
     /// Counts a request in the connection's share of the turn, and now and then reads the clock.
     public mutating func countRequest(of connection: Connection) {
         connection.turnRequests &-= 1
-        if connection.turnRequests & (Self.clockedRequests / 4 - 1) == 0 { watchShare(connection) }
+        if connection.turnRequests & (Self.clockedRequests / 4 - 1) == 0 {
+            endShareIfTimeIsUp(connection)
+        }
     }
 
     /// Whether a loop over queued messages must leave the rest for the next turn. Call it after
     /// each message. `count` and `endNs` are the loop's own, and begin at 0.
     @inline(__always)
-    mutating func isLoopOver(_ count: inout Int32, _ endNs: inout UInt64) -> Bool {
+    mutating func shouldYieldLoop(count: inout Int32, endNs: inout UInt64) -> Bool {
         count &+= 1
         guard turn.isClockDue || count & (Self.clockedRequests - 1) == 0 else { return false }
         turn.isClockDue = false
@@ -51,7 +55,7 @@ extension Shard {
 
     /// Bytes in the middle of a long argument do not count towards the share. They need no parsing,
     /// and setting them aside for the next turn would take longer than using them now.
-    package func exemptFromShare(_ connection: Connection, bytes: Int, missing: Int) {
+    package func exemptFromTurnShare(_ connection: Connection, bytes: Int, missing: Int) {
         if missing > bytes { connection.turnBytes &+= Int32(truncatingIfNeeded: bytes) }
     }
 }

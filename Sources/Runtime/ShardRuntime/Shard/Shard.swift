@@ -23,7 +23,7 @@ public import Wire
 /// It is safe because the memory behind its pointers is never freed.
 @safe public struct Shard: ~Copyable {
     /// Its index among the node's shards.
-    public let number: Int
+    public let shardIndex: Int
     /// How many shards the node has.
     public let shardCount: Int
     /// The limits and timeouts that were fixed at the start.
@@ -37,7 +37,7 @@ public import Wire
     /// Sockets, their input and their output.
     public var transport: Transport
     /// The records, the journal, and the commit point.
-    @usableFromInline package let storePlace: Immortal<Store>
+    @usableFromInline package let storeBox: Immortal<Store>
     /// Locked keys, and the transactions that hold them.
     @usableFromInline package var transactions = OpenTransactions()
     /// This shard's side of the cluster.
@@ -54,7 +54,8 @@ public import Wire
     public let requestScratchMemory = UnsafeMutablePointer<UInt8>.allocate(
         capacity: requestScratchBytes)
     /// The hashes of the keys whose records are being prefetched.
-    @usableFromInline package let aheadHashes = ImmortalArray<UInt64>(count: fetchedAheadMax) { _ in
+    @usableFromInline package let prefetchHashes = ImmortalArray<UInt64>(count: prefetchedKeysMax) {
+        _ in
         0
     }
     /// The responses that features are producing. Each belongs to a connection.
@@ -76,12 +77,12 @@ public import Wire
     }
     /// The records of this shard. They lie outside the shard, so that a command can use them alone.
     @inlinable public var store: Store {
-        unsafeAddress { unsafe UnsafePointer(storePlace.address) }
-        unsafeMutableAddress { unsafe storePlace.address }
+        unsafeAddress { unsafe UnsafePointer(storeBox.address) }
+        unsafeMutableAddress { unsafe storeBox.address }
     }
 
-    /// Room to decode a request's target. Each writer begins at the start, and overwrites what the
-    /// last one wrote.
+    /// A buffer to decode a request's target. Each writer begins at the start, and overwrites what
+    /// the last one wrote.
     public var requestScratch: ByteWriter {
         @_lifetime(immortal) get {
             unsafe ByteWriter(requestScratchMemory, capacity: Self.requestScratchBytes)
@@ -106,18 +107,18 @@ public import Wire
     /// The bytes of the node's files.
     public var fileStore: FileStore { nodeState.files }
 
-    /// Lets another thread wake this shard: see `watchWakeUps`.
-    public var waker: Waker { nodeState.wakers[number] }
+    /// Lets another thread wake this shard: see `observeWakeUps`.
+    public var waker: Waker { nodeState.wakers[shardIndex] }
 
     /// Makes every shard begin a turn, in which it notices revocations and new rules.
-    public func wakeAllShards() { nodeState.wakeAll() }
+    public func wakeAllShards() { nodeState.wakeAllShards() }
 
     /// An idle shard pauses for this long before it goes on with postponed work.
     private static let postponedMs: UInt64 = 1
 
     /// The pause before accepting again when the kernel had no descriptors or memory left.
     static let acceptRetryAfterMs: UInt64 = 100
-    private static let giveBackAfterMs: UInt64 = 1000
+    private static let releaseAfterMs: UInt64 = 1000
     /// Buffers and blocks released to the kernel in one turn: a system call and a few pages each.
     private static let releasedPerTurnMax = 64
     /// Connections that a drain visits in one turn. Each goodbye holds memory until it is sent.
@@ -144,7 +145,7 @@ public import Wire
         let state = start.state
         let store = Immortal(
             Store(
-                keyspace, seed: start.keyspace.seed, shard: start.number,
+                keyspace, seed: start.keyspace.seed, shard: start.shardIndex,
                 wakers: (0..<state.value.shardCount).map { state.value.wakers[$0] },
                 shared: state.value.stores, limits: start.limits, registry: start.registry,
                 owners: start.owners, contentTypes: start.contentTypes,
@@ -159,18 +160,18 @@ public import Wire
         _ start: ShardStart, turn: Turn, transport: consuming Transport, mail: consuming Mail,
         store: Immortal<Store>
     ) {
-        number = start.number
+        shardIndex = start.shardIndex
         shardCount = start.state.value.shardCount
         settings = start.settings
         sharedState = start.state
         self.turn = turn
         self.transport = transport
         self.mail = mail
-        storePlace = store
+        storeBox = store
         peers = Peers(start.exchange, countedIn: start.state.value.clientMemory)
         accounts = ShardAccounts(start)
-        metrics = Metrics(shown: start.state.value.metrics[start.number])
-        inbox = start.state.value.inboxes[start.number]
+        metrics = Metrics(published: start.state.value.metrics[start.shardIndex])
+        inbox = start.state.value.inboxes[start.shardIndex]
         if let ns = start.settings.testTurnNs { metrics.checks.time.turnNsMax = ns }
         for feature in start.state.value.features { feature.attach(to: &self) }
         invariant(
@@ -185,60 +186,60 @@ public import Wire
     }
 
     /// Serves until the node has drained.
-    mutating func run() {
-        measureKeyspace()
-        while !hasEnded() {
-            let sleepMs = prepareToWait()
+    mutating func runEventLoop() {
+        updateKeyspaceMetrics()
+        while !pollShutdownIsDone() {
+            let sleepMs = prepareToSleep()
             metrics.checks.longestSleepMs = max(metrics.checks.longestSleepMs, sleepMs ?? .max)
             let completions = unsafe transport.driver.waitForCompletions(timeoutMs: sleepMs)
             let batch = unsafe completions.span
-            nodeState.wakeFlags[number].markAwake()
+            nodeState.wakeFlags[shardIndex].markAwake()
             beginTurn(isIdle: batch.isEmpty)
-            if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
-            fetchAhead(batch)
+            if store.keyspace.nextTaskMs <= turn.wallMs { runDueKeyspaceTasks() }
+            prefetchRecords(for: batch)
             if store.isSyncing {
-                for place in 0..<batch.count {
+                for index in 0..<batch.count {
                     store.startNextSyncIfNeeded()
-                    act(on: batch[place])
+                    handleCompletion(batch[index])
                 }
             } else {
-                for place in 0..<batch.count { act(on: batch[place]) }
+                for index in 0..<batch.count { handleCompletion(batch[index]) }
             }
             readMailboxes()
-            takeCheckedSignatures()
-            if transport.runnable.count > 0 { resumeRunnable() }
-            if turn.isBusy { resumeScheduled() }
+            collectSignatureChecks()
+            if transport.runnable.count > 0 { resumeRunnableConnections() }
+            if turn.isBusy { runScheduledWork() }
             replyMemory.tenant = .backend
-            if mail.waits.hasRetries { postponeDueRetries() }
-            resumePostponed()
+            if mail.waits.hasRetries { queueDueRetries() }
+            runPostponedWorkIfAny()
             if mail.waits.dueMs <= turn.nowMs { runTimers() }
-            if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
+            if !transport.memoryQueue.waiters.isEmpty { resumeMemoryWaiters() }
             commandServer?.continueCommands(on: &self)
-            expireTimers()
+            checkConnectionTimeouts()
             unsafe accounts.service?.unsafeValue.logFailureSummaryIfNeeded(nowMs: turn.nowMs)
-            saveUsage()
-            if store.runUpkeep() { measureKeyspace() }
+            saveUsageIfDue()
+            if store.runUpkeep() { updateKeyspaceMetrics() }
             pollCluster()
             store.continueClearing()
             hasSnapshotWork = store.hasWalk
             if hasSnapshotWork, !pausesSnapshots { continueSnapshots() }
-            announceChanges()
+            announceKeyChangesIfAny()
             // The commit point: no reply that reveals a write leaves before this line.
-            commit()
-            if store.pendingChanges.isReplicating { sendChanges() }
+            commitTurn()
+            if store.pendingChanges.isReplicating { replicateChanges() }
             commandServer?.didCommit(on: &self)
             streamServer.didCommit(on: &self)
-            if transport.isPaced { shareBandwidth() }
+            if transport.isPaced { distributeBandwidth() }
             publishMailboxes()
-            flushDirty()
-            if transport.carriers.count > 0 { flushCarriers() }
+            flushDirtyConnections()
+            if transport.awaitingFrames.count > 0 { flushPendingFrames() }
             if transport.isPaced { chargeBandwidth() }
             commandServer?.endTurn(on: &self)
             if peers.hasQueued {
                 transport.driver.submitQueuedSends()
                 wakeClusterThread()
             }
-            giveMemoryBack(hasSpareFrames: streamServer.endTurn(on: &self))
+            releaseUnusedMemory(hasSpareFrames: streamServer.endTurn(on: &self))
             publishMetrics()
         }
         store.finishJournal()
@@ -246,31 +247,31 @@ public import Wire
 
     /// How long the driver may wait. Checks the mailboxes once more after it has announced that the
     /// shard sleeps, so that no message is missed.
-    private mutating func prepareToWait() -> UInt64? {
-        if transport.dirty.count > 0 || hasUnpublished() || transport.carriers.count > 0 {
+    private mutating func prepareToSleep() -> UInt64? {
+        if transport.dirty.count > 0 || hasUnpublishedMail() || transport.awaitingFrames.count > 0 {
             return 0
         }
         // Do not spin while a mailbox is full: the shard that must empty it may need this processor.
         let hasInput = transport.runnable.count > 0
-        if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
+        if hasInput, !transport.pool.isExhausted, !mail.awaitsMailCapacity { return 0 }
         let serverMs = min(
-            streamServer.nextWorkMs(on: &self), commandServer?.nextWorkMs(on: &self) ?? .max)
+            streamServer.nextWorkDueMs(on: &self), commandServer?.nextWorkDueMs(on: &self) ?? .max)
         if serverMs == 0 || store.hasChangedKeys { return 0 }
-        if store.hasUpkeep || (hasSnapshotWork && snapshotsContinue) { return 0 }
+        if store.hasUpkeep || (hasSnapshotWork && hasRunnableSnapshotWork) { return 0 }
         var wakeMs = earlier(transportDueMs, store.nextDueMs)
         if !mail.postponed.isEmpty { wakeMs = earlier(wakeMs, turn.nowMs + Self.postponedMs) }
         wakeMs = earlier(wakeMs, clusterDueMs)
-        if hasUnsentMail() || mail.awaitsMailRoom { retryInLaterTurn() }
-        if mail.waits.hasRetries { watchEvents() }
+        if hasUnsentMail() || mail.awaitsMailCapacity { requestRetryTurn() }
+        if mail.waits.hasRetries { detectRetryEvents() }
         let stepMs = min(serverMs, mail.waits.dueMs)
         if stepMs != .max { wakeMs = earlier(wakeMs, stepMs) }
         wakeMs = earlier(wakeMs, earlier(accounts.nextDueMs, metrics.checks.wakeMs))
         var timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
-        if scheduling.isActive { timeout = earlier(timeout, schedulingWaitMs()) }
+        if scheduling.isActive { timeout = earlier(timeout, msUntilScheduledWork()) }
         guard shardCount > 1 else { return timeout }
-        nodeState.wakeFlags[number].markAsleep()
-        for from in 0..<shardCount where from != number {
-            if !nodeState.mailboxes[from * shardCount + number].reader.isEmpty {
+        nodeState.wakeFlags[shardIndex].markAsleep()
+        for from in 0..<shardCount where from != shardIndex {
+            if !nodeState.mailboxes[from * shardCount + shardIndex].reader.isEmpty {
                 return 0
             }
         }
@@ -282,26 +283,26 @@ public import Wire
         turn.shareStartNs = turn.startNs
         turn.nowMs = turn.startNs / 1_000_000
         turn.number &+= 1
-        beginScheduling(isIdle: isIdle)
-        mail.awaitsMailRoom = false
+        beginTurnScheduling(isIdle: isIdle)
+        mail.awaitsMailCapacity = false
         turn.wallMs = Int64(Clock.wallMs())
-        if store.isInCluster { useClusterClock() }
+        if store.isInCluster { adjustTurnToClusterClock() }
         store.beginTurn(startNs: turn.startNs, nowMs: turn.nowMs, wallMs: turn.wallMs)
-        if isLoading { takeLoaded() }
-        beginChecks()
-        takeNewRules()
+        if isLoading { installLoadedRecords() }
+        beginTurnChecks()
+        applyNewTableRules()
         if accounts.authenticator.hasNewRevocations {
-            streamServer.loginsDidEnd(on: &self)
-            removeNeedlessLogins()
-            if number == 0, hooks.isInUse { hooks.wakeService() }
+            streamServer.loginsWereRevoked(on: &self)
+            deleteObsoleteRevocations()
+            if shardIndex == 0, hooks.isInUse { hooks.wakeService() }
         }
         let second = turn.wallMs / 1000
         if second != turn.dateSecond {
             commandServer?.secondDidBegin(second, afterS: second - turn.dateSecond, on: &self)
             turn.dateSecond = second
             store.isMeasured = false
-            if number == 0, !isLoading, accounts.keyRing.hasUnsaved.load(ordering: .relaxed) {
-                saveKeyUses()
+            if shardIndex == 0, !isLoading, accounts.keyRing.hasUnsaved.load(ordering: .relaxed) {
+                saveAPIKeyLastUseTimes()
             }
             turn.date = HTTPDate(epochSeconds: second)
             requestServer.dateDidChange(on: &self)
@@ -313,11 +314,11 @@ public import Wire
                 if fd >= 0 { transport.driver.startAccepting(listener: UInt32(listener), fd: fd) }
             }
         }
-        if transport.claims.arePending { settleClaims() }
-        if transport.pool.isExhausted || replyMemory.hasMemoryPressure || replySlots.isShort
+        if transport.claims.arePending { evictForPoolClaims() }
+        if transport.pool.isExhausted || replyMemory.hasMemoryPressure || replySlots.isNearlyFull
             || areLongPartsShort
         {
-            closeMostStalled()
+            closeMostStalledConnection()
         }
     }
 
@@ -325,102 +326,105 @@ public import Wire
     /// shard are read, so that a request that was sent after the change is answered by the new
     /// rule.
     @inline(__always)
-    mutating func takeNewRules() {
+    mutating func applyNewTableRules() {
         guard store.registry.generation != store.registryGeneration else { return }
         let formerGeneration = store.registryGeneration
         store.registryGeneration = store.registry.generation
         store.registry.refreshCopy(&store.tables)
         streamServer.rulesDidChange(after: formerGeneration, on: &self)
         commandServer?.rulesDidChange(on: &self)
-        reviewLogRules()
+        updateStrongLogRules()
         store.scheduleRetentionScan()
     }
 
     @inline(always)
-    private mutating func act(on completion: Completion) {
+    private mutating func handleCompletion(_ completion: Completion) {
         switch completion.kind {
         case .received:
             metrics.counters.receivedBytes &+= UInt64(truncatingIfNeeded: completion.result)
-            received(
+            didReceive(
                 transport.connection(completion.index), buffer: completion.buffer,
                 count: Int(completion.result))
         case .sent:
             let connection = transport.connection(completion.index)
             if let layer = connection.layer {
-                completeSecureSend(connection, layer, result: completion.result)
+                completeSecureSend(connection, layer: layer, result: completion.result)
             } else {
-                sent(connection, result: completion.result)
+                didSend(on: connection, result: completion.result)
             }
-        case .accepted: accepted(completion.result, listener: completion.index)
-        case .acceptStopped: acceptStopped(completion.index, completion.result)
-        case .ended: socketEnded(transport.connection(completion.index), result: completion.result)
-        case .closed: closed(transport.connection(completion.index))
+        case .accepted: didAcceptSocket(completion.result, listener: completion.index)
+        case .acceptStopped:
+            handleAcceptStopped(listener: completion.index, result: completion.result)
+        case .ended:
+            handleSocketEnd(transport.connection(completion.index), result: completion.result)
+        case .closed: releaseClosedConnection(transport.connection(completion.index))
         case .woken:
-            if !transport.restart.held.isEmpty { releaseHeldSockets() }
-            readLogins()
-            readDatabaseAnswers()
+            if !transport.restart.held.isEmpty { resumeHeldSockets() }
+            sendReadyLoginReplies()
+            receiveDatabaseResults()
             store.collectDiskJobs()
-            if !mail.wakeWatchers.isEmpty { runWakeWatchers() }
-            if !inbox.isEmpty { inbox.run(on: &self) }
+            if !mail.wakeWatchers.isEmpty { runWakeUpObservers() }
+            if !inbox.isEmpty { inbox.runPendingSteps(on: &self) }
             commandServer?.didWake(on: &self)
         }
     }
 
     /// Releases memory to the kernel that was not used for a second, as after a burst of
     /// connections.
-    private mutating func giveMemoryBack(hasSpareFrames: Bool) {
+    private mutating func releaseUnusedMemory(hasSpareFrames: Bool) {
         if !replyMemory.texts.isEmpty, turn.nowMs >= replyMemory.texts.dueMs {
             replyMemory.texts.dropUnused(nowMs: turn.nowMs)
         }
-        guard let due = transport.giveBackDueMs else {
-            if hasSpareFrames || mayGiveBack {
-                transport.giveBackDueMs = turn.nowMs + Self.giveBackAfterMs
+        guard let due = transport.releaseDueMs else {
+            if hasSpareFrames || hasReleasableMemory {
+                transport.releaseDueMs = turn.nowMs + Self.releaseAfterMs
             }
             return
         }
         guard turn.nowMs >= due else { return }
         let buffersLeft = transport.driver.releaseUnusedMemory(limit: Self.releasedPerTurnMax)
         let blocksLeft = transport.pool.releaseUnusedMemory(limit: Self.releasedPerTurnMax)
-        let framesLeft = streamServer.releaseMemory(most: Self.releasedPerTurnMax * 4, on: &self)
+        let framesLeft = streamServer.releaseSpareFrames(
+            limit: Self.releasedPerTurnMax * 4, on: &self)
         if buffersLeft || blocksLeft || framesLeft {
-            transport.giveBackDueMs = turn.nowMs + 1
+            transport.releaseDueMs = turn.nowMs + 1
             return
         }
         // The next turn may be far away, so the next check is scheduled now.
-        let hasMore = mayGiveBack || streamServer.hasSpareMemory(on: &self)
-        transport.giveBackDueMs = hasMore ? turn.nowMs + Self.giveBackAfterMs : nil
+        let hasMore = hasReleasableMemory || streamServer.hasSpareMemory(on: &self)
+        transport.releaseDueMs = hasMore ? turn.nowMs + Self.releaseAfterMs : nil
         guard transport.freedFrames > 0 else { return }
         transport.freedFrames = 0
         Memory.trimHeap()
     }
 
-    private var mayGiveBack: Bool {
+    private var hasReleasableMemory: Bool {
         transport.driver.hasUnusedMemory || transport.pool.hasUnusedMemory
 
     }
 
     // MARK: Ending
 
-    private mutating func hasEnded() -> Bool {
+    private mutating func pollShutdownIsDone() -> Bool {
         switch nodeState.stage.load(ordering: .relaxed) {
         case .serving: return false
         case .shedding:
             streamServer.shedStreams(on: &self)
             return false
         case .closing:
-            awaitFirstRequests()
+            awaitFirstRequestsBeforeDrain()
             return false
         case .draining:
             if !transport.isDraining {
-                guard streamServer.hasLastEvents(on: &self) else { return false }
+                guard streamServer.hasReceivedFinalEvents(on: &self) else { return false }
                 beginDraining()
             }
             if !transport.undrained.isEmpty { drainConnections() }
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
             // has any.
-            return !nodeState.listens.load(ordering: .sequentiallyConsistent)
-                && nodeState.isDeserted && hasRested()
+            return !nodeState.isAccepting.load(ordering: .sequentiallyConsistent)
+                && nodeState.hasNoConnections && pollLeakCheckIsDone()
                 && !awaitsSnapshot
                 && !store.durability.signals.isDumping && accounts.usage.isClosed
         }
@@ -429,9 +433,9 @@ public import Wire
     /// Stops accepting connections, and ends those on which nothing is in progress.
     private mutating func beginDraining() {
         transport.isDraining = true
-        sayFarewell()
-        closeUsage()
-        snapshotBeforeEnd()
+        announceShutdownToPeers()
+        flushUsageAtShutdown()
+        requestShutdownSnapshot()
         stopAccepting()
         transport.undrained = transport.connectionNumbers
     }
@@ -456,7 +460,7 @@ public import Wire
             let connection = transport.connection(number)
             if connection.state == .open { drainSession(connection) }
         }
-        if !transport.undrained.isEmpty { nodeState.wakers[number].wake() }
+        if !transport.undrained.isEmpty { nodeState.wakers[shardIndex].wake() }
     }
 
     /// Whether the shard drains: it finishes what is in progress, and begins nothing.

@@ -49,7 +49,7 @@ public import Wire
 
     /// After a connection has used its whole share of a turn, its share of the next turn is divided
     /// by this.
-    static let greedyPart: Int32 = 4
+    static let greedyDivisor: Int32 = 4
     /// Extra body bytes allowed for the JSON around the largest value.
     package static let bodyBytesBeyondValue = 64 * 1024
     /// A peer that accepts no bytes of a pending send for this long is gone or hostile.
@@ -58,8 +58,8 @@ public import Wire
     package static let loadingWaitMs: UInt64 = 600_000
     /// How long a peer may take to read our last reply and close (RFC 9112 9.6).
     public static let lingerMs: UInt64 = 2_000
-    /// The same for a listener while the node stops. pusher-js tries again after 1 s, and then only
-    /// after 15 s. So a sleeping phone must not keep the next process from listening by then.
+    /// The same for a subscriber while the node stops. pusher-js tries again after 1 s, and then
+    /// only after 15 s. So a sleeping phone must not keep the next process from listening by then.
     public static let hurriedLingerMs: UInt64 = 200
     /// The most bytes that are read and discarded from a stream, or a connection that is turned away.
     static let lingerBytesMax: Int32 = 1 << 20
@@ -94,20 +94,20 @@ public import Wire
     static let deferredBytesMax: UInt32 = 256 * 1024
     /// How many blocks a streamed reply may be ahead of its reader: 64 KiB.
     package static let streamBlocksMax: UInt32 = 4
-    /// 1/`poolsPart` of the client memory is reserved for the block pools of all shards. So short
-    /// replies are possible even when the rest is used up.
-    package static let poolsPart = 4
+    /// 1/`poolsDivisor` of the client memory is reserved for the block pools of all shards. So
+    /// short replies are possible even when the rest is used up.
+    package static let poolsDivisor = 4
     /// This many pending replies per connection are not charged to client memory in advance.
-    static let uncountedAnswers: UInt32 = 8
+    static let uncountedReplies: UInt32 = 8
     /// Bytes of replies that a turn compresses: about a millisecond's work. The last piece may exceed this.
     static let compressedBytesPerTurn = 128 * 1024
     /// Shorter lists are not compressed: they fit a packet.
     package static let compressedListBytesMin = 1024
     /// How long a read of a long value waits for memory before it is refused.
-    package static let roomWaitMs: UInt64 = 5_000
+    package static let memoryWaitMs: UInt64 = 5_000
     /// The free space that every reply starts with. Any head fits together with a short body, so a
     /// reply checks for space only once.
-    @inlinable package static var replyRoomBytes: Int { 2048 }
+    @inlinable package static var replyReserveBytes: Int { 2048 }
     /// Output longer than this is sent at once. Shorter output waits for replies from other shards,
     /// so that they can be sent together.
     static let corkedBytesMax: UInt32 = 8 * 1024
@@ -121,7 +121,7 @@ public import Wire
     /// The time between two steps of a long drain.
     package static var sheddingStepMs: UInt64 { 50 }
 
-    /// How long a publisher waits for room in a topic before it is refused.
+    /// How long a publisher waits for capacity in a topic before it is refused.
     package static var messageWaitMs: UInt64 { 1000 }
     /// The longest pause of a slowed publisher. Those on other nodes do not pause, and must not add up for ever.
     package static var publisherPauseNsMax: UInt64 { 10_000_000_000 }

@@ -9,7 +9,7 @@ import Synchronization
 
 /// Everything a shard's thread is given before it starts.
 package struct ShardStart: @unchecked Sendable {
-    package var number = 0
+    package var shardIndex = 0
     package let settings: ShardSettings
     package let limits: StoreLimits
     package let state: Immortal<NodeState>
@@ -33,14 +33,15 @@ package struct ShardStart: @unchecked Sendable {
     package let exchange: ClusterExchange
 
     package init(
-        number: Int = 0, settings: ShardSettings, limits: StoreLimits, state: Immortal<NodeState>,
+        shardIndex: Int = 0, settings: ShardSettings, limits: StoreLimits,
+        state: Immortal<NodeState>,
         choice: IOProbe.Choice, slotCount: Int, listenerFDs: [Int32?] = [], log: Logger,
         keyspace: Keyspace.Settings, registry: TableRegistry, owners: OwnerNumbers,
         contentTypes: ContentTypes, usage: UsageCounters, accounts: AccountSettings,
         rates: ServedRates, certificates: Certificates?, database: DatabaseExchange?,
         durability: Durability, exchange: ClusterExchange
     ) {
-        self.number = number
+        self.shardIndex = shardIndex
         self.settings = settings
         self.limits = limits
         self.state = state
@@ -62,11 +63,11 @@ package struct ShardStart: @unchecked Sendable {
     }
 
     /// A shard's whole life, on its own thread.
-    package func run(_ report: ShardReport) {
+    package func runShard(reportingTo report: ShardLatch) {
         do throws(SystemError) {
             let limits = DriverLimits(
                 socketsMax: slotCount, receiveBufferCount: settings.capacities.receiveBuffers)
-            let waker = state.value.wakers[number]
+            let waker = state.value.wakers[shardIndex]
             let driver =
                 switch choice {
                 case .uring(let features):
@@ -75,23 +76,23 @@ package struct ShardStart: @unchecked Sendable {
                 }
             defer { unsafe driver.destroy() }
             var shard = try Shard.make(self, driver: driver)
-            report.isReady()
-            if report.waitForAll() {
+            report.markReady()
+            if report.waitForAllShards() {
                 for case (let listener, let fd?) in listenerFDs.enumerated() {
                     shard.startAccepting(fd, listener: UInt32(listener))
                 }
-                shard.run()
+                shard.runEventLoop()
             }
         } catch {
-            report.failed(error)
+            report.markFailed(error)
         }
-        report.hasEnded()
+        report.markEnded()
     }
 }
 
 /// Coordinates the shards' threads and the main thread at start and at shutdown.
-package final class ShardReport: @unchecked Sendable {
-    private enum Verdict: UInt8, AtomicRepresentable { case open, serve, giveUp }
+package final class ShardLatch: @unchecked Sendable {
+    private enum Verdict: UInt8, AtomicRepresentable { case open, serve, abort }
 
     private let expected: Int
     private let ready = Atomic(0)
@@ -105,25 +106,25 @@ package final class ShardReport: @unchecked Sendable {
 
     package init(expecting expected: Int) { self.expected = expected }
 
-    func isReady() { ready.add(1, ordering: .releasing) }
+    func markReady() { ready.add(1, ordering: .releasing) }
 
-    func failed(_ error: SystemError) {
+    func markFailed(_ error: SystemError) {
         guard failures.add(1, ordering: .relaxed).oldValue == 0 else { return }
         failure = error
         hasFailure.store(true, ordering: .releasing)
     }
 
-    func hasEnded() { ended.add(1, ordering: .releasing) }
+    func markEnded() { ended.add(1, ordering: .releasing) }
 
     package var allEnded: Bool { ended.load(ordering: .acquiring) == expected }
 
     /// Called by a shard: sleeps until all shards are ready, or one has failed. Returns whether to
     /// serve.
-    func waitForAll() -> Bool {
+    func waitForAllShards() -> Bool {
         while true {
             switch verdict.load(ordering: .acquiring) {
             case .serve: return true
-            case .giveUp: return false
+            case .abort: return false
             case .open: usleep(pause)
             }
         }
@@ -134,7 +135,7 @@ package final class ShardReport: @unchecked Sendable {
     package func waitUntilReady() -> SystemError? {
         while true {
             if hasFailure.load(ordering: .acquiring) {
-                verdict.store(.giveUp, ordering: .releasing)
+                verdict.store(.abort, ordering: .releasing)
                 return failure
             }
             if ready.load(ordering: .acquiring) == expected {

@@ -30,14 +30,14 @@ struct WaitList<Step> {
         updateDueMs()
     }
 
-    mutating func noteEvent() {
+    mutating func recordEvent() {
         hasEvent = true
         pauseMs = 1
         updateDueMs()
     }
 
     /// Removes the timers whose time has come.
-    mutating func takeTimers(atMs nowMs: UInt64) -> [Step] {
+    mutating func takeDueTimers(atMs nowMs: UInt64) -> [Step] {
         guard timersDueMs <= nowMs else { return [] }
         let due = timers.filter { $0.dueMs <= nowMs }.map(\.step)
         timers.removeAll { $0.dueMs <= nowMs }
@@ -47,7 +47,7 @@ struct WaitList<Step> {
     }
 
     /// Removes the retries, if their pause is over. A step that still has to wait adds itself again.
-    mutating func takeRetries(atMs nowMs: UInt64) -> [Step] {
+    mutating func takeDueRetries(atMs nowMs: UInt64) -> [Step] {
         guard hasRetries, retriedMs + pauseMs <= nowMs else { return [] }
         defer { updateDueMs() }
         let isNewWait = nowMs > retriedMs + 2 * Self.pauseMsMax

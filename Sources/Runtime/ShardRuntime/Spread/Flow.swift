@@ -22,8 +22,8 @@ public enum FlowKind: UInt8, Sendable {
 /// What arrives at one end of a flow.
 public enum FlowEvent {
     case message([UInt8], tag: UInt8)
-    /// `hasRoom` is true again.
-    case room
+    /// `hasCapacity` is true again.
+    case writable
     case ended(FlowEnd)
 }
 
@@ -60,7 +60,7 @@ public final class Flow {
     /// False once either end has ended the flow.
     public private(set) var isOpen = true
     /// The receiver gives no credit while this is set.
-    public var isPaused = false { didSet { giveCredit() } }
+    public var isPaused = false { didSet { sendCreditIfDue() } }
     /// The topic lists of the callers that have come with this flow.
     var grants: Set<GrantsNumber> = []
 
@@ -68,7 +68,7 @@ public final class Flow {
     private let shard: UInt16
     /// Bytes that the other end has not consumed yet. They count as client memory, like `arriving`.
     private var unconsumed = 0
-    private var owedCredit = 0
+    private var pendingCredit = 0
     private var arriving: [UInt8] = []
 
     init(_ name: Name, toShard shard: UInt16, in table: FlowTable) {
@@ -79,11 +79,11 @@ public final class Flow {
     }
 
     package var peer: Origin { name.peer }
-    package var hasRoom: Bool { unconsumed < Self.windowBytes }
+    package var hasCapacity: Bool { unconsumed < Self.windowBytes }
     /// What the flow has counted as client memory.
     var heldBytes: Int { unconsumed + arriving.count }
 
-    func post(_ kind: FlowPacket.Kind, value: UInt32 = 0, _ bytes: [UInt8] = []) {
+    func enqueuePacket(_ kind: FlowPacket.Kind, value: UInt32 = 0, _ bytes: [UInt8] = []) {
         guard isOpen else { return }
         table.outgoing[peer, default: []].append(
             FlowPacket(
@@ -91,33 +91,33 @@ public final class Flow {
                 bytes: bytes))
     }
 
-    func post(message bytes: [UInt8], tag: UInt8) {
+    func enqueue(message bytes: [UInt8], tag: UInt8) {
         guard isOpen else { return }
         unconsumed += bytes.count
         table.memory.holdBuffer(bytes.count)
         var rest = bytes[...]
         while rest.count > Self.pieceBytesMax {
-            post(.piece, Array(rest.prefix(Self.pieceBytesMax)))
+            enqueuePacket(.piece, Array(rest.prefix(Self.pieceBytesMax)))
             rest = rest.dropFirst(Self.pieceBytesMax)
         }
-        post(.message, value: UInt32(tag), Array(rest))
+        enqueuePacket(.message, value: UInt32(tag), Array(rest))
     }
 
     /// Takes a packet from the other end, and returns the event that it completes.
-    func take(_ packet: FlowPacket) -> FlowEvent? {
+    func receive(_ packet: FlowPacket) -> FlowEvent? {
         switch packet.kind {
         case .open: return nil
         case .close: return .ended(.closed)
         case .refuse: return .ended(.refused)
         case .credit:
-            let hadRoom = hasRoom
+            let hadCapacity = hasCapacity
             let count = min(unconsumed, Int(packet.value))
             unconsumed -= count
             table.memory.releaseBuffer(count)
-            return hasRoom && !hadRoom ? .room : nil
+            return hasCapacity && !hadCapacity ? .writable : nil
         case .piece:
             guard arriving.count < Self.messageBytesMax else {
-                post(.close)
+                enqueuePacket(.close)
                 return .ended(.broken)
             }
             arriving += packet.bytes
@@ -131,18 +131,18 @@ public final class Flow {
                 bytes = arriving
                 arriving = []
             }
-            owedCredit += bytes.count
+            pendingCredit += bytes.count
             return .message(bytes, tag: UInt8(truncatingIfNeeded: packet.value))
         }
     }
 
-    func giveCredit() {
-        guard !isPaused, owedCredit >= Self.windowBytes / 4 else { return }
-        post(.credit, value: UInt32(clamping: owedCredit))
-        owedCredit = 0
+    func sendCreditIfDue() {
+        guard !isPaused, pendingCredit >= Self.windowBytes / 4 else { return }
+        enqueuePacket(.credit, value: UInt32(clamping: pendingCredit))
+        pendingCredit = 0
     }
 
-    func end() {
+    func close() {
         guard isOpen else { return }
         isOpen = false
         handler = { _, _, _ in }

@@ -2,10 +2,10 @@ public import Cluster
 public import Keyspace
 public import Storage
 
-/// A job about many groups. One replica of each group runs it, and the answers are joined.
-package protocol GatherJob: ShardJob where Output: GatheredAnswer {
+/// A job about many groups. One replica of each group runs it, and the results are joined.
+package protocol GatherJob: ShardJob where Output: GatherResult {
     static var kind: FlowKind { get }
-    /// Such a job never runs twice, and its answer waits until the other replicas have its writes.
+    /// Such a job never runs twice, and its result waits until the other replicas have its writes.
     static var writes: Bool { get }
 
     /// The job looks only at these groups. nil: at all that the shard has.
@@ -14,8 +14,8 @@ package protocol GatherJob: ShardJob where Output: GatheredAnswer {
     var doneSoFar: Output? { get }
 
     func pack(into packer: inout Packer, on shard: inout Shard)
-    /// nil: the node has no room for another table, user or topic list.
-    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self?
+    /// nil: the node has no capacity for another table, user or topic list.
+    static func unpack(from unpacker: inout Unpacker, flow: Flow, on shard: inout Shard) -> Self?
 }
 
 extension GatherJob {
@@ -23,9 +23,9 @@ extension GatherJob {
     package var doneSoFar: Output? { nil }
 }
 
-package protocol GatheredAnswer: Sendable {
+package protocol GatherResult: Sendable {
     init(joining parts: [Self])
-    init(from read: inout Unpacker)
+    init(from unpacker: inout Unpacker)
 
     func pack(into packer: inout Packer)
 }
@@ -37,12 +37,12 @@ package struct Freshness: OptionSet, Sendable {
     package init(rawValue: UInt8) { self.rawValue = rawValue }
 
     /// All that strong tables have acknowledged.
-    package static let agreed = Freshness(rawValue: 1)
+    package static let committed = Freshness(rawValue: 1)
     /// All that a living member has acknowledged in other tables.
-    package static let heard = Freshness(rawValue: 2)
+    package static let acknowledged = Freshness(rawValue: 2)
 }
 
-/// Why an answer would be incomplete. Each is a 503.
+/// Why a result would be incomplete. Each is a 503.
 public enum GatherFailure: UInt8, Error {
     case noReplica, unanswered, unconfirmed, stale, busy, moved
 
@@ -61,12 +61,14 @@ public enum GatherFailure: UInt8, Error {
 
 extension Store {
     /// Whether this node lacks some of a table's records, or may.
-    package mutating func lacksGroups(of table: TableNumber) -> Bool {
+    package mutating func isMissingGroups(of table: TableNumber) -> Bool {
         isSpread(table) && mapView?.served != .all
     }
 
     /// Whether a record is in one of the groups. nil stands for all.
-    public mutating func filter(_ groups: GroupSet?, in table: TableNumber) -> (Record) -> Bool {
+    public mutating func recordFilter(for groups: GroupSet?, in table: TableNumber) -> (Record) ->
+        Bool
+    {
         guard let groups else { return { _ in true } }
         ensureTableIsKnown(table)
         let offset = tables[table].slotOffset

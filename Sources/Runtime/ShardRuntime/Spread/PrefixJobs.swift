@@ -8,7 +8,7 @@ package import Storage
 package import Wire
 
 /// How many records one shard has counted or deleted, and why it has stopped early.
-package struct PrefixResult: GatheredAnswer {
+package struct PrefixResult: GatherResult {
     package internal(set) var count = 0
     package internal(set) var failure: (status: HTTPStatus, message: String)?
 
@@ -23,7 +23,7 @@ package struct PrefixResult: GatheredAnswer {
     package init(_ gathered: Result<PrefixResult, GatherFailure>) {
         switch gathered {
         case .success(let result): self = result
-        case .failure(let why): failure = (.serviceUnavailable, "\(why.message)")
+        case .failure(let reason): failure = (.serviceUnavailable, "\(reason.message)")
         }
     }
 
@@ -32,11 +32,12 @@ package struct PrefixResult: GatheredAnswer {
         failure = parts.compactMap(\.failure).first
     }
 
-    package init(from read: inout Unpacker) {
-        count = read.read(Int.self)
-        guard read.readFlag() else { return }
+    package init(from unpacker: inout Unpacker) {
+        count = unpacker.read(Int.self)
+        guard unpacker.readFlag() else { return }
         failure = (
-            HTTPStatus(rawValue: read.read(UInt16.self)) ?? .serviceUnavailable, read.readText()
+            HTTPStatus(rawValue: unpacker.read(UInt16.self)) ?? .serviceUnavailable,
+            unpacker.readText()
         )
     }
 
@@ -63,12 +64,12 @@ package struct PrefixCount: GatherJob {
     package var groups: GroupSet?
     var count = 0
     /// Where its reply is awaited, and when it last asked there whether the client has left.
-    package internal(set) var client: (shard: Int, ticket: UInt64, askedMs: UInt64)?
+    package internal(set) var client: (shard: Int, ticket: UInt64, checkedMs: UInt64)?
     let isAbandoned = Guarded(false)
 
     package init(
         walk: PrefixWalk, credential: Credential, groups: GroupSet? = nil, count: Int = 0,
-        client: (shard: Int, ticket: UInt64, askedMs: UInt64)? = nil
+        client: (shard: Int, ticket: UInt64, checkedMs: UInt64)? = nil
     ) {
         self.walk = walk
         self.credential = credential
@@ -78,20 +79,22 @@ package struct PrefixCount: GatherJob {
     }
 
     package func pack(into packer: inout Packer, on shard: inout Shard) {
-        shard.pack(walk, credential, into: &packer)
+        shard.packWalk(walk, credential: credential, into: &packer)
     }
 
-    package static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
-        shard.takeWalk(&read, flow).map { Self(walk: $0, credential: $1) }
+    package static func unpack(from unpacker: inout Unpacker, flow: Flow, on shard: inout Shard)
+        -> Self?
+    {
+        shard.unpackWalk(from: &unpacker, flow: flow).map { Self(walk: $0, credential: $1) }
     }
 
     package mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
         guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
-        if let asked = client, shard.turn.nowMs > asked.askedMs + Shard.halfOpenMsMax {
-            client?.askedMs = shard.turn.nowMs
-            shard.run(on: asked.shard) { [isAbandoned] home in
+        if let waiting = client, shard.turn.nowMs > waiting.checkedMs + Shard.halfOpenMsMax {
+            client?.checkedMs = shard.turn.nowMs
+            shard.run(onShard: waiting.shard) { [isAbandoned] home in
                 // TCP does not show whether a client has left or has only stopped sending.
-                let connection = home.connection(of: asked.ticket)
+                let connection = home.connection(ofTicket: waiting.ticket)
                 let hasLeft = connection?.flags.contains(.peerEnded) ?? true
                 isAbandoned.withLock { $0 = hasLeft }
             }
@@ -100,12 +103,12 @@ package struct PrefixCount: GatherJob {
             return unsafe .done(
                 PrefixResult(.error(.serviceUnavailable, "The client has stopped sending")))
         }
-        let isAsked = unsafe shard.store.filter(groups, in: walk.table)
+        let isInGroups = unsafe shard.store.recordFilter(for: groups, in: walk.table)
         let access = shard.store.readAccess(
             to: walk.table, for: credential.caller(atMs: shard.turn.wallMs))
         var found = 0
         unsafe walk.advance(in: &shard.store, steps: ShardSettings.walkStepsMax) {
-            if unsafe isAsked($0), unsafe access.permits($0) { found += 1 }
+            if unsafe isInGroups($0), unsafe access.permits($0) { found += 1 }
         }
         count += found
         return walk.isAtEnd ? .done(PrefixResult(count: count)) : .more
@@ -123,7 +126,7 @@ package struct PrefixDeletion: GatherJob {
     /// or the subscribers would lose them.
     private static let eventsAheadMax = 256
     /// How long a transaction's lock or the disk may hold it up.
-    private static let patienceMs: UInt64 = 30_000
+    private static let timeoutMs: UInt64 = 30_000
 
     package static var notInStrongTable: Outcome {
         .error(
@@ -145,9 +148,9 @@ package struct PrefixDeletion: GatherJob {
     private var eventsAhead = 0
     /// Set while it waits for the delivery; true when that is over.
     private var isDelivered: Guarded<Bool>?
-    /// The deletions of strong logs that wait for agreement, and the results of the answered ones.
+    /// The deletions of strong logs that wait for consensus, and the results of the answered ones.
     private var proposedCount = 0
-    private var agreed: Guarded<[PrefixResult]>?
+    private var proposalResults: Guarded<[PrefixResult]>?
 
     package init(_ walk: PrefixWalk, _ credential: Credential, endsSeen: Int, needsSync: Bool) {
         self.walk = walk
@@ -159,13 +162,15 @@ package struct PrefixDeletion: GatherJob {
     package var doneSoFar: PrefixResult? { PrefixResult(count: count) }
 
     package func pack(into packer: inout Packer, on shard: inout Shard) {
-        shard.pack(walk, credential, into: &packer)
+        shard.packWalk(walk, credential: credential, into: &packer)
     }
 
     /// No strong request deletes by prefix in a cluster, so it needs no sync.
-    package static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+    package static func unpack(from unpacker: inout Unpacker, flow: Flow, on shard: inout Shard)
+        -> Self?
+    {
         let endsSeen = shard.accounts.authenticator.revocationCursor
-        return shard.takeWalk(&read, flow).map {
+        return shard.unpackWalk(from: &unpacker, flow: flow).map {
             Self($0, $1, endsSeen: endsSeen, needsSync: false)
         }
     }
@@ -173,13 +178,13 @@ package struct PrefixDeletion: GatherJob {
     package mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
         if isDelivered?.withLock({ $0 }) == false { return .waits }
         isDelivered = nil
-        if let results = agreed?.withLock({ $0 }) {
+        if let results = proposalResults?.withLock({ $0 }) {
             guard results.count == proposedCount else { return .waits }
             let result = PrefixResult(joining: results)
             if result.failure != nil { return .done(result) }
             count = count + result.count
             proposedCount = 0
-            agreed = nil
+            proposalResults = nil
         }
         let isAtEnd = keys.isEmpty && walk.isAtEnd
         // Events leave only when their writes are safe.
@@ -188,7 +193,8 @@ package struct PrefixDeletion: GatherJob {
             if unsafe shard.store.journal?.unsafeValue.diskProblem != nil {
                 return unsafe .done(PrefixResult(shard.store.journalRefusal))
             }
-            return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")
+            return waitOrFail(
+                at: shard.turn.nowMs, reason: "The disk has not confirmed the deletions")
         }
         if isAtEnd { return .done(PrefixResult(count: count)) }
         if eventsAhead >= Self.eventsAheadMax {
@@ -212,26 +218,26 @@ package struct PrefixDeletion: GatherJob {
             return unsafe .done(PrefixResult(refusal))
         }
         if keys.isEmpty {
-            let isAsked = unsafe shard.store.filter(groups, in: walk.table)
+            let isInGroups = unsafe shard.store.recordFilter(for: groups, in: walk.table)
             let reading = shard.store.readAccess(
                 to: walk.table, for: credential.caller(atMs: shard.turn.wallMs))
             let writing = shard.store.writeAccess(
                 to: walk.table, for: credential.caller(atMs: shard.turn.wallMs))
             var found: [[UInt8]] = []
             unsafe walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if unsafe isAsked($0), unsafe reading.permits($0), unsafe writing.permits($0) {
+                if unsafe isInGroups($0), unsafe reading.permits($0), unsafe writing.permits($0) {
                     found.append(unsafe Array($0.key))
                 }
             }
             keys = found[...]
         }
         while let key = keys.first {
-            guard let outcome = delete(key, on: &shard) else {
+            guard let outcome = deleteKey(key, on: &shard) else {
                 keys.removeFirst()
                 continue
             }
             if outcome.mustWait {
-                return wait(at: shard.turn.nowMs, "A transaction has locked a key")
+                return waitOrFail(at: shard.turn.nowMs, reason: "A transaction has locked a key")
             }
             switch outcome.status {
             case .ok:
@@ -248,67 +254,74 @@ package struct PrefixDeletion: GatherJob {
         return .more
     }
 
-    /// nil: the key holds a strong log, and the result comes in `agreed`.
-    private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
+    /// nil: the key holds a strong log, and the result comes in `proposalResults`.
+    private mutating func deleteKey(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
         let caller = credential.caller(atMs: shard.turn.wallMs)
         return unsafe shard.withWork(.delete, as: caller, in: walk.table, key: key) {
             shard, work -> Outcome? in
-            if shard.hasLocks, shard.mustWait(work.hash) { return .later }
+            if shard.hasLocks, shard.mustWaitForLock(work.hash) { return .later }
             if shard.store.events.interest.subscriberCount(
                 in: work.table, hash: work.hash, key: key.bytes) > 0
             {
                 eventsAhead += 1
             }
-            guard unsafe shard.mustDivert(work) else { return unsafe shard.runWork(work) }
+            guard unsafe shard.mustDivertToStrongLog(work) else {
+                return unsafe shard.runWork(work)
+            }
             guard let slot = shard.replySlots.reserve(for: .clusterRequest) else { return .later }
-            unsafe propose(work, in: slot, on: &shard)
+            unsafe proposeDeletion(work, in: slot, on: &shard)
             return nil
         }
     }
 
-    private mutating func propose(
+    private mutating func proposeDeletion(
         _ work: TableWork, in slot: consuming SlotReservation, on shard: inout Shard
     ) {
-        let results = agreed ?? Guarded([])
-        agreed = results
+        let results = proposalResults ?? Guarded([])
+        proposalResults = results
         proposedCount += 1
-        let ticket = shard.mail.pending.ticket(in: slot) { _, answer in
-            var result = PrefixResult(count: answer.status == .ok ? 1 : 0)
-            if answer.status.rawValue >= 500 {
-                result.failure = unsafe (answer.status, answer.error?.string ?? "")
+        let ticket = shard.mail.pending.makeTicket(in: slot) { _, reply in
+            var result = PrefixResult(count: reply.status == .ok ? 1 : 0)
+            if reply.status.rawValue >= 500 {
+                result.failure = unsafe (reply.status, reply.error?.string ?? "")
             }
             results.withLock { [result] in $0.append(result) }
         }
-        unsafe shard.propose(work, ticket: ticket, divertedFrom: shard.number)
+        unsafe shard.proposeWork(work, ticket: ticket, divertedFrom: shard.shardIndex)
     }
 
-    private mutating func wait(at nowMs: UInt64, _ reason: StaticString) -> JobStep<PrefixResult> {
+    private mutating func waitOrFail(at nowMs: UInt64, reason: StaticString) -> JobStep<
+        PrefixResult
+    > {
         let sinceMs = waitsSinceMs ?? nowMs
         waitsSinceMs = sinceMs
-        if nowMs - sinceMs < Self.patienceMs { return .waits }
+        if nowMs - sinceMs < Self.timeoutMs { return .waits }
         return unsafe .done(PrefixResult(.error(.serviceUnavailable, reason)))
     }
 }
 
 extension Shard {
-    fileprivate mutating func pack(_ walk: PrefixWalk, _ who: Credential, into packer: inout Packer)
-    {
-        pack(table: walk.table, into: &packer)
-        pack(who.caller(atMs: turn.wallMs), into: &packer)
+    fileprivate mutating func packWalk(
+        _ walk: PrefixWalk, credential: Credential, into packer: inout Packer
+    ) {
+        packTable(walk.table, into: &packer)
+        packCaller(credential.caller(atMs: turn.wallMs), into: &packer)
         packer.put(walk.prefix)
-        packer.put(who.endsAtMs)
-        packer.put(who.login)
+        packer.put(credential.endsAtMs)
+        packer.put(credential.login)
     }
 
-    fileprivate mutating func takeWalk(_ read: inout Unpacker, _ flow: Flow) -> (
+    fileprivate mutating func unpackWalk(from unpacker: inout Unpacker, flow: Flow) -> (
         PrefixWalk, Credential
     )? {
-        guard let table = takeTable(&read, adding: true), let caller = takeCaller(&read, for: flow)
+        guard let table = unpackTable(from: &unpacker, adding: true),
+            let caller = unpackCaller(from: &unpacker, for: flow)
         else { return nil }
         return (
-            PrefixWalk(table, prefix: read.readBytes()),
+            PrefixWalk(table, prefix: unpacker.readBytes()),
             Credential(
-                caller: caller, endsAtMs: read.read(Int64.self), login: read.read(UInt64.self))
+                caller: caller, endsAtMs: unpacker.read(Int64.self),
+                login: unpacker.read(UInt64.self))
         )
     }
 }

@@ -10,25 +10,25 @@ extension Shard {
     /// How long a topic list outlives its flow, for the work that is still under way.
     private static var grantsSparedS: UInt64 { 60 }
 
-    package mutating func pack(owner: RecordOwner, into packer: inout Packer) {
+    package mutating func packOwner(_ owner: RecordOwner, into packer: inout Packer) {
         let id = store.owners.identifier(of: owner.rawValue)
         packer.put(id.high)
         packer.put(id.low)
         packer.put(Array(store.owners.name(of: owner.rawValue)))
     }
 
-    package mutating func takeOwner(_ from: inout Unpacker) -> RecordOwner? {
-        let id = Identifier(high: from.read(UInt64.self), low: from.read(UInt64.self))
-        let name = from.readBytes()
+    package mutating func unpackOwner(from unpacker: inout Unpacker) -> RecordOwner? {
+        let id = Identifier(high: unpacker.read(UInt64.self), low: unpacker.read(UInt64.self))
+        let name = unpacker.readBytes()
         let owners = store.owners
-        guard from.isValid else { return nil }
+        guard unpacker.isValid else { return nil }
         let number = owners.number(adding: id, name: name.bytes)
         return number.map { RecordOwner(rawValue: $0) }
     }
 
-    /// Adds a caller in a form that another node reads with `takeCaller`.
-    public mutating func pack(_ caller: Caller, into packer: inout Packer) {
-        pack(owner: caller.principal, into: &packer)
+    /// Adds a caller in a form that another node reads with `unpackCaller`.
+    public mutating func packCaller(_ caller: Caller, into packer: inout Packer) {
+        packOwner(caller.principal, into: &packer)
         packer.put(caller.rights.rawValue)
         packer.put(caller.grants != 0)
         // The list of an expired token is empty, and so opens nothing.
@@ -38,11 +38,11 @@ extension Shard {
     }
 
     /// nil: the bytes are malformed, or this node has too many users or topic lists.
-    public mutating func takeCaller(_ from: inout Unpacker, for flow: Flow) -> Caller? {
-        let principal = takeOwner(&from)
-        let rights = Caller.Rights(rawValue: from.read(UInt32.self))
-        let topics = from.readFlag() ? Grants(packed: from.readBytes()) : nil
-        guard let principal, from.isValid else { return nil }
+    public mutating func unpackCaller(from unpacker: inout Unpacker, for flow: Flow) -> Caller? {
+        let principal = unpackOwner(from: &unpacker)
+        let rights = Caller.Rights(rawValue: unpacker.read(UInt32.self))
+        let topics = unpacker.readFlag() ? Grants(packed: unpacker.readBytes()) : nil
+        guard let principal, unpacker.isValid else { return nil }
         guard let topics else { return Caller(principal, rights) }
         let registry = accounts.grants
         guard let grants = registry.retainedNumber(of: topics, nowS: UInt64(turn.wallMs / 1000))
@@ -59,20 +59,22 @@ extension Shard {
         flow.grants = []
     }
 
-    package mutating func pack(table: TableNumber, into packer: inout Packer) {
+    package mutating func packTable(_ table: TableNumber, into packer: inout Packer) {
         packer.put(store.space(of: table).rawValue)
         packer.put(unsafe Array(store.tableName(table)))
     }
 
     /// nil: this node has no such table, or cannot add it.
-    package mutating func takeTable(_ from: inout Unpacker, adding: Bool) -> TableNumber? {
-        let space = Space(rawValue: from.read(UInt64.self))
-        let name = from.readBytes()
-        return from.isValid ? table(name, in: space, adding: adding) : nil
+    package mutating func unpackTable(from unpacker: inout Unpacker, adding: Bool) -> TableNumber? {
+        let space = Space(rawValue: unpacker.read(UInt64.self))
+        let name = unpacker.readBytes()
+        return unpacker.isValid ? tableNumber(named: name, in: space, adding: adding) : nil
     }
 
     /// The number of a table, by its name. nil: it does not exist, or the node has too many tables.
-    public mutating func table(_ name: [UInt8], in space: Space, adding: Bool) -> TableNumber? {
+    public mutating func tableNumber(named name: [UInt8], in space: Space, adding: Bool)
+        -> TableNumber?
+    {
         if let known = store.tables.number(of: name.bytes, in: space),
             !store.tables[known].isAwaited
         {

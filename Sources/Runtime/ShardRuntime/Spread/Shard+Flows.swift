@@ -10,17 +10,17 @@ extension Shard {
     private static var flowsNsMax: UInt64 { 1_000_000 }
 
     /// Begins to serve a flow whose first message has come.
-    private mutating func accept(_ flow: Flow, _ kind: FlowKind, _ first: [UInt8]) {
+    private mutating func acceptFlow(_ flow: Flow, kind: FlowKind, first: [UInt8]) {
         switch kind {
-        case .work: acceptWork(flow, first)
-        case .farewell: noteFarewell(of: flow.peer)
-        case .count: serve(PrefixCount.self, flow, first)
-        case .deletion: serve(PrefixDeletion.self, flow, first)
-        case .census: serve(TableCensus.self, flow, first)
-        case .sight: serve(SightCheck.self, flow, first)
-        case .restore: serve(RestoreJob.self, flow, first)
+        case .work: acceptForwardedWork(on: flow, first: first)
+        case .farewell: markPeerStopping(flow.peer)
+        case .count: serveGatherJob(PrefixCount.self, on: flow, request: first)
+        case .deletion: serveGatherJob(PrefixDeletion.self, on: flow, request: first)
+        case .census: serveGatherJob(TableCensus.self, on: flow, request: first)
+        case .sight: serveGatherJob(VisibilityCheck.self, on: flow, request: first)
+        case .restore: serveGatherJob(RestoreJob.self, on: flow, request: first)
         default:
-            guard let handler = extensions.flows[kind] else { return refuse(flow) }
+            guard let handler = extensions.flows[kind] else { return refuseFlow(flow) }
             handler(flow, first, &self)
         }
     }
@@ -33,59 +33,59 @@ extension Shard {
         let table = peers.flows
         table.lastNumber += 1
         let name = Flow.Name(
-            peer: peer, number: UInt64(number) << 48 | table.lastNumber, isOpener: true)
+            peer: peer, number: UInt64(shardIndex) << 48 | table.lastNumber, isOpener: true)
         let flow = Flow(name, toShard: UInt16(truncatingIfNeeded: shard), in: table)
         flow.handler = handler
-        flow.post(.open, value: UInt32(kind.rawValue))
-        send(first, on: flow)
+        flow.enqueuePacket(.open, value: UInt32(kind.rawValue))
+        sendFlowMessage(first, on: flow)
         return flow
     }
 
     /// Sends one message, and calls `then` with the first message that comes back.
-    public mutating func call(
-        _ peer: Origin, shard: Int, kind: FlowKind, _ bytes: [UInt8],
+    public mutating func callPeer(
+        _ peer: Origin, shard: Int, kind: FlowKind, request bytes: [UInt8],
         then: @escaping (inout Shard, Result<[UInt8], FlowEnd>) -> Void
     ) {
         _ = openFlow(to: peer, shard: shard, kind: kind, first: bytes) { shard, flow, event in
             switch event {
             case .message(let reply, _):
-                shard.close(flow)
+                shard.closeFlow(flow)
                 then(&shard, .success(reply))
             case .ended(let end): then(&shard, .failure(end))
-            case .room: break
+            case .writable: break
             }
         }
     }
 
-    /// Never refuses a message. The caller bounds what it sends by `hasRoom`.
-    public mutating func send(_ bytes: [UInt8], tag: UInt8 = 0, on flow: Flow) {
-        flow.post(message: bytes, tag: tag)
+    /// Never refuses a message. The caller bounds what it sends by `hasCapacity`.
+    public mutating func sendFlowMessage(_ bytes: [UInt8], tag: UInt8 = 0, on flow: Flow) {
+        flow.enqueue(message: bytes, tag: tag)
         flushFlowsLater()
     }
 
     /// Ends a flow. Its handler is not called again.
-    public mutating func close(_ flow: Flow) {
-        flow.post(.close)
-        end(flow)
+    public mutating func closeFlow(_ flow: Flow) {
+        flow.enqueuePacket(.close)
+        releaseFlow(flow)
     }
 
-    /// Like `close`, but promises that no unanswered request of the flow has run or will run.
-    public mutating func refuse(_ flow: Flow) {
-        flow.post(.refuse)
-        end(flow)
+    /// Like `closeFlow`, but promises that no unanswered request of the flow has run or will run.
+    public mutating func refuseFlow(_ flow: Flow) {
+        flow.enqueuePacket(.refuse)
+        releaseFlow(flow)
     }
 
-    /// Messages still arrive, but the sender's room does not return until `resume`.
-    package func pause(_ flow: Flow) { flow.isPaused = true }
+    /// Messages still arrive, but the sender gets no credit until `resumeFlow`.
+    package func pauseFlow(_ flow: Flow) { flow.isPaused = true }
 
     /// Lets the other end of a paused flow send again.
-    public mutating func resume(_ flow: Flow) {
+    public mutating func resumeFlow(_ flow: Flow) {
         flow.isPaused = false
         flushFlowsLater()
     }
 
-    private mutating func end(_ flow: Flow) {
-        flow.end()
+    private mutating func releaseFlow(_ flow: Flow) {
+        flow.close()
         flushFlowsLater()
         releaseGrants(of: flow)
     }
@@ -109,24 +109,24 @@ extension Shard {
         table.outgoing.removeAll(keepingCapacity: true)
     }
 
-    mutating func receiveFlows() {
+    mutating func receiveFlowPackets() {
         let table = peers.flows
         let endNs = Clock.monotonicNs() + Self.flowsNsMax
-        // A passed request must meet the rules that were in force when it was sent.
-        takeNewRules()
+        // A forwarded request must meet the rules that were in force when it was sent.
+        applyNewTableRules()
         while let news = table.incoming.first {
             switch news {
             case .packets(let packets, let peer):
                 while table.handled < packets.count {
                     guard table.handled % 8 != 0 || Clock.monotonicNs() < endNs else {
-                        return peers.exchange.send(.flows(.packets([], from: peer)), to: number)
+                        return peers.exchange.send(.flows(.packets([], from: peer)), to: shardIndex)
                     }
                     table.handled += 1
-                    receive(packets[table.handled - 1], from: peer)
+                    receiveFlowPacket(packets[table.handled - 1], from: peer)
                 }
             case .broke(let peer, let generation):
                 table.generations[peer] = generation
-                breakFlows(with: peer)
+                abortFlows(with: peer)
             }
             table.handled = 0
             table.incoming.removeFirst()
@@ -135,15 +135,15 @@ extension Shard {
     }
 
     /// nil stands for all nodes.
-    mutating func breakFlows(with peer: Origin?) {
+    mutating func abortFlows(with peer: Origin?) {
         let table = peers.flows
         table.outgoing = table.outgoing.filter { $0.key != peer ?? $0.key }
         let flows = table.open.values.filter { $0.peer == peer ?? $0.peer }
-        for flow in flows where flow.isOpen { handle(.ended(.broken), of: flow) }
+        for flow in flows where flow.isOpen { handleFlowEvent(.ended(.broken), of: flow) }
     }
 
     /// The journal did not take this turn's writes, so no message may confirm them.
-    mutating func withholdFlows() {
+    mutating func withholdFlowMessages() {
         let table = peers.flows
         for (peer, packets) in table.outgoing {
             table.outgoing[peer] = packets.map { packet in
@@ -157,41 +157,43 @@ extension Shard {
             for packet in packets where packet.kind == .message {
                 let name = Flow.Name(peer: peer, number: packet.flow, isOpener: packet.isFromOpener)
                 guard let flow = table.open[name] else { continue }
-                runLater(on: number) { if flow.isOpen { $0.handle(.ended(.broken), of: flow) } }
+                runLater(onShard: shardIndex) {
+                    if flow.isOpen { $0.handleFlowEvent(.ended(.broken), of: flow) }
+                }
             }
         }
     }
 
-    /// The node has just become unfit, and the other node may not know it yet.
-    func isUnfit(for peer: Origin) -> Bool {
+    /// The node has just stopped being ready, and the other node may not know it yet.
+    func isNotReady(for peer: Origin) -> Bool {
         peer != store.pendingChanges.origin
             && turn.nowMs < peers.exchange.refusesUntilMs.load(ordering: .relaxed)
     }
 
-    private mutating func receive(_ packet: FlowPacket, from peer: Origin) {
+    private mutating func receiveFlowPacket(_ packet: FlowPacket, from peer: Origin) {
         let name = Flow.Name(peer: peer, number: packet.flow, isOpener: !packet.isFromOpener)
         if let flow = peers.flows.open[name] {
-            if let event = flow.take(packet) { handle(event, of: flow) }
-            flow.giveCredit()
+            if let event = flow.receive(packet) { handleFlowEvent(event, of: flow) }
+            flow.sendCreditIfDue()
             if !peers.flows.outgoing.isEmpty { flushFlowsLater() }
         } else if packet.kind == .open, packet.isFromOpener {
             let flow = Flow(name, toShard: UInt16(packet.flow >> 48), in: peers.flows)
             let isStopping = acceptsNoMoreRequests && peer != store.pendingChanges.origin
             guard !isLoading, !isStopping,
                 let kind = FlowKind(rawValue: UInt8(clamping: packet.value)),
-                kind == .farewell || !isUnfit(for: peer)
-            else { return refuse(flow) }
+                kind == .farewell || !isNotReady(for: peer)
+            else { return refuseFlow(flow) }
             flow.handler = { shard, flow, event in
                 guard case .message(let first, _) = event else { return }
                 flow.handler = { _, _, _ in }
-                shard.accept(flow, kind, first)
+                shard.acceptFlow(flow, kind: kind, first: first)
             }
         }
     }
 
-    private mutating func handle(_ event: FlowEvent, of flow: Flow) {
+    private mutating func handleFlowEvent(_ event: FlowEvent, of flow: Flow) {
         let handler = flow.handler
-        if case .ended = event { end(flow) }
+        if case .ended = event { releaseFlow(flow) }
         handler(&self, flow, event)
     }
 }

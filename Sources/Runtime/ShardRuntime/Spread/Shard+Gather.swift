@@ -24,13 +24,13 @@ private final class Gathering<Job: GatherJob> {
     /// nil once it has been called.
     var then: Then?
     var missing: GroupSet
-    var answers: [Job.Output] = []
+    var results: [Job.Output] = []
     /// The nodes that have failed it. They are asked again only when no other replica is left.
     var avoided: Set<Origin> = []
     /// nil until a replica has failed.
     var retry: Retry?
 
-    init(_ job: Job, _ groups: GroupSet, _ freshness: Freshness, _ then: @escaping Then) {
+    init(_ job: Job, groups: GroupSet, freshness: Freshness, then: @escaping Then) {
         self.job = job
         missing = groups
         self.freshness = freshness
@@ -39,17 +39,17 @@ private final class Gathering<Job: GatherJob> {
 }
 
 /// Runs a job on one shard, for as long as the node serves its groups and the caller waits.
-private struct HeldJob<Job: GatherJob>: ShardJob {
+private struct GuardedJob<Job: GatherJob>: ShardJob {
     /// How long a read waits for memory.
-    private static var patienceMs: UInt64 { 10_000 }
+    private static var timeoutMs: UInt64 { 10_000 }
 
     var job: Job
     let isWanted: Guarded<Bool>
     var waitsSinceMs: UInt64?
 
-    mutating func step(on shard: inout Shard) -> JobStep<(end: JobEnd, answer: Job.Output?)> {
+    mutating func step(on shard: inout Shard) -> JobStep<(end: JobEnd, result: Job.Output?)> {
         let groups = job.groups ?? .all
-        let number = shard.number
+        let number = shard.shardIndex
         let count = shard.store.shardCount
         guard groups.contains(where: { Slot.shard(ofGroup: $0, shards: count) == number }) else {
             return .done((.done, nil))
@@ -57,20 +57,20 @@ private struct HeldJob<Job: GatherJob>: ShardJob {
         guard groups.isSubset(of: shard.store.mapView?.served ?? .all), isWanted.withLock({ $0 })
         else { return .done((.moved, job.doneSoFar)) }
         switch job.step(on: &shard) {
-        case .done(let answer): return .done((.done, answer))
+        case .done(let result): return .done((.done, result))
         case .more:
             waitsSinceMs = nil
             return .more
         case .waits:
             let sinceMs = waitsSinceMs ?? shard.turn.nowMs
             waitsSinceMs = sinceMs
-            return Job.writes || shard.turn.nowMs - sinceMs < Self.patienceMs
+            return Job.writes || shard.turn.nowMs - sinceMs < Self.timeoutMs
                 ? .waits : .done((.busy, nil))
         }
     }
 }
 
-/// Asks one replica of each group. An answer covers every group that was asked for, or there is
+/// Asks one replica of each group. A result covers every group that was asked for, or there is
 /// none.
 extension Shard {
     /// Both as a caller and as a replica. The work goes on after its client has left.
@@ -82,15 +82,15 @@ extension Shard {
         then: @escaping (inout Shard, Result<Job.Output, GatherFailure>) -> Void
     ) {
         if store.isSpread(table) { return gather(job, from: .all, having: freshness, then: then) }
-        let run = { (shard: inout Shard, isAgreed: Bool) in
-            guard isAgreed else { return then(&shard, .failure(.stale)) }
+        let run = { (shard: inout Shard, isCommitted: Bool) in
+            guard isCommitted else { return then(&shard, .failure(.stale)) }
             shard.runOnAllShards(job) { shard, parts in
-                let isWhole = !shard.store.lacksGroups(of: table)
+                let isWhole = !shard.store.isMissingGroups(of: table)
                 then(&shard, isWhole ? .success(Job.Output(joining: parts)) : .failure(.moved))
             }
         }
-        guard freshness.contains(.agreed) else { return run(&self, true) }
-        if !afterAgreement(run) { run(&self, false) }
+        guard freshness.contains(.committed) else { return run(&self, true) }
+        if !afterReadBarrier(run) { run(&self, false) }
     }
 
     /// Calls `then` once, after it has returned.
@@ -98,20 +98,24 @@ extension Shard {
         _ job: Job, from groups: GroupSet, having freshness: Freshness = [],
         then: @escaping (inout Shard, Result<Job.Output, GatherFailure>) -> Void
     ) {
-        let gathering = Gathering(job, groups, freshness, then)
-        mail.gatherings += 1
-        guard mail.gatherings <= Self.gatheringsMax else { return end(gathering, .busy) }
-        ask(for: groups, gathering)
+        let gathering = Gathering(job, groups: groups, freshness: freshness, then: then)
+        mail.gatherCount += 1
+        guard mail.gatherCount <= Self.gatheringsMax else {
+            return finishGathering(gathering, failure: .busy)
+        }
+        sendGatherRequests(for: groups, gathering: gathering)
     }
 
-    private mutating func ask<Job>(for groups: GroupSet, _ gathering: Gathering<Job>) {
+    private mutating func sendGatherRequests<Job>(for groups: GroupSet, gathering: Gathering<Job>) {
         guard gathering.then != nil else { return }
         var sources: [Origin: GroupSet] = [:]
         let attempts = gathering.retry?.attempts ?? 0
         for group in groups {
-            guard let node = replica(of: group, attempts: attempts, failed: gathering.avoided)
+            guard
+                let node = chooseReplica(
+                    ofGroup: group, attempts: attempts, failed: gathering.avoided)
             else {
-                return end(gathering, .noReplica)
+                return finishGathering(gathering, failure: .noReplica)
             }
             sources[node, default: []].insert(group: group)
         }
@@ -124,35 +128,40 @@ extension Shard {
             packer.put(groups.rawValue)
             packer.put(gathering.freshness.rawValue)
             // A client reads its own writes, also if they went to another replica.
-            let writes = Dictionary(grouping: groups.flatMap { lastWrites(in: $0) }, by: \.origin)
+            let writes = Dictionary(
+                grouping: groups.flatMap { lastWriteStamps(inGroup: $0) }, by: \.origin)
             packer.put(stamps: writes.values.compactMap { $0.max() })
             job.pack(into: &packer, on: &self)
-            call(replica, shard: number, kind: Job.kind, packer.bytes) {
-                $0.take($1, from: replica, for: groups, gathering)
+            callPeer(replica, shard: shardIndex, kind: Job.kind, request: packer.bytes) {
+                $0.handleGatherReply($1, from: replica, for: groups, gathering: gathering)
             }
         }
     }
 
-    private mutating func take<Job>(
+    private mutating func handleGatherReply<Job>(
         _ reply: Result<[UInt8], FlowEnd>, from replica: Origin, for groups: GroupSet,
-        _ gathering: Gathering<Job>
+        gathering: Gathering<Job>
     ) {
         var mayHaveRun = false
         switch reply {
         case .failure(let end): mayHaveRun = end != .refused
         case .success(let bytes):
-            var read = Unpacker(bytes)
-            let ending = JobEnd(rawValue: read.read(UInt8.self))
-            let answer = Job.Output(from: &read)
-            guard read.isValid, let ending else { return end(gathering, .unanswered) }
-            if ending > .moved { return end(gathering, ending == .stale ? .stale : .busy) }
-            if ending == .done || Job.writes { gathering.answers.append(answer) }
+            var unpacker = Unpacker(bytes)
+            let ending = JobEnd(rawValue: unpacker.read(UInt8.self))
+            let result = Job.Output(from: &unpacker)
+            guard unpacker.isValid, let ending else {
+                return finishGathering(gathering, failure: .unanswered)
+            }
+            if ending > .moved {
+                return finishGathering(gathering, failure: ending == .stale ? .stale : .busy)
+            }
+            if ending == .done || Job.writes { gathering.results.append(result) }
             if ending == .done {
                 gathering.missing.subtract(groups)
-                if gathering.missing.isEmpty { end(gathering, nil) }
+                if gathering.missing.isEmpty { finishGathering(gathering, failure: nil) }
                 return
             }
-            // A long job may have run for more than all the patience.
+            // A long job may have run for longer than the retry timeout.
             gathering.retry = nil
         }
         gathering.avoided.insert(replica)
@@ -161,52 +170,58 @@ extension Shard {
             isWrite: Job.writes, mayHaveRun: mayHaveRun, at: turn.nowMs)
         gathering.retry = retry
         guard verdict == .again else {
-            return end(gathering, verdict == .unconfirmed ? .unconfirmed : .unanswered)
+            return finishGathering(
+                gathering, failure: verdict == .unconfirmed ? .unconfirmed : .unanswered)
         }
-        after(ms: retry.pauseMs) { $0.ask(for: groups, gathering) }
+        after(ms: retry.pauseMs) { $0.sendGatherRequests(for: groups, gathering: gathering) }
     }
 
-    private mutating func end<Job>(_ gathering: Gathering<Job>, _ failure: GatherFailure?) {
+    private mutating func finishGathering<Job>(_ gathering: Gathering<Job>, failure: GatherFailure?)
+    {
         guard let then = gathering.then.take() else { return }
-        mail.gatherings -= 1
+        mail.gatherCount -= 1
         guard let failure else {
-            return then(&self, .success(Job.Output(joining: gathering.answers)))
+            return then(&self, .success(Job.Output(joining: gathering.results)))
         }
-        runLater(on: number) { then(&$0, .failure(failure)) }
+        runLater(onShard: shardIndex) { then(&$0, .failure(failure)) }
     }
 
     // MARK: On a replica
 
-    package mutating func serve<Job: GatherJob>(_: Job.Type, _ flow: Flow, _ request: [UInt8]) {
-        var read = Unpacker(request)
-        let map = read.read(UInt64.self)
-        let groups = GroupSet(rawValue: read.read(UInt128.self))
-        let freshness = Freshness(rawValue: read.read(UInt8.self))
-        let writes = read.takeStamps()
+    package mutating func serveGatherJob<Job: GatherJob>(
+        _: Job.Type, on flow: Flow, request: [UInt8]
+    ) {
+        var unpacker = Unpacker(request)
+        let map = unpacker.read(UInt64.self)
+        let groups = GroupSet(rawValue: unpacker.read(UInt128.self))
+        let freshness = Freshness(rawValue: unpacker.read(UInt8.self))
+        let writes = unpacker.readStamps()
         guard map <= store.mapView?.map.number ?? 0,
             groups.isSubset(of: store.mapView?.served ?? .all),
-            !isCatchingUp, mail.gatherings < Self.gatheringsMax,
-            var job = Job.take(&read, flow, on: &self), read.isValid
-        else { return refuse(flow) }
+            !isCatchingUp, mail.gatherCount < Self.gatheringsMax,
+            var job = Job.unpack(from: &unpacker, flow: flow, on: &self), unpacker.isValid
+        else { return refuseFlow(flow) }
         job.groups = groups
-        let held = HeldJob(job: job, isWanted: Guarded(true))
-        flow.handler = { if case .ended = $2 { held.isWanted.withLock { $0 = false } } }
-        mail.gatherings += 1
-        let reply = { (shard: inout Shard, ending: JobEnd, answers: [Job.Output]) in
-            shard.mail.gatherings -= 1
+        let held = GuardedJob(job: job, isWanted: Guarded(true))
+        flow.handler = { _, _, event in
+            if case .ended = event { held.isWanted.withLock { $0 = false } }
+        }
+        mail.gatherCount += 1
+        let reply = { (shard: inout Shard, ending: JobEnd, results: [Job.Output]) in
+            shard.mail.gatherCount -= 1
             var packer = Packer()
             packer.put(ending.rawValue)
-            Job.Output(joining: answers).pack(into: &packer)
-            shard.send(packer.bytes, on: flow)
-            shard.close(flow)
+            Job.Output(joining: results).pack(into: &packer)
+            shard.sendFlowMessage(packer.bytes, on: flow)
+            shard.closeFlow(flow)
         }
-        whenFresh(freshness, having: writes) { shard, isFresh in
+        whenDataIsFresh(freshness, having: writes) { shard, isFresh in
             guard isFresh else { return reply(&shard, .stale, []) }
             shard.runOnAllShards(held) { shard, parts in
                 let ending = parts.map(\.end).max() ?? .done
-                let answers = parts.compactMap(\.answer)
-                guard Job.writes else { return reply(&shard, ending, answers) }
-                shard.afterReceipts { shard, _ in reply(&shard, ending, answers) }
+                let results = parts.compactMap(\.result)
+                guard Job.writes else { return reply(&shard, ending, results) }
+                shard.afterReplicaAcks { shard, _ in reply(&shard, ending, results) }
             }
         }
     }
@@ -216,20 +231,23 @@ extension Shard {
         hooks.cluster.view.withLock { $0.map { !$0.isCaughtUp } ?? false }
     }
 
-    private mutating func whenFresh(
+    private mutating func whenDataIsFresh(
         _ freshness: Freshness, having writes: [Stamp] = [],
         _ step: @escaping (inout Shard, Bool) -> Void
     ) {
         guard writes.isEmpty else {
-            return afterWrites(writes) { $1 ? $0.whenFresh(freshness, step) : step(&$0, false) }
-        }
-        if freshness.contains(.heard) {
-            return askPeers(.allWrites) { shard, result in
-                result == nil
-                    ? step(&shard, false) : shard.whenFresh(freshness.subtracting(.heard), step)
+            return afterReceivingWrites(writes) {
+                $1 ? $0.whenDataIsFresh(freshness, step) : step(&$0, false)
             }
         }
-        guard freshness.contains(.agreed) else { return step(&self, true) }
-        if !afterAgreement(step) { step(&self, false) }
+        if freshness.contains(.acknowledged) {
+            return queryPeers(.allWrites) { shard, result in
+                result == nil
+                    ? step(&shard, false)
+                    : shard.whenDataIsFresh(freshness.subtracting(.acknowledged), step)
+            }
+        }
+        guard freshness.contains(.committed) else { return step(&self, true) }
+        if !afterReadBarrier(step) { step(&self, false) }
     }
 }

@@ -9,7 +9,9 @@ import Storage
 /// A shard's part in moving groups: it sweeps what has moved away, and takes the admin's commands.
 extension Shard {
     /// Takes the next slice of a sweep. False: it has to be tried again.
-    mutating func continueSweep(_ request: ClusterWalk, of groups: GroupSet, upTo stamp: Stamp)
+    mutating func continueMovedGroupCleanup(
+        _ request: ClusterWalk, of groups: GroupSet, upTo stamp: Stamp
+    )
         -> Bool
     {
         guard store.hasJournalCapacity(changes: 1) else {
@@ -22,7 +24,7 @@ extension Shard {
         repeat {
             if let name = walk.long.popLast() {
                 guard store.isSpread(name) else { continue }
-                let isLocked = hasLocks && mustWait(store.hash(of: name))
+                let isLocked = hasLocks && mustWaitForLock(store.hash(of: name))
                 if isLocked || !store.removeLocalCopy(of: name, upTo: stamp) { isClean = false }
             } else if walk.isAtEnd {
                 break
@@ -39,14 +41,14 @@ extension Shard {
     }
 
     /// The memory limit refuses no merge, so a copy of new groups has to be stopped.
-    mutating func checkRoomForGains() {
+    mutating func checkMemoryForIncomingGroups() {
         guard let mapView = store.mapView, mapView.kept != mapView.served, !store.limits.evicts,
             store.keyspace.freeBytes == 0
         else { return }
         peers.exchange.sendToThread(.outOfMemory)
     }
 
-    mutating func reportIfEmpty(_ name: [UInt8]) {
+    mutating func reportIfTableIsEmpty(_ name: [UInt8]) {
         guard let table = store.findOrAddTable(in: .shared, named: name.bytes) else {
             return
         }
@@ -58,7 +60,7 @@ extension Shard {
 
 extension ClusterWalk.Scope {
     /// Not for the parts of logs.
-    func has(_ record: Record, _ tables: borrowing Tables) -> Bool {
+    func includes(_ record: Record, tables: borrowing Tables) -> Bool {
         guard case .copy(let groups, let withUnspread, let map) = self else { return true }
         let info = unsafe tables[record.table]
         guard unsafe record.table >= ReservedTable.count,
@@ -69,7 +71,7 @@ extension ClusterWalk.Scope {
     }
 
     /// A part of a log whose anchor is gone may be of either kind of table.
-    func has(_ entry: Entry) -> Bool {
+    func includes(_ entry: Entry) -> Bool {
         guard case .copy(let groups, let withUnspread, let map) = self else { return true }
         if let group = map.group(of: entry) { return groups.has(group) }
         let slot = unsafe entry.value.withUnsafeBytes { unsafe JournalRecord(encoded: $0)?.slot }

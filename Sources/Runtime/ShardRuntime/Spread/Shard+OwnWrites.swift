@@ -9,23 +9,23 @@ import Synchronization
 /// writes of each group and names them to the replica, which waits until it has them.
 extension Shard {
     /// The stamp of this node's newest write, or of its newest proposal to the strong log.
-    package func newestWriteStamp(isAgreed: Bool = false) -> Stamp {
+    package func newestWriteStamp(isStrong: Bool = false) -> Stamp {
         Stamp(
-            rawValue: isAgreed
+            rawValue: isStrong
                 ? peers.exchange.committedStamp.load(ordering: .acquiring) & ~0xFF
                 : peers.exchange.newestStamp.value.load(ordering: .relaxed))
     }
 
-    /// A strong write needs no note: every strong read sees it.
-    public mutating func noteWrite(_ stamp: Stamp, in group: Int) {
-        guard stamp.origin != 0, peers.passing.lastWrites[group]?[stamp.origin] ?? stamp <= stamp
+    /// A strong write need not be recorded: every strong read sees it.
+    public mutating func recordLastWrite(_ stamp: Stamp, inGroup group: Int) {
+        guard stamp.origin != 0, peers.forwarding.lastWrites[group]?[stamp.origin] ?? stamp <= stamp
         else { return }
-        peers.passing.lastWrites[group, default: [:]][stamp.origin] = stamp
+        peers.forwarding.lastWrites[group, default: [:]][stamp.origin] = stamp
     }
 
     /// A dead node's writes are left out. Nobody can confirm them, and its groups must stay readable.
-    public func lastWrites(in group: Int) -> [Stamp] {
-        guard let writes = peers.passing.lastWrites[group], let mapView = store.mapView else {
+    public func lastWriteStamps(inGroup group: Int) -> [Stamp] {
+        guard let writes = peers.forwarding.lastWrites[group], let mapView = store.mapView else {
             return []
         }
         return writes.values.filter {
@@ -34,62 +34,62 @@ extension Shard {
     }
 
     /// Called before the shard takes a new map: its clients' writes here must be seen elsewhere.
-    mutating func noteOwnWrites(before mapView: MapView?) {
+    mutating func recordOwnWrites(beforeApplying mapView: MapView?) {
         guard let mapView,
             mapView.served != store.mapView?.served
                 || mapView.map.exceptions != store.mapView?.map.exceptions
         else { return }
         let stamp = newestWriteStamp()
         for group in 0..<Slot.groups where !mapView.served.has(group) {
-            noteWrite(stamp, in: group)
+            recordLastWrite(stamp, inGroup: group)
         }
     }
 
-    func isConfirmed(_ stamp: Stamp) -> Bool {
+    func hasWrites(upTo stamp: Stamp) -> Bool {
         stamp.origin == store.pendingChanges.origin
-            || peers.passing.confirmed[stamp.origin].map { $0 >= stamp } == true
+            || peers.forwarding.confirmed[stamp.origin].map { $0 >= stamp } == true
     }
 
-    mutating func confirm(_ stamps: [Stamp]) {
-        for stamp in stamps where !isConfirmed(stamp) {
-            peers.passing.confirmed[stamp.origin] = stamp
+    mutating func markWritesReceived(upTo stamps: [Stamp]) {
+        for stamp in stamps where !hasWrites(upTo: stamp) {
+            peers.forwarding.confirmed[stamp.origin] = stamp
         }
     }
 
     /// Whether a key has just come to this node, which may still lack its clients' writes.
-    public mutating func awaitsOwnWrites(_ name: KeyName) -> Bool {
-        let writes = lastWrites(in: name.group)
-        guard isSpread(named: name.table), !writes.allSatisfy({ isConfirmed($0) }) else {
+    public mutating func mustWaitForOwnWrites(_ name: KeyName) -> Bool {
+        let writes = lastWriteStamps(inGroup: name.group)
+        guard isTableSpread(named: name.table), !writes.allSatisfy({ hasWrites(upTo: $0) }) else {
             return false
         }
-        afterWrites(writes) { _, _ in }
+        afterReceivingWrites(writes) { _, _ in }
         return true
     }
 
     /// Calls `step` once this node has the writes that other nodes have named, perhaps at once.
-    public mutating func afterWrites(
+    public mutating func afterReceivingWrites(
         _ stamps: [Stamp], _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
-        guard let stamp = stamps.first(where: { !isConfirmed($0) }) else {
+        guard let stamp = stamps.first(where: { !hasWrites(upTo: $0) }) else {
             return step(&self, true)
         }
-        askPeers(.writes(upTo: stamp)) { shard, result in
+        queryPeers(.writes(upTo: stamp)) { shard, result in
             guard result != nil else { return step(&shard, false) }
-            shard.confirm([stamp])
-            shard.afterWrites(stamps, step)
+            shard.markWritesReceived(upTo: [stamp])
+            shard.afterReceivingWrites(stamps, step)
         }
     }
 
     /// The same for a client's `X-Needletail-Token`. It may be forged, so it confirms nothing.
-    public mutating func afterWrite(
+    public mutating func afterReceivingWrite(
         token: Stamp?, _ step: @escaping (inout Shard, _ hasIt: Bool) -> Void
     ) {
-        guard let token, !isConfirmed(token) else { return step(&self, true) }
-        askPeers(subject(ofToken: token)) { step(&$0, $1 != nil) }
+        guard let token, !hasWrites(upTo: token) else { return step(&self, true) }
+        queryPeers(peerQuerySubject(ofToken: token)) { step(&$0, $1 != nil) }
     }
 
     /// No stamp covers the writes of several replicas, so the token of a batch is 0.
-    package func subject(ofToken token: Stamp) -> PeerQuery.Subject {
+    package func peerQuerySubject(ofToken token: Stamp) -> PeerQuery.Subject {
         token.rawValue == 0 && store.mapView != nil ? .allWrites : .writes(upTo: token)
     }
 }

@@ -3,13 +3,13 @@ import Storage
 
 extension Shard {
     /// Takes a new map, or the same map after a member has died or returned.
-    mutating func adopt(_ mapView: MapView?) {
-        noteOwnWrites(before: mapView)
+    mutating func applyClusterMap(_ mapView: MapView?) {
+        recordOwnWrites(beforeApplying: mapView)
         let former = store.mapView
         store.mapView = mapView
         streamServer.mapDidChange(from: former, on: &self)
-        reviewGroupWaiters()
-        placeHooks()
+        recheckGroupLeaseWaiters()
+        reassignHookSender()
         notifyObservers(of: .mapChanged)
         commandServer?.mapDidChange(from: former, on: &self)
     }

@@ -4,7 +4,7 @@ import Safety
 public import Storage
 
 /// The sizes of tables, by their names.
-public struct TableSizes: GatheredAnswer {
+public struct TableSizes: GatherResult {
     /// The size of one table.
     public struct Size: Sendable {
         /// The number of its records.
@@ -22,10 +22,10 @@ public struct TableSizes: GatheredAnswer {
         for (name, size) in parts.flatMap(\.tables) { add(size, to: name) }
     }
 
-    package init(from read: inout Unpacker) {
-        for _ in 0..<read.readCount(bytesMin: 20) {
-            let name = read.readBytes()
-            tables[name] = Size(keys: read.read(Int.self), bytes: read.read(Int.self))
+    package init(from unpacker: inout Unpacker) {
+        for _ in 0..<unpacker.readCount(bytesMin: 20) {
+            let name = unpacker.readBytes()
+            tables[name] = Size(keys: unpacker.read(Int.self), bytes: unpacker.read(Int.self))
         }
     }
 
@@ -68,14 +68,14 @@ struct TableCensus: GatherJob {
         if case .anyRecord = question, !sizes.tables.isEmpty { return .done(sizes) }
         if var walk = walk.take() {
             // The shard may also have records of other groups, and counts by table only.
-            let isAsked = unsafe shard.store.filter(groups, in: walk.table)
+            let isInGroups = unsafe shard.store.recordFilter(for: groups, in: walk.table)
             var size = TableSizes.Size()
             unsafe walk.advance(in: &shard.store, steps: ShardSettings.walkStepsMax) {
-                guard unsafe isAsked($0) else { return }
+                guard unsafe isInGroups($0) else { return }
                 size = unsafe .init(
                     keys: size.keys + 1, bytes: size.bytes + $0.keyCount + $0.valueCount)
             }
-            sizes.add(size, to: Self.name(of: walk.table, &shard.store))
+            sizes.add(size, to: Self.sharedName(of: walk.table, in: &shard.store))
             if !walk.isAtEnd { self.walk = walk }
             return .more
         }
@@ -85,11 +85,13 @@ struct TableCensus: GatherJob {
             guard next < shard.store.tables.count else { return .done(sizes) }
             let table = next
             next += 1
-            guard shard.store.keyspace.recordCount(of: table) > 0, asks(about: table, &shard.store)
+            guard shard.store.keyspace.recordCount(of: table) > 0, includes(table, in: &shard.store)
             else { continue }
             if groups == nil {
                 let (keys, bytes) = shard.store.size(of: table)
-                sizes.add(.init(keys: keys, bytes: bytes), to: Self.name(of: table, &shard.store))
+                sizes.add(
+                    .init(keys: keys, bytes: bytes),
+                    to: Self.sharedName(of: table, in: &shard.store))
             } else {
                 walk = PrefixWalk(table)
             }
@@ -98,15 +100,15 @@ struct TableCensus: GatherJob {
         return .more
     }
 
-    private func asks(about table: TableNumber, _ store: inout Store) -> Bool {
+    private func includes(_ table: TableNumber, in store: inout Store) -> Bool {
         switch question {
-        case .anyRecord(let name?): return name == Self.name(of: table, &store)
+        case .anyRecord(let name?): return name == Self.sharedName(of: table, in: &store)
         case .sizes where store.space(of: table) != .shared: return false
         case .sizes, .anyRecord: return store.isSpread(table) == (groups != nil)
         }
     }
 
-    private static func name(of table: TableNumber, _ store: inout Store) -> [UInt8] {
+    private static func sharedName(of table: TableNumber, in store: inout Store) -> [UInt8] {
         store.space(of: table) == .shared ? unsafe Array(store.tableName(table)) : []
     }
 
@@ -116,9 +118,9 @@ struct TableCensus: GatherJob {
         packer.put(name ?? [])
     }
 
-    static func take(_ read: inout Unpacker, _: Flow, on _: inout Shard) -> Self? {
-        guard read.readFlag() else { return Self(.sizes) }
-        let name = read.readBytes()
+    static func unpack(from unpacker: inout Unpacker, flow _: Flow, on _: inout Shard) -> Self? {
+        guard unpacker.readFlag() else { return Self(.sizes) }
+        let name = unpacker.readBytes()
         return Self(.anyRecord(name.isEmpty ? nil : name))
     }
 }
@@ -133,18 +135,20 @@ extension Shard {
     public mutating func measureTables(
         then: @escaping (inout Shard, Result<TableSizes, GatherFailure>) -> Void
     ) {
-        takeCensus(.sizes, then: then)
+        runTableCensus(.sizes, then: then)
     }
 
     /// Finds out whether any table has a record that a living member has acknowledged.
     public mutating func findAnyRecord(
         then: @escaping (inout Shard, Result<Bool, GatherFailure>) -> Void
     ) {
-        takeCensus(.anyRecord(nil), having: .heard) { then(&$0, $1.map { !$0.tables.isEmpty }) }
+        runTableCensus(.anyRecord(nil), having: .acknowledged) {
+            then(&$0, $1.map { !$0.tables.isEmpty })
+        }
     }
 
     /// Measures the tables of this node, and under a map those of the replicas.
-    mutating func takeCensus(
+    mutating func runTableCensus(
         _ question: TableCensus.Question, having freshness: Freshness = [],
         then: @escaping (inout Shard, Result<TableSizes, GatherFailure>) -> Void
     ) {
@@ -159,12 +163,12 @@ extension Shard {
     }
 
     /// Whether other nodes may have records in a shared table that this node does not know.
-    public mutating func mayBeElsewhere(_ name: RawSpan) -> Bool {
+    public mutating func mayTableExistElsewhere(_ name: RawSpan) -> Bool {
         unsafe store.mapView?.map.isSpread(.shared, table: name.unsafeBuffer) == true
     }
 
     /// Asks the replicas about a spread table of the shared space. nil: it has no records.
-    package mutating func findTable(
+    package mutating func findTableOnReplicas(
         _ name: [UInt8], having freshness: Freshness,
         then: @escaping (inout Shard, Result<TableNumber?, GatherFailure>) -> Void
     ) {
@@ -172,7 +176,7 @@ extension Shard {
             guard case .success(let found) = result, !found.tables.isEmpty else {
                 return then(&shard, result.map { _ in nil })
             }
-            let table = shard.table(name, in: .shared, adding: true)
+            let table = shard.tableNumber(named: name, in: .shared, adding: true)
             then(&shard, table == nil ? .failure(.busy) : .success(table))
         }
     }

@@ -20,9 +20,9 @@ import Storage
 
         package var isEmpty: Bool { !isAll && keys.isEmpty }
 
-        func meets(_ other: LockSet) -> Bool {
+        func intersects(_ other: LockSet) -> Bool {
             if isAll || other.isAll { return !isEmpty && !other.isEmpty }
-            return keys.meets(other.keys)
+            return keys.intersects(other.keys)
         }
     }
 
@@ -34,14 +34,14 @@ import Storage
     }
 
     /// A request for a lock that waits, or a message that waits to be carried out.
-    struct Waiting {
+    struct Waiter {
         let lockSet: LockSet
         let transaction: UInt64
         /// The shard that asked for the lock, or sent the message.
         let caller: Int
         let ticket: UInt64
         /// nil for a request for a lock.
-        let message: KeptMessage?
+        let message: OwnedMessage?
     }
 
     /// While a request waits for the whole shard, this many others may still lock keys, because its
@@ -62,14 +62,14 @@ import Storage
     private var candidates: [Int] = []
     private var checked = 0
 
-    /// Whether nothing is locked and nothing waits. Each request asks, so the answer is kept.
+    /// Whether nothing is locked and nothing waits. Each request checks this, so it is cached.
     @usableFromInline private(set) var isEmpty = true
     /// The numbers from the oldest waiting request up to the next unused number.
     var waitingNumbers: Range<Int> { queue.numbers }
 
     /// Whether a request has to wait for a lock, or for a request that came earlier.
-    package func blocks(_ lockSet: LockSet) -> Bool {
-        if granted.contains(where: { $0.lockSet.meets(lockSet) }) { return true }
+    package func mustWait(for lockSet: LockSet) -> Bool {
+        if granted.contains(where: { $0.lockSet.intersects(lockSet) }) { return true }
         if queue.isEmpty || lockSet.isEmpty { return false }
         if lockSet.isAll || (isUrgent && !shardQueue.isEmpty) { return true }
         return !keys.isEmpty && lockSet.keys.all.contains { keys[$0 | 1] != nil }
@@ -82,38 +82,42 @@ import Storage
         granted.append(Lock(transaction: transaction, lockSet: lockSet, number: grantedCount))
     }
 
-    mutating func wait(_ waiting: Waiting) {
+    mutating func enqueue(_ waiter: Waiter) {
         // No release would ever wake such a request.
-        invariant(!waiting.lockSet.isEmpty, "a request waits for no key")
+        invariant(!waiter.lockSet.isEmpty, "a request waits for no key")
         isEmpty = false
-        let number = queue.append(waiting)
-        if waiting.lockSet.isAll { shardQueue.append(number) }
-        for key in waiting.lockSet.keys.all {
+        let number = queue.append(waiter)
+        if waiter.lockSet.isAll { shardQueue.append(number) }
+        for key in waiter.lockSet.keys.all {
             keys[key | 1, default: KeyQueue(number)].append(number)
         }
     }
 
     mutating func release(_ transaction: UInt64) {
-        for one in granted where one.transaction == transaction { addCandidates(one.lockSet) }
+        for one in granted where one.transaction == transaction {
+            addWakeCandidates(for: one.lockSet)
+        }
         granted.removeAll { $0.transaction == transaction }
         isEmpty = granted.isEmpty && queue.isEmpty
     }
 
     /// Removes and returns a request that need not wait any longer. Call this again after that
     /// request has continued, until it returns nil.
-    mutating func next() -> Waiting? {
+    mutating func takeNextRunnable() -> Waiter? {
         defer { isEmpty = granted.isEmpty && queue.isEmpty }
         while checked < candidates.count {
             let number = candidates[checked]
             checked += 1
-            guard let one = queue[number], mayContinue(number, one.lockSet) else { continue }
+            guard let one = queue[number], mayContinue(number, lockSet: one.lockSet) else {
+                continue
+            }
             queue.remove(number)
             if one.lockSet.isAll { shardQueue.removeAll { $0 == number } }
             for key in one.lockSet.keys.all where keys[key | 1]?.first == number {
                 let hasOthers = keys[key | 1]?.removeFirst() ?? false
                 if !hasOthers { keys[key | 1] = nil }
             }
-            addCandidates(one.lockSet)
+            addWakeCandidates(for: one.lockSet)
             return one
         }
         candidates.removeAll(keepingCapacity: candidates.count < 1024)
@@ -122,15 +126,15 @@ import Storage
     }
 
     /// Whether nothing that the request needs is locked, and no earlier request waits for the same.
-    private func mayContinue(_ number: Int, _ lockSet: LockSet) -> Bool {
-        if granted.contains(where: { $0.lockSet.meets(lockSet) }) { return false }
+    private func mayContinue(_ number: Int, lockSet: LockSet) -> Bool {
+        if granted.contains(where: { $0.lockSet.intersects(lockSet) }) { return false }
         if lockSet.isAll { return queue.first == number }
         if isUrgent, let whole = shardQueue.first, whole < number { return false }
         return lockSet.keys.all.allSatisfy { keys[$0 | 1]?.first == number }
     }
 
     /// Adds the requests that are next in line for these keys, or for the shard, to `candidates`.
-    private mutating func addCandidates(_ lockSet: LockSet) {
+    private mutating func addWakeCandidates(for lockSet: LockSet) {
         guard !queue.isEmpty else { return }
         if lockSet.isAll {
             candidates += queue.numbers
@@ -146,7 +150,7 @@ import Storage
 
     /// All waiting requests, with increasing numbers.
     private struct Queue {
-        private var all: [Waiting?] = []
+        private var all: [Waiter?] = []
         /// The number of the first element of `all`.
         private var base = 0
         /// Empty elements at the beginning of `all`.
@@ -156,10 +160,10 @@ import Storage
         var first: Int { base + removedCount }
         var numbers: Range<Int> { first..<(base + all.count) }
 
-        subscript(number: Int) -> Waiting? { numbers.contains(number) ? all[number - base] : nil }
+        subscript(number: Int) -> Waiter? { numbers.contains(number) ? all[number - base] : nil }
 
-        mutating func append(_ waiting: Waiting) -> Int {
-            all.append(waiting)
+        mutating func append(_ waiter: Waiter) -> Int {
+            all.append(waiter)
             return base + all.count - 1
         }
 
@@ -240,7 +244,7 @@ extension Shard {
         }
     }
 
-    // MARK: Asking
+    // MARK: Requesting
 
     /// Requests a lock from a shard. The transaction that waits with `ticket` gets a reply when it
     /// has the lock.
@@ -248,8 +252,9 @@ extension Shard {
         _ lockSet: KeyLocks.LockSet, for transaction: UInt64, of target: Int, ticket: UInt64,
         user: Caller = .nobody
     ) {
-        if target == number {
-            return takeLocks(lockSet, for: transaction, caller: number, ticket: ticket, user)
+        if target == shardIndex {
+            return acquireLocksOrWait(
+                lockSet, for: transaction, caller: shardIndex, ticket: ticket, user: user)
         }
         let keys = Message.KeysToLock(lockSet.keys.all)
         let lock = unsafe Message.Lock(
@@ -258,8 +263,8 @@ extension Shard {
         postMessage(lock, to: target)
     }
 
-    package mutating func askRelease(_ transaction: UInt64, of target: Int) {
-        if target == number { return releaseLocks(transaction) }
+    package mutating func requestLockRelease(_ transaction: UInt64, of target: Int) {
+        if target == shardIndex { return releaseLocks(transaction) }
         let release = Message.Release(transaction: transaction)
         postMessage(release, to: target)
     }
@@ -269,19 +274,20 @@ extension Shard {
     mutating func receiveLockRequest(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.Lock.self)
         let keys = unsafe head.keys.takeRetainedValue().hashes
-        takeLocks(
+        acquireLocksOrWait(
             KeyLocks.LockSet(keys: keys, isAll: head.isAll), for: head.transaction, caller: shard,
-            ticket: head.ticket, head.user)
+            ticket: head.ticket, user: head.user)
     }
 
-    private mutating func takeLocks(
+    private mutating func acquireLocksOrWait(
         _ lockSet: KeyLocks.LockSet, for transaction: UInt64, caller: Int, ticket: UInt64,
-        _ user: Caller
+        user: Caller
     ) {
-        let lockSet = user.isOrdinaryUser ? permitted(lockSet, for: transaction, user) : lockSet
-        if transactions.locks.blocks(lockSet) {
-            return transactions.locks.wait(
-                KeyLocks.Waiting(
+        let lockSet =
+            user.isOrdinaryUser ? permittedLocks(lockSet, for: transaction, user: user) : lockSet
+        if transactions.locks.mustWait(for: lockSet) {
+            return transactions.locks.enqueue(
+                KeyLocks.Waiter(
                     lockSet: lockSet, transaction: transaction, caller: caller, ticket: ticket,
                     message: nil))
         }
@@ -291,15 +297,15 @@ extension Shard {
 
     package mutating func releaseLocks(_ transaction: UInt64) {
         transactions.locks.release(transaction)
-        noteEvent()
+        signalRetryEvent()
         store.releaseJournalSpace(for: transaction)
         store.uncommitted.removeAll { $0.id == transaction }
         transactions.unlockedKeys[transaction] = nil
-        continueUnlocked()
+        resumeLockWaiters()
     }
 
     /// Runs the requests that need not wait for a lock any longer, as far as this turn has time.
-    package mutating func continueUnlocked() {
+    package mutating func resumeLockWaiters() {
         // A request that continues may be a transaction that ends at once and releases its locks
         // here, too. The loop below then continues the next one, so that the calls do not nest.
         guard !transactions.isReleasing else { return }
@@ -307,7 +313,7 @@ extension Shard {
         defer { transactions.isReleasing = false }
         var count = Int32(0)
         var endNs = UInt64(0)
-        while let next = transactions.locks.next() {
+        while let next = transactions.locks.takeNextRunnable() {
             guard let message = next.message else {
                 transactions.locks.lock(next.lockSet, for: next.transaction)
                 commandServer?.locksWereGranted(
@@ -315,11 +321,11 @@ extension Shard {
                 continue
             }
             clientMemory.releaseBuffer(message.count)
-            transactions.passesLocks = true
-            receive(message.view, from: next.caller)
-            transactions.passesLocks = false
-            if isLoopOver(&count, &endNs) {
-                transactions.continues = true
+            transactions.skipsLockCheck = true
+            handleMessage(message.view, from: next.caller)
+            transactions.skipsLockCheck = false
+            if shouldYieldLoop(count: &count, endNs: &endNs) {
+                transactions.hasUnfinishedWork = true
                 break
             }
         }
@@ -329,19 +335,19 @@ extension Shard {
     // MARK: Rights
 
     /// Whether the table's rules and the credential let a user read or write this key.
-    package mutating func mayLock(_ key: RawSpan, _ table: TableNumber, _ user: Caller) -> Bool {
+    package mutating func mayLock(_ key: RawSpan, in table: TableNumber, user: Caller) -> Bool {
         unsafe store.readAccess(to: table, for: user).mayDiscover(key)
             || store.writeAccess(to: table, for: user).mayDiscover(key)
     }
 
-    package mutating func mayLock(_ record: Record, _ user: Caller) -> Bool {
+    package mutating func mayLock(_ record: Record, user: Caller) -> Bool {
         unsafe store.isVisible(record, to: user)
             || store.writeAccess(to: record.table, for: user).permits(record)
     }
 
     /// A transaction's lock set without the records that its user may neither read nor write.
-    private mutating func permitted(
-        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, _ user: Caller
+    private mutating func permittedLocks(
+        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, user: Caller
     ) -> KeyLocks.LockSet {
         var lockSet = lockSet
         var unlocked = KeyHashes()
@@ -349,7 +355,7 @@ extension Shard {
             guard let record = unsafe store.keyspace.record(withHash: hash, at: turn.wallMs),
                 unsafe record.owner != user.principal
             else { continue }
-            if unsafe mayLock(record, user) {
+            if unsafe mayLock(record, user: user) {
                 lockSet.isForeign = true
             } else {
                 unlocked.insert(hash)
@@ -364,19 +370,19 @@ extension Shard {
     // MARK: Waiting
 
     /// Whether work on one key has to wait for a lock.
-    package mutating func mustWait(_ hash: UInt64) -> Bool {
-        if transactions.passesLocks { return false }
-        return transactions.locks.blocks(KeyLocks.LockSet(keys: [hash]))
+    package mutating func mustWaitForLock(_ hash: UInt64) -> Bool {
+        if transactions.skipsLockCheck { return false }
+        return transactions.locks.mustWait(for: KeyLocks.LockSet(keys: [hash]))
     }
 
     /// Keeps a message until its keys are unlocked. Its bytes count as memory held for a client.
     package mutating func queueBehindLock(
-        _ message: MessageView, _ lockSet: KeyLocks.LockSet, from shard: Int
+        _ message: MessageView, lockSet: KeyLocks.LockSet, from shard: Int
     ) {
-        let copy = KeptMessage(copying: message)
+        let copy = OwnedMessage(copying: message)
         clientMemory.holdBuffer(message.count)
-        transactions.locks.wait(
-            KeyLocks.Waiting(
+        transactions.locks.enqueue(
+            KeyLocks.Waiter(
                 lockSet: lockSet, transaction: 0, caller: shard, ticket: 0, message: copy))
     }
 }

@@ -2,7 +2,7 @@
 @usableFromInline package struct OpenTransactions: ~Copyable {
     @usableFromInline package var locks = KeyLocks()
     /// The current message has already waited for its locks, so it skips the lock check.
-    package internal(set) var passesLocks = false
+    package internal(set) var skipsLockCheck = false
     /// A loop is running the work that waited for locks. If that work releases more locks, the same
     /// loop continues, so there is no recursion.
     var isReleasing = false
@@ -18,5 +18,5 @@
     package var blocksAllWriters = false
 
     /// A transaction or a request for a lock has used up its time in this turn, and continues in the next.
-    package var continues = false
+    package var hasUnfinishedWork = false
 }

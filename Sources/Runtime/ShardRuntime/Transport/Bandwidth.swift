@@ -40,15 +40,16 @@ package final class Bandwidth: Sendable {
     var sentBytes: UInt64 { sent.load(ordering: .relaxed) }
 
     /// What a send of `count` bytes takes on the link.
-    package static func wireBytes(_ count: Int) -> Int {
+    package static func wireBytes(forPayload count: Int) -> Int {
         count + (count + packetDataBytes - 1) / packetDataBytes * headerBytes
     }
 
     /// Returns when the sender may have its next quantum. Each shard waits for its own bytes, which
     /// are behind those of the others. So the shards take turns.
-    func charge(_ wireBytes: Int, atNs nowNs: UInt64) -> UInt64 {
+    func chargeSend(_ wireBytes: Int, atNs nowNs: UInt64) -> UInt64 {
         sent.add(UInt64(wireBytes), ordering: .relaxed)
-        return max(fill(idleAtNs, with: wireBytes, atNs: nowNs), Self.aheadNs) - Self.aheadNs
+        return max(addToBucket(idleAtNs, bytes: wireBytes, atNs: nowNs), Self.aheadNs)
+            - Self.aheadNs
     }
 
     /// What the link would miss if nobody sent more now.
@@ -61,32 +62,33 @@ package final class Bandwidth: Sendable {
         Int(Double(max(idleAtNs.load(ordering: .relaxed), nowNs) - nowNs) / nsPerByte)
     }
 
-    /// Whether a short send may leave at once. The caller then calls `chargeShort` too.
-    package func admitsShort(atNs nowNs: UInt64) -> Bool {
-        shortIdleAtNs.load(ordering: .relaxed) < nowNs + ns(of: 2 * Self.burstQuanta * quantumBytes)
+    /// Whether a short send may leave at once. The caller then calls `chargeShortSend` too.
+    package func admitsShortSend(atNs nowNs: UInt64) -> Bool {
+        shortIdleAtNs.load(ordering: .relaxed) < nowNs
+            + transmitNs(bytes: 2 * Self.burstQuanta * quantumBytes)
     }
 
-    package func chargeShort(_ wireBytes: Int, atNs nowNs: UInt64) {
-        _ = fill(shortIdleAtNs, with: 2 * wireBytes, atNs: nowNs)
+    package func chargeShortSend(_ wireBytes: Int, atNs nowNs: UInt64) {
+        _ = addToBucket(shortIdleAtNs, bytes: 2 * wireBytes, atNs: nowNs)
     }
 
     /// Whether a stream's last events fit into half of a drain, behind those of other streams.
-    package func reserveInDrain(_ bytes: Int, atNs nowNs: UInt64) -> Bool {
+    package func tryReserveForDrain(_ bytes: Int, atNs nowNs: UInt64) -> Bool {
         let startNs = drainedAtNs.max(nowNs, ordering: .relaxed).newValue
-        guard startNs + ns(of: bytes) <= nowNs + drainNs / 2 else { return false }
-        drainedAtNs.add(ns(of: bytes), ordering: .relaxed)
+        guard startNs + transmitNs(bytes: bytes) <= nowNs + drainNs / 2 else { return false }
+        drainedAtNs.add(transmitNs(bytes: bytes), ordering: .relaxed)
         return true
     }
 
     /// The time that the link needs for `bytes`.
-    package func ns(of bytes: Int) -> UInt64 { UInt64(Double(bytes) * nsPerByte) }
+    package func transmitNs(bytes: Int) -> UInt64 { UInt64(Double(bytes) * nsPerByte) }
 
     /// Returns when the bucket will be empty.
-    private func fill(_ bucket: borrowing Atomic<UInt64>, with bytes: Int, atNs nowNs: UInt64)
+    private func addToBucket(_ bucket: borrowing Atomic<UInt64>, bytes: Int, atNs nowNs: UInt64)
         -> UInt64
     {
         bucket.max(nowNs, ordering: .relaxed)
-        bucket.min(nowNs + ns(of: Self.debtQuantaMax * quantumBytes), ordering: .relaxed)
-        return bucket.add(ns(of: bytes), ordering: .relaxed).newValue
+        bucket.min(nowNs + transmitNs(bytes: Self.debtQuantaMax * quantumBytes), ordering: .relaxed)
+        return bucket.add(transmitNs(bytes: bytes), ordering: .relaxed).newValue
     }
 }

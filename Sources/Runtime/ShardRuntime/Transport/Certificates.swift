@@ -14,7 +14,7 @@ package final class Certificates: Sendable {
     /// How often the ticket key is replaced. A ticket is valid for at most two such periods.
     private static let ticketKeyS: Int64 = 12 * 3600
     /// Programs such as certbot renew when a third of the life is left. At a fifth they have failed.
-    private static let lastPart: Int64 = 5
+    private static let warningDivisor: Int64 = 5
 
     private struct State {
         var context: TLSContext
@@ -26,7 +26,7 @@ package final class Certificates: Sendable {
 
     /// Requests on plain connections are redirected to TLS or refused.
     let isRequired: Bool
-    private let source: Source
+    private let source: CertificateSource
     private let log: Logger
     private let state: Guarded<State>
 
@@ -40,18 +40,20 @@ package final class Certificates: Sendable {
     package static func open(_ configuration: Configuration, log: Logger) throws(CertificateFailure)
         -> Certificates?
     {
-        guard let source = Source(configuration) else { return nil }
+        guard let source = CertificateSource(configuration) else { return nil }
         return try Certificates(source, isRequired: configuration.requiresTLS, log: log)
     }
 
-    private init(_ source: Source, isRequired: Bool, log: Logger) throws(CertificateFailure) {
+    private init(_ source: CertificateSource, isRequired: Bool, log: Logger)
+        throws(CertificateFailure)
+    {
         self.source = source
         self.isRequired = isRequired
         self.log = log
         let tickets = TicketKeys(random: Randomness.bytes(TicketKeys.randomBytesCount))
         let files = source.fileStates()
         let loaded = try source.load()
-        let context = try loaded.context(tickets)
+        let context = try loaded.makeContext(tickets: tickets)
         let endsS = loaded.identity.notAfterS
         let nowS = Int64(time(nil))
         state = Guarded(
@@ -60,16 +62,16 @@ package final class Certificates: Sendable {
                 files: files))
         log.info(
             "speaks TLS", ("certificate", source.name), ("days_left", Int((endsS - nowS) / 86_400)))
-        reportExpiry(nowS: nowS)
+        warnIfExpiring(nowS: nowS)
     }
 
-    /// Replaces an old ticket key, and loads files that have changed. With `isAsked` the files are
+    /// Replaces an old ticket key, and loads files that have changed. With `isForced` the files are
     /// loaded in any case.
-    package func refresh(isAsked: Bool = false, nowS: Int64 = Int64(time(nil))) {
+    package func refresh(isForced: Bool = false, nowS: Int64 = Int64(time(nil))) {
         renewTicketKey(nowS: nowS)
         let files = source.fileStates()
-        if isAsked || files != state.withLock({ $0.files }) { reload(files, nowS: nowS) }
-        reportExpiry(nowS: nowS)
+        if isForced || files != state.withLock({ $0.files }) { reload(files, nowS: nowS) }
+        warnIfExpiring(nowS: nowS)
     }
 
     /// Reads no file, so it also works while the files are unusable.
@@ -77,7 +79,7 @@ package final class Certificates: Sendable {
         let before = state.withLock { $0 }
         guard nowS - before.ticketsRenewedS >= Self.ticketKeyS else { return }
         let tickets = before.tickets.rotated(random: Randomness.bytes(TicketKeys.randomBytesCount))
-        guard let context = try? before.loaded.context(tickets) else { return }
+        guard let context = try? before.loaded.makeContext(tickets: tickets) else { return }
         state.withLock {
             $0.context = context
             $0.tickets = tickets
@@ -88,7 +90,7 @@ package final class Certificates: Sendable {
     private func reload(_ files: [FileState], nowS: Int64) {
         do throws(CertificateFailure) {
             let loaded = try source.load()
-            let context = try loaded.context(state.withLock { $0.tickets })
+            let context = try loaded.makeContext(tickets: state.withLock { $0.tickets })
             state.withLock {
                 $0.context = context
                 $0.loaded = loaded
@@ -106,12 +108,12 @@ package final class Certificates: Sendable {
         }
     }
 
-    private func reportExpiry(nowS: Int64) {
+    private func warnIfExpiring(nowS: Int64) {
         let (beginsS, endsS) = state.withLock {
             ($0.loaded.identity.notBeforeS, $0.loaded.identity.notAfterS)
         }
         let leftS = endsS - nowS
-        guard leftS <= 0 || leftS < (endsS - beginsS) / Self.lastPart else {
+        guard leftS <= 0 || leftS < (endsS - beginsS) / Self.warningDivisor else {
             return problems.clear(.certificateExpiring)
         }
         let left = leftS < 2 * 86_400 ? "\(leftS / 3600) h" : "\(leftS / 86_400) days"
@@ -131,7 +133,7 @@ private struct LoadedCertificate {
     let identity: TLSIdentity
     let clientAuthorities: [UInt8]?
 
-    func context(_ tickets: TicketKeys) throws(CertificateFailure) -> TLSContext {
+    func makeContext(tickets: TicketKeys) throws(CertificateFailure) -> TLSContext {
         do throws(TLSFailure) {
             return try TLSContext(identity, tickets: tickets, clientAuthorities: clientAuthorities)
         } catch {
@@ -161,7 +163,7 @@ private struct FileState: Equatable {
 }
 
 /// Where the certificate comes from.
-private struct Source: Sendable {
+private struct CertificateSource: Sendable {
     private enum Form: Sendable {
         case pem(certificate: String, key: String)
         case pkcs12(String, password: String)
@@ -203,23 +205,26 @@ private struct Source: Sendable {
         let identity: TLSIdentity
         switch form {
         case .pem(let certificate, let key):
-            let chain = try read(certificate, "--tls-cert")
-            let secret = try read(key, "--tls-key")
-            identity = try named("--tls-cert \(certificate)") { () throws(TLSFailure) in
+            let chain = try readFile(certificate, option: "--tls-cert")
+            let secret = try readFile(key, option: "--tls-key")
+            identity = try withErrorContext(option: "--tls-cert \(certificate)") {
+                () throws(TLSFailure) in
                 try TLSIdentity.fromPEM(certificates: chain, key: secret)
             }
         case .pkcs12(let file, let password):
-            let bytes = try read(file, "--tls-p12")
-            identity = try named("--tls-p12 \(file)") { () throws(TLSFailure) in
+            let bytes = try readFile(file, option: "--tls-p12")
+            identity = try withErrorContext(option: "--tls-p12 \(file)") { () throws(TLSFailure) in
                 try TLSIdentity.fromPKCS12(bytes, password: password)
             }
         }
         var authorities: [UInt8]?
-        if let clientAuthorities { authorities = try read(clientAuthorities, "--tls-client-ca") }
+        if let clientAuthorities {
+            authorities = try readFile(clientAuthorities, option: "--tls-client-ca")
+        }
         return LoadedCertificate(identity: identity, clientAuthorities: authorities)
     }
 
-    private func read(_ path: String, _ option: String) throws(CertificateFailure) -> [UInt8] {
+    private func readFile(_ path: String, option: String) throws(CertificateFailure) -> [UInt8] {
         do throws(SystemError) {
             let bytesMax = 1 << 20
             let bytes = try FileBytes.read(
@@ -231,8 +236,8 @@ private struct Source: Sendable {
         }
     }
 
-    private func named<Result>(
-        _ option: String, _ make: () throws(TLSFailure) -> Result
+    private func withErrorContext<Result>(
+        option: String, _ make: () throws(TLSFailure) -> Result
     ) throws(CertificateFailure) -> Result {
         do throws(TLSFailure) {
             return try make()

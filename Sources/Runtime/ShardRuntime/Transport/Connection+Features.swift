@@ -3,7 +3,7 @@ extension Connection {
     /// False once the connection has begun to close.
     public var isOpen: Bool { state == .open }
 
-    /// The node has no room for the connection, so its client gets only a refusal.
+    /// The node has no capacity for the connection, so its client gets only a refusal.
     public var isOverLimit: Bool { flags.contains(.refused) }
 
     /// Whether some output has not left yet.
@@ -25,9 +25,9 @@ extension Connection {
     }
 
     /// Whether the listener of `--operations` has accepted it.
-    public var isOfOperators: Bool { flags.contains(.operations) }
+    public var isOnOperationsListener: Bool { flags.contains(.operations) }
 
-    /// Whether its requests are noted, so that their refusals can be logged.
+    /// Whether its requests are recorded, so that their refusals can be logged.
     public var logsRefusals: Bool { flags.contains(.logsRefusals) }
 
     /// While this is set, the input waits and the connection stays open.
@@ -41,15 +41,15 @@ extension Connection {
     /// Serves no more input, and closes the connection once its output has left.
     public func closeAfterReply() { flags.insert(.closeAfterReply) }
 
-    /// Notes that the client has closed its sending direction.
-    public func notePeerEnded() { flags.insert(.peerEnded) }
+    /// Records that the client has closed its sending direction.
+    public func markPeerEnded() { flags.insert(.peerEnded) }
 
     /// Subtracts `count` requests from the connection's share of this turn.
-    public func charge(requests count: Int32) { turnRequests &-= count }
+    public func chargeTurnShare(requests count: Int32) { turnRequests &-= count }
 
     /// Input that was only copied counts for an eighth. Setting it aside for the next turn would cost
     /// more than copying it now.
-    public func discount(copiedBytes count: Int) {
+    public func refundTurnShare(copiedBytes count: Int) {
         turnBytes &+= Int32(truncatingIfNeeded: count - count / 8)
     }
 }

@@ -54,7 +54,7 @@ public struct Connection: BitwiseCopyable {
     package var isSending: Bool { !flags.isDisjoint(with: [.sendInFlight, .awaitsBandwidth]) }
 
     /// Resets the slot for a new connection with these flags.
-    func open(_ flags: ConnectionSlot.Flags) {
+    func reset(flags: ConnectionSlot.Flags) {
         slot.value = ConnectionSlot()
         self.flags = flags
     }
@@ -133,7 +133,7 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.deferredBytes }
         @inline(__always) nonmutating set { slot.value.deferredBytes = newValue }
     }
-    @inlinable package var stream: AnswerStream {
+    @inlinable package var stream: ReplyStream {
         @inline(__always) get { slot.value.stream }
         @inline(__always) nonmutating set { slot.value.stream = newValue }
     }

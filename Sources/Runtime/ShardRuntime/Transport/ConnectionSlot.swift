@@ -43,7 +43,7 @@ public struct ConnectionSlot {
     public enum Deadline: UInt8, Sendable, BitwiseCopyable {
         case idle, head, body, send, linger
         /// For a stream or a WebSocket: its next heartbeat, or the end of its token.
-        case beat
+        case heartbeat
     }
 
     @usableFromInline package struct Flags: OptionSet {
@@ -75,7 +75,7 @@ public struct ConnectionSlot {
         @inlinable package static var unframed: Self { Self(rawValue: 1 << 8) }
         /// Accepted by the listener that speaks only RESP.
         static var respListener: Self { Self(rawValue: 1 << 10) }
-        /// Earlier requests wait for answers from other threads, so later replies are buffered
+        /// Earlier requests wait for replies from other threads, so later replies are buffered
         /// until those arrive.
         @inlinable package static var defersReplies: Self { Self(rawValue: 1 << 9) }
         /// The connection is in the shard's list of those that delay short replies, to send them
@@ -95,7 +95,7 @@ public struct ConnectionSlot {
         /// until this has been checked.
         static var ownUser: Self { Self(rawValue: 1 << 16) }
         static var otherUser: Self { Self(rawValue: 1 << 17) }
-        /// Later requests wait for a pending reply: see `pause(_:until:)`.
+        /// Later requests wait for a pending reply: see `pauseRequests(of:until:)`.
         @inlinable package static var awaitsReply: Self { Self(rawValue: 1 << 15) }
         /// The connection's input waits for other nodes: see `ClusterWait`.
         @inlinable package static var awaitsCluster: Self { Self(rawValue: 1 << 24) }
@@ -107,10 +107,10 @@ public struct ConnectionSlot {
         /// Input waits, and the connection stays open, until a feature goes on.
         static var inputHeld: Self { Self(rawValue: 1 << 27) }
         /// The next request may say who pays for the connection.
-        @inlinable package static var needsPayer: Self { Self(rawValue: 1 << 28) }
+        @inlinable package static var needsTenant: Self { Self(rawValue: 1 << 28) }
         /// Accepted by the listener of `--operations`.
         @inlinable package static var operations: Self { Self(rawValue: 1 << 29) }
-        /// `--log-level` is `debug`: each request is noted, so that its refusal can be logged.
+        /// `--log-level` is `debug`: each request is recorded, so that its refusal can be logged.
         @inlinable package static var logsRefusals: Self { Self(rawValue: 1 << 30) }
         /// `paced`: its sends count for `--bandwidth`. `awaitsBandwidth`: the next one waits for its turn.
         @inlinable package static var paced: Self { Self(rawValue: 1 << 22) }
@@ -128,7 +128,7 @@ public struct ConnectionSlot {
     @usableFromInline var flags: Flags = []
 
     /// The kind of reply that is being produced, and how much of it is left.
-    @usableFromInline var stream = AnswerStream.none
+    @usableFromInline var stream = ReplyStream.none
 
     /// The lower half of the last turn's number in which it was served. Where two turns have the
     /// same, the connection gets its new share one turn later.
@@ -171,7 +171,7 @@ public struct ConnectionSlot {
 }
 
 /// A reply that is produced piece by piece while the peer reads it.
-@usableFromInline package enum AnswerStream {
+@usableFromInline package enum ReplyStream {
     case none
     /// Test only: this many bytes of filler, in chunks.
     case filler(UInt64)

@@ -15,34 +15,34 @@ package enum KernelBuffers {
     }
 
     /// Whether a send would have to wait for the peer.
-    static func isFull(_ fd: Int32) -> Bool {
+    static func isSendBufferFull(_ fd: Int32) -> Bool {
         var wanted = pollfd(fd: fd, events: Int16(POLLOUT), revents: 0)
         return unsafe poll(&wanted, 1, 0) == 0
     }
 
     /// Limits the bytes that wait or are in flight to twice `bytes`. That also limits throughput.
-    package static func limitAll(of fd: Int32, to bytes: Int32) {
-        set(fd, SOL_SOCKET, SO_SNDBUF, bytes)
+    package static func limitSendBuffer(of fd: Int32, to bytes: Int32) {
+        setOption(of: fd, level: SOL_SOCKET, name: SO_SNDBUF, value: bytes)
     }
 
     /// Limits only the bytes that wait, so a download still fills a long link. The kernel may
     /// exceed the limit by one packet of 64 KiB.
-    package static func limitUnsent(of fd: Int32, to bytes: Int32) {
-        set(fd, Int32(IPPROTO_TCP), TCP_NOTSENT_LOWAT, bytes)
+    package static func limitUnsentBytes(of fd: Int32, to bytes: Int32) {
+        setOption(of: fd, level: Int32(IPPROTO_TCP), name: TCP_NOTSENT_LOWAT, value: bytes)
     }
 
     /// The kernel drops the connection when its peer has taken nothing for so long.
-    package static func limitStall(of fd: Int32, toMs ms: UInt64) {
-        set(fd, Int32(IPPROTO_TCP), TCP_USER_TIMEOUT, Int32(ms))
+    package static func setStallTimeout(of fd: Int32, toMs ms: UInt64) {
+        setOption(of: fd, level: Int32(IPPROTO_TCP), name: TCP_USER_TIMEOUT, value: Int32(ms))
     }
 
     /// Closing the socket will reset the connection, and free its buffers at once.
-    static func discardAtClose(of fd: Int32) {
+    static func enableResetOnClose(of fd: Int32) {
         var never = linger(l_onoff: 1, l_linger: 0)
         unsafe setsockopt(fd, SOL_SOCKET, SO_LINGER, &never, socklen_t(MemoryLayout<linger>.size))
     }
 
-    private static func set(_ fd: Int32, _ level: Int32, _ option: Int32, _ value: Int32) {
+    private static func setOption(of fd: Int32, level: Int32, name option: Int32, value: Int32) {
         var value = value
         unsafe setsockopt(fd, level, option, &value, socklen_t(MemoryLayout<Int32>.size))
     }

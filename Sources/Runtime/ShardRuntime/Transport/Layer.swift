@@ -14,7 +14,7 @@ struct Layer {
         /// layer, and `Transport.streams` tells them apart.
         case stream
         /// The client is connected to another node.
-        case guest(Flow)
+        case proxiedSession(Flow)
     }
 
     let kind: Kind
@@ -63,38 +63,38 @@ extension Transport {
                 return true
             }
             layers[layer].sendWaits = true
-            return flushEncrypted(connection, layer)
+            return flushEncrypted(connection, layer: layer)
         case .stream:
             let stream = unsafe streams[Int(connection.number)]!
             unsafe stream.send(bytes, count: count)
-            unsafe awaitFrames(of: stream.parentConnection)
+            unsafe scheduleFrameFlush(of: stream.parentConnection)
             return false
-        case .guest(let flow):
-            flow.post(
+        case .proxiedSession(let flow):
+            flow.enqueue(
                 message: unsafe Array(UnsafeBufferPointer(start: bytes, count: count)), tag: 0)
-            awaitFrames(of: connection.number)
-            return flow.hasRoom
+            scheduleFrameFlush(of: connection.number)
+            return flow.hasCapacity
         }
     }
 
     /// Ends the sending direction, after everything that was sent.
-    mutating func finishSending(_ connection: Connection) {
+    mutating func shutDownSending(_ connection: Connection) {
         guard let layer = connection.layer else { return driver.finishSending(connection.number) }
         switch layers[layer].kind {
         case .secure(let session):
             // TLS `close_notify` must be sent before the socket's sending direction is shut down.
             session.queueCloseNotify()
             layers[layer].finishes = true
-            _ = flushEncrypted(connection, layer)
+            _ = flushEncrypted(connection, layer: layer)
         case .stream:
             let stream = unsafe streams[Int(connection.number)]!
             unsafe stream.finishSending()
-            unsafe awaitFrames(of: stream.parentConnection)
-        case .guest: awaitFrames(of: connection.number)
+            unsafe scheduleFrameFlush(of: stream.parentConnection)
+        case .proxiedSession: scheduleFrameFlush(of: connection.number)
         }
     }
 
-    mutating func pause(_ connection: Connection) {
+    mutating func pauseReceiving(_ connection: Connection) {
         if let stream = unsafe stream(of: connection) {
             return unsafe stream.pauseReceiving()
         }
@@ -103,29 +103,29 @@ extension Transport {
     }
 
     /// Begins to read from a connection, or resumes that.
-    public mutating func receive(_ connection: Connection) {
+    public mutating func startReceiving(_ connection: Connection) {
         if let stream = unsafe stream(of: connection) {
             unsafe stream.resumeReceiving()
-            return unsafe awaitFrames(of: stream.parentConnection)
+            return unsafe scheduleFrameFlush(of: stream.parentConnection)
         }
         if let flow = flow(of: connection) {
             flow.isPaused = false
-            return awaitFrames(of: connection.number)
+            return scheduleFrameFlush(of: connection.number)
         }
         driver.startReceiving(connection.number)
     }
 
     /// For the connection of a listening socket; see `Driver.watchForPendingClient`.
-    public func awaitClient(_ connection: Connection) {
+    public func watchForIncomingClient(_ connection: Connection) {
         driver.watchForPendingClient(connection.number)
     }
 
     mutating func close(_ connection: Connection) {
         if let stream = unsafe stream(of: connection) {
             unsafe stream.close()
-            return unsafe awaitFrames(of: stream.parentConnection)
+            return unsafe scheduleFrameFlush(of: stream.parentConnection)
         }
-        if flow(of: connection) != nil { return awaitFrames(of: connection.number) }
+        if flow(of: connection) != nil { return scheduleFrameFlush(of: connection.number) }
         driver.close(connection.number)
     }
 
@@ -145,7 +145,7 @@ extension Transport {
     }
 
     /// The socket of a connection, for asking the kernel about addresses and buffers. For an HTTP/2
-    /// stream this is its carrier's socket, and for a guest -1.
+    /// stream this is its parent connection's socket, and for a proxied session -1.
     public func fd(of connection: Connection) -> Int32 {
         if let stream = unsafe stream(of: connection) {
             return unsafe driver.fd(of: stream.parentConnection)
@@ -160,10 +160,10 @@ extension Transport {
         return false
     }
 
-    /// The flow of a guest; nil for other connections.
+    /// The flow of a proxied session; nil for other connections.
     @inline(__always)
     package func flow(of connection: Connection) -> Flow? {
-        guard let layer = connection.layer, case .guest(let flow) = layers[layer].kind
+        guard let layer = connection.layer, case .proxiedSession(let flow) = layers[layer].kind
         else { return nil }
         return flow
     }
@@ -177,9 +177,9 @@ extension Transport {
 
     /// Sends the buffered encrypted bytes, unless a send is in flight. True: this completed the
     /// connection's own send.
-    mutating func flushEncrypted(_ connection: Connection, _ layer: LayerID) -> Bool {
+    mutating func flushEncrypted(_ connection: Connection, layer: LayerID) -> Bool {
         guard case .secure(let session) = layers[layer].kind else { return false }
-        var hasLeft = false
+        var isSent = false
         while !layers[layer].isSending, let bytes = unsafe session.takeOutput() {
             let isLast = layers[layer].sendWaits
             layers[layer].sendWaits = false
@@ -188,7 +188,7 @@ extension Transport {
             if connection.flags.contains(.paced) { pacer.countSend(bytes.count) }
             if unsafe driver.send(connection.number, start, count: bytes.count) {
                 session.didSendOutput()
-                if isLast { hasLeft = true }
+                if isLast { isSent = true }
             } else {
                 layers[layer].isSending = true
                 layers[layer].coversSend = isLast
@@ -198,17 +198,17 @@ extension Transport {
             layers[layer].finishes = false
             driver.finishSending(connection.number)
         }
-        return hasLeft
+        return isSent
     }
 
     /// Called when the driver has sent encrypted bytes. True: this completed the connection's own send.
-    mutating func releaseEncrypted(_ connection: Connection, _ layer: LayerID) -> Bool {
+    mutating func didSendEncrypted(_ connection: Connection, layer: LayerID) -> Bool {
         guard case .secure(let session) = layers[layer].kind else { return false }
         session.didSendOutput()
         layers[layer].isSending = false
-        let hasLeft = layers[layer].coversSend
+        let isSent = layers[layer].coversSend
         layers[layer].coversSend = false
-        return flushEncrypted(connection, layer) || hasLeft
+        return flushEncrypted(connection, layer: layer) || isSent
     }
 
     // MARK: HTTP/2
@@ -232,17 +232,17 @@ extension Transport {
     }
 
     /// The HTTP/2 connection that carries a connection; nil if the connection is no stream.
-    package func carrier(of connection: Connection) -> Connection? {
+    package func parentConnection(of connection: Connection) -> Connection? {
         unsafe stream(of: connection).map { unsafe self.connection($0.parentConnection) }
     }
 
-    /// Queues an HTTP/2 connection that has frames to send or stream events, or a guest. It is
-    /// handled before the turn ends.
-    package mutating func awaitFrames(of carrier: UInt32) {
-        let connection = connection(carrier)
+    /// Queues an HTTP/2 connection that has frames to send or stream events, or a proxied session.
+    /// It is handled before the turn ends.
+    package mutating func scheduleFrameFlush(of parentConnection: UInt32) {
+        let connection = connection(parentConnection)
         guard !connection.flags.contains(.awaitsFrames) else { return }
         connection.flags.insert(.awaitsFrames)
-        carriers.append(carrier)
+        awaitingFrames.append(parentConnection)
     }
 
     /// The state of the connection's own TLS session; nil if it has none.
@@ -254,6 +254,6 @@ extension Transport {
 
     /// Whether the connection's bytes travel in TLS.
     public func isSecure(_ connection: Connection) -> Bool {
-        (carrier(of: connection) ?? connection).layer != nil
+        (parentConnection(of: connection) ?? connection).layer != nil
     }
 }

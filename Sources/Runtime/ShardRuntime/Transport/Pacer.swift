@@ -29,8 +29,8 @@ package final class Pacer {
 
         init(index: Int) { self.index = index }
 
-        init(_ kind: Kind, _ payer: Tenant) {
-            index = 2 * kind.rawValue + (payer == .backend ? 0 : 1)
+        init(_ kind: Kind, _ tenant: Tenant) {
+            index = 2 * kind.rawValue + (tenant == .backend ? 0 : 1)
         }
 
         var isShort: Bool { index / 2 == Kind.short.rawValue }
@@ -88,13 +88,15 @@ package final class Pacer {
     // MARK: Connections
 
     /// Call when a connection opens, and when it closes.
-    func reset(_ connection: UInt32) {
+    func resetAccount(of connection: UInt32) {
         while accounts.count <= connection { accounts.append(Account()) }
         accounts[Int(connection)] = Account(generation: accounts[Int(connection)].generation &+ 1)
     }
 
     /// How many of `count` bytes a connection may send now. nil: it waits for its turn.
-    func admit(_ count: Int, of connection: UInt32, for payer: Tenant, atNs nowNs: UInt64) -> Int? {
+    func admittedBytes(
+        requested count: Int, of connection: UInt32, for tenant: Tenant, atNs nowNs: UInt64
+    ) -> Int? {
         var account = accounts[Int(connection)]
         defer { accounts[Int(connection)] = account }
         account.wanted = 0
@@ -108,14 +110,14 @@ package final class Pacer {
             return allowed
         }
         let isShort = count <= Bandwidth.shortBytesMax
-        if isShort, bandwidth.admitsShort(atNs: nowNs) {
-            bandwidth.chargeShort(Bandwidth.wireBytes(count), atNs: nowNs)
+        if isShort, bandwidth.admitsShortSend(atNs: nowNs) {
+            bandwidth.chargeShortSend(Bandwidth.wireBytes(forPayload: count), atNs: nowNs)
             return count
         }
         account.wanted = Int32(count)
         if isShort ? account.isInShortLane : account.isInLongLane { return nil }
         if isShort { account.isInShortLane = true } else { account.isInLongLane = true }
-        add(.connection(connection), as: isShort ? .short : .long, for: payer, atNs: nowNs)
+        enqueue(.connection(connection), as: isShort ? .short : .long, for: tenant, atNs: nowNs)
         return nil
     }
 
@@ -130,7 +132,7 @@ package final class Pacer {
 
     /// Adds `bytes` to a connection's credit, up to its limit. Returns the bytes that it added.
     @discardableResult
-    package func grant(_ bytes: Int, to connection: UInt32) -> Int {
+    package func grantCredit(_ bytes: Int, to connection: UInt32) -> Int {
         let added = max(0, min(bytes, creditMax - credit(of: connection)))
         if credit(of: connection) == 0 { accounts[Int(connection)].creditTurn = turn }
         accounts[Int(connection)].credit += Int32(added)
@@ -139,28 +141,30 @@ package final class Pacer {
 
     // MARK: Waiting
 
-    package func add(_ sender: Sender, as kind: Kind, for payer: Tenant, atNs nowNs: UInt64) {
-        let lane = Lane(kind, payer)
+    package func enqueue(_ sender: Sender, as kind: Kind, for tenant: Tenant, atNs nowNs: UInt64) {
+        let lane = Lane(kind, tenant)
         var waiter = Waiter(
             sender: sender, sinceNs: nowNs,
-            isWithinShare: payer == .backend || !lanes[lane.index].contains(payer))
+            isWithinShare: tenant == .backend || !lanes[lane.index].contains(tenant))
         if case .connection(let connection) = sender {
             waiter.generation = accounts[Int(connection)].generation
         }
         served[lane.index] = max(served[lane.index], lastServed)
-        lanes[lane.index].enqueue(alreadyCounted: waiter, for: payer)
+        lanes[lane.index].enqueue(alreadyCounted: waiter, for: tenant)
     }
 
-    /// When `next` has more to give; nil if nobody waits.
+    /// When `nextSender` has more to give; nil if nobody waits.
     var dueNs: UInt64? {
         if lanes.allSatisfy(\.isEmpty) { return nil }
         return budget > 0 ? 0 : refillNs
     }
 
-    /// Who may send now, and at most how much. The caller then calls `spend`.
-    func next(atNs nowNs: UInt64) -> (sender: Sender, bytes: Int)? {
+    /// Who may send now, and at most how much. The caller then calls `spendBudget`.
+    func nextSender(atNs nowNs: UInt64) -> (sender: Sender, bytes: Int)? {
         while let lane = nextLane, hasBudget(atNs: nowNs) {
-            guard let waiter = lanes[lane.index].popNext(where: { leave(lane, $0) }) else {
+            guard
+                let waiter = lanes[lane.index].popNext(where: { removeFromLane(lane, waiter: $0) })
+            else {
                 continue
             }
             if nowNs > waiter.sinceNs + Self.delayNs {
@@ -178,7 +182,7 @@ package final class Pacer {
         return nil
     }
 
-    func spend(_ wireBytes: Int) {
+    func spendBudget(_ wireBytes: Int) {
         budget -= wireBytes
         served[lastLane.index] += wireBytes
         hasSpentInTurn = true
@@ -190,7 +194,7 @@ package final class Pacer {
     }
 
     /// False: the waiter is a connection that has closed, or has sent in another way.
-    private func leave(_ lane: Lane, _ waiter: Waiter) -> Bool {
+    private func removeFromLane(_ lane: Lane, waiter: Waiter) -> Bool {
         guard case .connection(let number) = waiter.sender, case let connection = Int(number) else {
             return true
         }
@@ -213,12 +217,12 @@ package final class Pacer {
     // MARK: Counting
 
     /// Bytes that go to a socket.
-    func countSend(_ count: Int) { unchargedBytes += Bandwidth.wireBytes(count) }
+    func countSend(_ count: Int) { unchargedBytes += Bandwidth.wireBytes(forPayload: count) }
 
     func endTurn(atNs nowNs: UInt64) {
         turn &+= 1
         guard unchargedBytes > 0 || hasSpentInTurn else { return }
-        let dueNs = bandwidth.charge(unchargedBytes, atNs: nowNs)
+        let dueNs = bandwidth.chargeSend(unchargedBytes, atNs: nowNs)
         if hasSpentInTurn { refillNs = dueNs }
         unchargedBytes = 0
         hasSpentInTurn = false

@@ -10,26 +10,26 @@ extension Shard {
 
     /// Gives an accepted socket to the shard with the fewest connections. This spreads even a few
     /// connections evenly, which the kernel's distribution over several listeners does not.
-    mutating func assignToShard(_ fd: Int32, listener: UInt32) {
-        let target = nodeState.leastBurdened
+    mutating func assignSocketToShard(_ fd: Int32, listener: UInt32) {
+        let target = nodeState.leastLoadedShard
         // Counted here, so that a whole batch of accepted sockets is spread as well.
         nodeState.shardConnections[target].add(1, ordering: .relaxed)
-        if target != number, post(fd, listener: listener, to: target) { return }
-        if target != number {
+        if target != shardIndex, postSocket(fd, listener: listener, to: target) { return }
+        if target != shardIndex {
             // The other shard's mailbox is full, so that shard is busier than its count shows.
             nodeState.shardConnections[target].subtract(1, ordering: .relaxed)
-            nodeState.shardConnections[number].add(1, ordering: .relaxed)
+            nodeState.shardConnections[shardIndex].add(1, ordering: .relaxed)
         }
-        open(fd, listener: listener)
+        openConnection(fd: fd, listener: listener)
     }
 
-    private mutating func post(_ fd: Int32, listener: UInt32, to target: Int) -> Bool {
+    private mutating func postSocket(_ fd: Int32, listener: UInt32, to target: Int) -> Bool {
         mailbox(to: target).post(Message.AcceptedSocket(fd: fd, listener: listener))
     }
 
     /// Begins to serve a socket.
-    mutating func open(_ fd: Int32, listener: UInt32) {
-        guard let connection = admit(on: fd) else {
+    mutating func openConnection(fd: Int32, listener: UInt32) {
+        guard let connection = admitConnection(fd: fd) else {
             Glibc.close(fd)
             return
         }
@@ -45,11 +45,11 @@ extension Shard {
         begin(connection, &self)
     }
 
-    /// A connection for a socket that this shard has made itself. nil: the node has no room for it, and
-    /// the socket is closed.
-    public mutating func adopt(_ fd: Int32) -> Connection? {
-        nodeState.shardConnections[number].add(1, ordering: .relaxed)
-        guard let connection = admit(on: fd) else {
+    /// A connection for a socket that this shard has made itself. nil: the node has no capacity for
+    /// it, and the socket is closed.
+    public mutating func adoptSocket(_ fd: Int32) -> Connection? {
+        nodeState.shardConnections[shardIndex].add(1, ordering: .relaxed)
+        guard let connection = admitConnection(fd: fd) else {
             Glibc.close(fd)
             return nil
         }
@@ -68,26 +68,30 @@ extension Shard {
         return settings.listenerIsLoopback
     }
 
-    /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`, and
-    /// a guest has the `fd` -1. A connection over the node's limit is still accepted while there are slots for such
-    /// connections, so that it gets an error message.
-    package mutating func admit(on fd: Int32, carrier: Connection? = nil) -> Connection? {
-        guard !acceptsNoMoreRequests, let connection = transport.takeSlot(isStream: carrier != nil)
+    /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a
+    /// `parentConnection`, and a proxied session has the `fd` -1. A connection over the node's
+    /// limit is still accepted while there are slots for such connections, so that it gets an error
+    /// message.
+    package mutating func admitConnection(fd: Int32, parentConnection: Connection? = nil)
+        -> Connection?
+    {
+        guard !acceptsNoMoreRequests,
+            let connection = transport.acquireSlot(isStream: parentConnection != nil)
         else {
-            return turnAway()
+            return rejectConnection()
         }
         // A refused connection does not count. Otherwise clients that reconnect again and again
-        // would keep everybody out, even once there is room.
-        let hasSocket = carrier == nil && fd >= 0
-        let isOver = !countConnection(connection, on: fd, carrier: carrier)
+        // would keep everybody out, even once there is capacity.
+        let hasSocket = parentConnection == nil && fd >= 0
+        let isOver = !chargeConnection(connection, on: fd, parentConnection: parentConnection)
         if isOver, transport.refusedCount >= settings.refusalsMax {
-            transport.giveSlot(connection)
-            return turnAway()
+            transport.releaseSlot(connection)
+            return rejectConnection()
         }
         if hasSocket { transport.openCount += 1 }
         // The slot may still be in a queue from its previous connection, so those flags are kept.
         let listed = connection.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
-        connection.open(fd < 0 ? listed : listed.union(.needsPayer))
+        connection.reset(flags: fd < 0 ? listed : listed.union(.needsTenant))
         connection.state = .open
         if transport.isPaced, fd >= 0 { beginPacing(connection, socket: hasSocket ? fd : nil) }
         connection.deadlineMs = turn.nowMs + settings.idleTimeoutMs
@@ -104,13 +108,13 @@ extension Shard {
         return connection
     }
 
-    private mutating func turnAway() -> Connection? {
+    private mutating func rejectConnection() -> Connection? {
         metrics.counters.connectionsRefused &+= 1
-        connectionEnded()
+        decrementConnectionCount()
         return nil
     }
 
-    mutating func acceptStopped(_ listener: UInt32, _ result: Int32) {
+    mutating func handleAcceptStopped(listener: UInt32, result: Int32) {
         if !transport.isAccepting || result == -ECANCELED { return closeListener(listener) }
         log.warn(
             "accept paused", ("error", SystemError.message(for: -result)),
@@ -127,17 +131,17 @@ extension Shard {
             return
         }
         // The other shards may end now, because nobody gives them a socket any more.
-        nodeState.listens.store(false, ordering: .sequentiallyConsistent)
-        nodeState.wakeAll()
+        nodeState.isAccepting.store(false, ordering: .sequentiallyConsistent)
+        nodeState.wakeAllShards()
     }
 
     // MARK: State
 
     /// Called after anything has happened to a connection. Decides whether the connection ends,
     /// whether its peer is read from, and what its timer is for.
-    public mutating func settle(_ connection: Connection) {
+    public mutating func updateState(of connection: Connection) {
         guard connection.state == .open else { return }
-        if connection.isEventStream { return streamServer.settle(connection, on: &self) }
+        if connection.isEventStream { return streamServer.updateState(of: connection, on: &self) }
         let flags = connection.flags
         // A client that is blocked in a command such as BLPOP must not take an element after its end.
         let isBlocked = flags.contains(.waiting)
@@ -146,16 +150,18 @@ extension Shard {
         }
         let hasOutput =
             connection.firstBlock != ConnectionSlot.noBlock
-            || connection.pendingCount > 0 || holdsEvents(connection)
+            || connection.pendingCount > 0 || hasUnsentEvents(connection)
             || !flags.isDisjoint(with: [.awaitsCluster, .inputHeld])
 
         if !hasOutput, connection.phase != .streaming, !flags.contains(.runnable) {
-            if flags.contains(.closeAfterReply) { return linger(connection) }
-            if flags.contains(.peerEnded), !waitsToPublish(connection) { return close(connection) }
+            if flags.contains(.closeAfterReply) { return beginLingeringClose(connection) }
+            if flags.contains(.peerEnded), !isWaitingToPublish(connection) {
+                return close(connection)
+            }
             // A connection that was busy when the drain began closes when it is done.
             let isIdle = connection.phase == .head && connection.isRequestReply
             if acceptsNoMoreRequests, isIdle, connection.input.count == 0 {
-                return linger(connection)
+                return beginLingeringClose(connection)
             }
         }
 
@@ -165,20 +171,20 @@ extension Shard {
         {
             if !flags.contains(.receivePaused) {
                 connection.flags.insert(.receivePaused)
-                transport.pause(connection)
+                transport.pauseReceiving(connection)
             }
         } else if flags.contains(.receivePaused),
             isBlocked || unread < ShardSettings.inputPauseBytes / 2
         {
             connection.flags.remove(.receivePaused)
-            if !flags.contains(.peerEnded) { transport.receive(connection) }
+            if !flags.contains(.peerEnded) { transport.startReceiving(connection) }
         }
 
         if !connection.isRequestReply {
-            rest(connection)
+            updateSessionDeadline(of: connection)
         } else if hasOutput {
-            // `flush` sets the deadline when a send begins. Replies pending on other shards get the
-            // same timeout.
+            // `flushOutput` sets the deadline when a send begins. Replies pending on other shards
+            // get the same timeout.
             if connection.firstBlock == ConnectionSlot.noBlock {
                 let isUnwatched = isBlocked && connection.flags.contains(.receivePaused)
                 setDeadline(
@@ -187,18 +193,18 @@ extension Shard {
             }
         } else if !flags.contains(.refused) {
             // A refused connection keeps its first deadline, whatever it sends.
-            rest(connection)
+            updateSessionDeadline(of: connection)
         }
     }
 
     /// A client that has sent its last command still wants those to run that wait in its input.
     @inline(never)
-    private mutating func waitsToPublish(_ connection: Connection) -> Bool {
+    private mutating func isWaitingToPublish(_ connection: Connection) -> Bool {
         commandServer?.session(of: connection, on: &self)?.waitsToPublish == true
     }
 
     /// Whether the client waits for a reply from the node. The connection does not time out then.
-    mutating func awaitsAnswer(_ connection: Connection) -> Bool {
+    mutating func isWaitingForReply(_ connection: Connection) -> Bool {
         return connection.firstBlock == ConnectionSlot.noBlock
             && connection.firstPending != PendingReplies.none
     }
@@ -226,7 +232,7 @@ extension Shard {
         transport.timers.cancel(connection.number)
     }
 
-    mutating func expireTimers() {
+    mutating func checkConnectionTimeouts() {
         transport.timers.advance(to: turn.nowMs)
         while let index = transport.timers.nextExpired() {
             let connection = transport.connection(index)
@@ -236,15 +242,15 @@ extension Shard {
                 transport.timers.schedule(index, at: connection.deadlineMs)
                 continue
             }
-            expired(connection)
+            handleTimeout(of: connection)
         }
     }
 
-    private mutating func expired(_ connection: Connection) {
+    private mutating func handleTimeout(of connection: Connection) {
         // The next step sets a deadline of its own, which must not find an old timer entry.
         connection.timerMs = UInt64.max
         switch connection.deadlineMeaning {
-        case .send where awaitsAnswer(connection):
+        case .send where isWaitingForReply(connection):
             setDeadline(connection, .send, after: ShardSettings.sendStallMs)
             if connection.flags.contains(.receivePaused) {
                 commandServer?.inputDidOverflow(of: connection, on: &self)
@@ -256,25 +262,25 @@ extension Shard {
             setDeadline(connection, .send, after: ShardSettings.sendStallMs)
         case .send
         where connection.flags.intersection([.paced, .sendInFlight]) == .paced
-            && holdsEvents(connection):
+            && hasUnsentEvents(connection):
             // The events wait for the link, and not for the client.
             setDeadline(connection, .send, after: ShardSettings.sendStallMs)
         case .send:
-            recordEnding(
-                connection,
+            recordForcedClose(
+                of: connection,
                 because:
                     "The client was too slow: it read nothing for \(ShardSettings.sendStallMs / 1000) s"
             )
-            abort(connection)
+            abortConnection(connection)
         case .linger: close(connection)
-        case .beat: expireSession(connection)
+        case .heartbeat: handleSessionTimeout(connection)
         case .idle, .head, .body:
             if connection.isRequestReply, connection.firstBlock != ConnectionSlot.noBlock {
                 // A long reply takes several turns. Until a send has to wait, the deadline is still
                 // that of its request, which has arrived in time.
                 setDeadline(connection, .send, after: ShardSettings.sendStallMs)
             } else {
-                expireSession(connection)
+                handleSessionTimeout(connection)
             }
         }
     }
@@ -282,7 +288,7 @@ extension Shard {
     // MARK: Closing
 
     /// The peer sends no more, or is gone.
-    package mutating func peerEnded(_ connection: Connection, result: Int32) {
+    package mutating func handlePeerEnd(_ connection: Connection, result: Int32) {
         switch connection.state {
         case .free, .closing: return
         case .lingering: return close(connection)
@@ -290,33 +296,34 @@ extension Shard {
         }
         guard result == 0 else { return close(connection) }
         connection.flags.insert(.peerEnded)
-        settle(connection)
+        updateState(of: connection)
     }
 
     /// Everything has been sent: closes the sending direction and waits a while for the peer to
     /// close.
-    public mutating func linger(
+    public mutating func beginLingeringClose(
         _ connection: Connection, forMs waitMs: UInt64 = ShardSettings.lingerMs
     ) {
         if connection.flags.contains(.peerEnded) { return close(connection) }
         releaseInput(connection)
         connection.state = .lingering
         connection.turnBytes = 0
-        transport.finishSending(connection)
+        transport.shutDownSending(connection)
         if connection.flags.contains(.receivePaused) {
             connection.flags.remove(.receivePaused)
-            transport.receive(connection)
+            transport.startReceiving(connection)
         }
-        let isHurried = acceptsNoMoreRequests && transport.bills[Int(connection.number)].isListener
+        let isHurried =
+            acceptsNoMoreRequests && transport.charges[Int(connection.number)].isSubscriber
         setDeadline(connection, .linger, after: isHurried ? ShardSettings.hurriedLingerMs : waitMs)
     }
 
     /// Closes, and discards what the kernel has not sent. Use it for a client that does not read.
-    /// An HTTP/2 stream ends alone: its socket belongs to its carrier.
-    public mutating func abort(_ connection: Connection) {
+    /// An HTTP/2 stream ends alone: its socket belongs to its parent connection.
+    public mutating func abortConnection(_ connection: Connection) {
         guard connection.state == .open || connection.state == .lingering else { return }
         if transport.hasSocket(connection) {
-            KernelBuffers.discardAtClose(of: transport.fd(of: connection))
+            KernelBuffers.enableResetOnClose(of: transport.fd(of: connection))
         }
         close(connection)
     }
@@ -325,7 +332,7 @@ extension Shard {
     public mutating func close(_ connection: Connection) {
         guard connection.state == .open || connection.state == .lingering else { return }
         if transport.hasSocket(connection) {
-            KernelBuffers.limitStall(
+            KernelBuffers.setStallTimeout(
                 of: transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
         }
         connection.state = .closing
@@ -337,14 +344,14 @@ extension Shard {
 
     /// The driver has finished with the socket, so the connection's memory and slot can be
     /// released.
-    package mutating func closed(_ connection: Connection) {
+    package mutating func releaseClosedConnection(_ connection: Connection) {
         invariant(connection.state == .closing, "slot \(connection) closed by itself")
         releaseInput(connection)
         releaseOutput(connection)
         endPacing(connection)
-        abandonPending(connection)
+        abandonPendingReplies(of: connection)
         streamServer.didClose(connection, on: &self)
-        if connection.flags.contains(.scheduled) { unschedule(connection) }
+        if connection.flags.contains(.scheduled) { unscheduleConnection(connection) }
         if case .http2 = connection.session {
             metrics.counters.sessionBytes &-= UInt64(MemoryCheck.Allowance.http2Session)
         }
@@ -352,7 +359,7 @@ extension Shard {
         if connection.flags.contains(.refused) {
             transport.refusedCount -= 1
         } else {
-            uncountConnection(connection)
+            releaseConnectionCharge(connection)
         }
         if transport.hasSocket(connection) {
             transport.openCount -= 1
@@ -362,24 +369,24 @@ extension Shard {
         }
         transport.dropLayer(connection)
         connection.state = .free
-        transport.giveSlot(connection)
-        connectionEnded()
+        transport.releaseSlot(connection)
+        decrementConnectionCount()
     }
 
     /// Counts one connection less. When the last one is closed, the drain of all shards can end.
-    mutating func connectionEnded() {
-        nodeState.shardConnections[number].subtract(1, ordering: .sequentiallyConsistent)
-        if acceptsNoMoreRequests, nodeState.isDeserted {
-            nodeState.wakeAll()
+    mutating func decrementConnectionCount() {
+        nodeState.shardConnections[shardIndex].subtract(1, ordering: .sequentiallyConsistent)
+        if acceptsNoMoreRequests, nodeState.hasNoConnections {
+            nodeState.wakeAllShards()
         }
     }
 
     /// Whether events are waiting to be sent to the client.
-    public mutating func holdsEvents(_ connection: Connection) -> Bool {
+    public mutating func hasUnsentEvents(_ connection: Connection) -> Bool {
         guard case .events(let stream) = connection.stream else {
             return false
         }
-        return streamServer.holdsEvents(stream, on: &self)
+        return streamServer.hasUnsentEvents(stream, on: &self)
     }
 
     /// A client that has half-closed its connection may still read, or may be gone: the two cases

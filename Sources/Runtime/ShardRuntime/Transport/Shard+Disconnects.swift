@@ -11,10 +11,10 @@ import Synchronization
 
 /// What a shard knows of the claims on full pools.
 struct PoolClaims {
-    /// `PoolCounters.allClaims`, and each pool's own count, when the shard last looked.
+    /// `PoolCounters.allClaims`, and each pool's own count, when the shard last checked.
     var seenInAll: UInt64 = 0
     var seen: [PoolName: UInt64] = [:]
-    /// A look visits every connection, so the next one waits until this time.
+    /// A scan visits every connection, so the next one waits until this time.
     var nextMs: UInt64 = 0
     /// What client memory still charges to users and addresses for this shard's buffers.
     var countedBytes = 0
@@ -28,76 +28,82 @@ struct PoolClaims {
 /// When a pool is full, its largest holder loses connections.
 extension Shard {
     /// A shard spends at most this fraction of its time on claims.
-    private static var claimsTimePart: UInt64 { 10 }
+    private static var claimsTimeDivisor: UInt64 { 10 }
     /// Closing more would make a turn slow.
     private static var closedAtOnceMax: Int { 2000 }
     /// A client that has taken no bytes for this long does not keep up with its replies.
     static var backedUpMs: UInt64 { 100 }
 
     @inline(never)
-    mutating func settleClaims() {
+    mutating func evictForPoolClaims() {
         guard turn.nowMs >= transport.claims.nextMs else { return }
         let startNs = Clock.threadCPUTimeNs()
         let claims = PoolCounters.allClaims
         transport.claims.seenInAll = claims
         // The largest holder's connections may be on shards that sleep.
         if nodeState.announcedClaims.max(claims, ordering: .relaxed).oldValue < claims {
-            nodeState.wakeAll()
+            nodeState.wakeAllShards()
         }
         for name in PoolName.allCases {
             let count = name.counters.claims
             if transport.claims.seen.updateValue(count, forKey: name) ?? 0 < count {
-                makeRoom(in: name)
+                evictLargestHolder(in: name)
             }
         }
-        transport.claims.nextMs = turn.nowMs + 1 + Self.pauseMs(afterLookSince: startNs)
+        transport.claims.nextMs = turn.nowMs + 1 + Self.cooldownMs(afterScanSince: startNs)
     }
 
-    /// How long to wait after a look at all connections, which began at this processor time.
-    static func pauseMs(afterLookSince startNs: UInt64) -> UInt64 {
-        claimsTimePart * (Clock.threadCPUTimeNs() - startNs) / 1_000_000
+    /// How long to wait after a scan of all connections, which began at this processor time.
+    static func cooldownMs(afterScanSince startNs: UInt64) -> UInt64 {
+        claimsTimeDivisor * (Clock.threadCPUTimeNs() - startNs) / 1_000_000
     }
 
     /// Says for each pool who holds too much, and how much of that each connection holds.
-    private mutating func makeRoom(in name: PoolName) {
+    private mutating func evictLargestHolder(in name: PoolName) {
         if let pool = extensions.pools[name] {
-            return disconnect(pool.withLock { $0.excess }, in: name) { shard, connection in
-                shard.handler(of: connection)?.share(of: name, heldBy: connection) ?? 0
+            return disconnectExcess(pool.withLock { $0.excess }, in: name) { shard, connection in
+                shard.handler(of: connection)?.usage(of: name, heldBy: connection) ?? 0
             }
         }
         switch name {
         case .connections, .http2Streams, .sessions:
-            freePlaces(withLimit(name) { $0.listeners.excess }, in: name, ofListeners: true)
-            freePlaces(withLimit(name) { $0.all.excess }, in: name, ofListeners: false)
+            evictConnections(
+                withConnectionLimit(name) { $0.subscribers.excess }, in: name, ofSubscribers: true)
+            evictConnections(
+                withConnectionLimit(name) { $0.all.excess }, in: name, ofSubscribers: false)
         case .clientMemory:
-            let bytes = countBuffers()
+            let bytes = chargeBuffersToTenants()
             // Any connection may keep memory that is no buffer.
-            disconnect(clientMemory.excess, in: name) { _, connection in
+            disconnectExcess(clientMemory.excess, in: name) { _, connection in
                 1 + (bytes[connection.number] ?? 0)
             }
         case .requestBodies:
-            disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { shard, connection in
-                if let bytes = shard.requestServer.bodyBytes(of: connection, on: &shard) {
+            disconnectExcess(nodeState.bodies.withLock { $0.excess }, in: name) {
+                shard, connection in
+                if let bytes = shard.requestServer.arrivingBodyBytes(of: connection, on: &shard) {
                     return 1 + bytes
                 }
                 if let handler = shard.handler(of: connection) {
-                    return handler.share(of: name, heldBy: connection)
+                    return handler.usage(of: name, heldBy: connection)
                 }
                 return shard.commandServer?.session(of: connection, on: &shard)?.bodyBytes ?? 0
             }
         case .subscriptions:
-            disconnect(streamServer.excessOfSubscriptions(on: &self), in: name) {
-                $0.topicCount($1) - 1
+            disconnectExcess(streamServer.subscriptionExcess(on: &self), in: name) {
+                $0.subscriptionCount(of: $1) - 1
             }
         case .awaitedTables:
-            disconnect(store.registry.excessOfAwaited, in: name) { $0.topicCount($1) }
+            disconnectExcess(store.registry.excessOfAwaited, in: name) {
+                $0.subscriptionCount(of: $1)
+            }
         case .patterns:
-            disconnect(commandServer?.excessOfPatterns(on: &self), in: name) { shard, connection in
+            disconnectExcess(commandServer?.patternSubscriptionExcess(on: &self), in: name) {
+                shard, connection in
                 shard.commandServer?.session(of: connection, on: &shard)?.subscriptionCount ?? 0
             }
         // Features have these.
         case .ftpPorts: break
-        // The shard counts these when they run short: see `makeRoomForReplies`.
+        // The shard counts these when they run short: see `evictStalledReplyHolders`.
         case .replyBlocks, .pendingReplies: break
         // These empty by themselves.
         case .prefixRequests, .waitingMessages, .bandwidth, .processorTime: break
@@ -107,40 +113,40 @@ extension Shard {
     }
 
     /// For the pools of a `ConnectionLimit`.
-    mutating func freePlaces(
-        _ excess: Pool.Excess?, in name: PoolName, ofListeners: Bool, isAlone: Bool = false
+    mutating func evictConnections(
+        _ excess: Pool.Excess?, in name: PoolName, ofSubscribers: Bool, isAlone: Bool = false
     ) {
-        disconnect(excess, in: name, isAlone: isAlone) { shard, connection in
-            let bill = shard.transport.bills[Int(connection.number)]
-            guard bill.isCounted, bill.isListener || !ofListeners else { return 0 }
-            if name == .sessions { return Int(bill.sessionBytes) }
+        disconnectExcess(excess, in: name, isAlone: isAlone) { shard, connection in
+            let charge = shard.transport.charges[Int(connection.number)]
+            guard charge.isCounted, charge.isSubscriber || !ofSubscribers else { return 0 }
+            if name == .sessions { return Int(charge.sessionBytes) }
             return shard.transport.hasSocket(connection) == (name == .connections) ? 1 : 0
         }
     }
 
-    private mutating func topicCount(_ connection: Connection) -> Int {
+    private mutating func subscriptionCount(of connection: Connection) -> Int {
         guard case .events(let stream) = connection.stream else { return 0 }
         return streamServer.summary(of: stream, on: &self).subscriptionCount
     }
 
     /// What a client took before its last login is still charged to the tenant of that time.
-    private mutating func isCharged(_ connection: Connection, to payer: Tenant, in name: PoolName)
+    private mutating func isCharged(_ connection: Connection, to tenant: Tenant, in name: PoolName)
         -> Bool
     {
-        if self.payer(of: connection) == payer { return true }
+        if self.tenant(of: connection) == tenant { return true }
         if name == .connections || name == .http2Streams || name == .sessions { return false }
         if case .events(let number) = connection.stream {
-            return streamServer.isCharged(number, to: payer, on: &self)
+            return streamServer.isCharged(number, to: tenant, on: &self)
         }
-        if let payers = commandServer?.session(of: connection, on: &self)?.payers {
-            return payers.subscriptions == payer || payers.watchedKeys == payer
+        if let tenants = commandServer?.session(of: connection, on: &self)?.tenants {
+            return tenants.subscriptions == tenant || tenants.watchedKeys == tenant
         }
-        return transport.carrierMemory[connection.number]?.tenant == payer
+        return transport.http2Memory[connection.number]?.tenant == tenant
     }
 
     /// Closes as large a part of the tenant's connections as it must give back. Each shard does
     /// that for its own, but one that `isAlone` frees the whole amount.
-    private mutating func disconnect(
+    private mutating func disconnectExcess(
         _ excess: Pool.Excess?, in name: PoolName, isAlone: Bool = false,
         weight: (inout Shard, Connection) -> Int
     ) {
@@ -162,9 +168,9 @@ extension Shard {
             }
         }
         let wanted = Double(excess.amount) * (isAlone ? 1 : Double(total) / Double(excess.held))
-        // The heaviest go first, and among equals those that don't listen.
+        // The heaviest go first, and among equals those that are not subscribers.
         let ranked = connections.map {
-            ($0, transport.bills[Int($0.connection.number)].isListener ? 0 : 1)
+            ($0, transport.charges[Int($0.connection.number)].isSubscriber ? 0 : 1)
         }
         .sorted { ($0.0.weight, $0.1) > ($1.0.weight, $1.1) }
         for ((connection, weight), _) in ranked.prefix(Self.closedAtOnceMax)
@@ -178,18 +184,18 @@ extension Shard {
         name.counters.countRefusal(isUnfair: isUnfair)
         if name == .sessions { transport.claims.hasClosedSessions = true }
         reportDisconnection(of: connection, in: name)
-        abort(connection)
-        // Its places are free before the driver has closed it.
-        uncountConnection(connection)
+        abortConnection(connection)
+        // It stops counting against the limits before the driver has closed it.
+        releaseConnectionCharge(connection)
     }
 
     /// The last resort when output can neither wait nor be refused.
     @inline(never)
-    package mutating func disconnect(_ connection: Connection, forLackOf name: PoolName) {
+    package mutating func disconnect(_ connection: Connection, becauseExhausted name: PoolName) {
         guard connection.state == .open else { return }
-        name.counters.countRefusal(isUnfair: !isBackedUp(connection))
+        name.counters.countRefusal(isUnfair: !isOutputBackedUp(connection))
         reportDisconnection(of: connection, in: name)
-        abort(connection)
+        abortConnection(connection)
     }
 
     /// Call before a connection is closed because a pool is full.
@@ -198,19 +204,20 @@ extension Shard {
         if name.counters.isWarningDue(atMs: turn.nowMs) {
             log.warn(
                 "clients disconnected", ("pool", name.rawValue),
-                ("client", self.name(of: payer(of: connection))),
+                ("client", self.displayName(of: tenant(of: connection))),
                 ("peer", PeerAddress.read(ofSocket: transport.fd(of: connection)).text),
                 ("hint", "the pool is full, and the client that holds most of it loses first"))
         }
-        recordEnding(connection, because: "The node has no room: its pool \(name.rawValue) is full")
+        recordForcedClose(
+            of: connection, because: "The node has no room: its pool \(name.rawValue) is full")
     }
 
     /// For the log.
-    private mutating func name(of payer: Tenant) -> String {
-        if let number = payer.principal {
+    private mutating func displayName(of tenant: Tenant) -> String {
+        if let number = tenant.principal {
             return principalName(Caller(Principal(rawValue: number)))
         }
-        return payer.isAddress ? IPAddress.text(ofNetwork: payer.number) : "-"
+        return tenant.isAddress ? IPAddress.text(ofNetwork: tenant.number) : "-"
     }
 
     // MARK: Sessions
@@ -220,7 +227,7 @@ extension Shard {
         if transport.claims.hasClosedSessions { Memory.trimHeap() }
         transport.claims.hasClosedSessions = false
         guard metrics.counters.sessionBytes > 0 else { return }
-        let limit = withLimit(.sessions) { $0.overdraft > 0 ? $0 : nil }
+        let limit = withConnectionLimit(.sessions) { $0.overdraft > 0 ? $0 : nil }
         guard let limit else { return }
         // Only if nobody is above the fair share do all users lose.
         let largest = limit.all.largestHolder.flatMap {
@@ -232,12 +239,12 @@ extension Shard {
         for number in transport.connectionNumbers.reversed() {
             guard wanted > 0, closed < Self.closedAtOnceMax else { break }
             let connection = transport.connection(number)
-            guard connection.state == .open, case let bill = transport.bills[Int(number)],
-                bill.sessionBytes > 0, bill.payer == largest ?? bill.payer,
-                bill.payer != .backend || !sparesBackends
+            guard connection.state == .open, case let charge = transport.charges[Int(number)],
+                charge.sessionBytes > 0, charge.tenant == largest ?? charge.tenant,
+                charge.tenant != .backend || !sparesBackends
             else { continue }
             disconnect(connection, in: .sessions, isUnfair: largest == nil)
-            wanted -= Int(bill.sessionBytes)
+            wanted -= Int(charge.sessionBytes)
             closed += 1
         }
         guard closed > 0 else { return }
@@ -254,49 +261,49 @@ extension Shard {
     /// Buffers come and go with every request, and many connections may share one. So they are counted
     /// only while memory is short.
     @discardableResult
-    mutating func countBuffers() -> [UInt32: Int] {
+    mutating func chargeBuffersToTenants() -> [UInt32: Int] {
         var count = BufferCount()
         for number in transport.connectionNumbers {
             let connection = transport.connection(number)
-            if connection.state != .free { addBuffers(of: connection, to: &count) }
+            if connection.state != .free { countBuffers(of: connection, into: &count) }
         }
         let ofConnections = count.bytesByConnection(frameBytes: streamServer.frameBytes(on: &self))
-        var ofPayers: [Tenant: Int] = [:]
+        var ofTenants: [Tenant: Int] = [:]
         for (number, bytes) in ofConnections {
-            ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
+            ofTenants[transport.charges[Int(number)].tenant, default: 0] += bytes
         }
-        clientMemory.reportBufferUsage(ofPayers, ofShard: number)
-        ofPayers[.backend] = nil
+        clientMemory.reportBufferUsage(ofTenants, ofShard: shardIndex)
+        ofTenants[.backend] = nil
         let before = Swift.exchange(
-            &transport.claims.countedBytes, with: ofPayers.values.reduce(0, +))
+            &transport.claims.countedBytes, with: ofTenants.values.reduce(0, +))
         // Once nothing changes, the shard may sleep.
         if before != transport.claims.countedBytes, !transport.claims.isRecountDue {
             transport.claims.isRecountDue = true
             after(ms: MemoryCheck.periodMs) { shard in
                 shard.transport.claims.isRecountDue = false
-                shard.recountBuffers()
+                shard.refreshBufferCharges()
             }
         }
         return ofConnections
     }
 
     /// Nobody may lose for buffers that are long gone.
-    mutating func recountBuffers() {
+    mutating func refreshBufferCharges() {
         guard transport.claims.countedBytes > 0, !transport.claims.isRecountDue else { return }
         if clientMemory.hasCapacity(for: clientMemory.bytesMax / 2) {
             transport.claims.countedBytes = 0
-            clientMemory.reportBufferUsage([:], ofShard: number)
+            clientMemory.reportBufferUsage([:], ofShard: shardIndex)
         } else {
-            countBuffers()
+            chargeBuffersToTenants()
         }
     }
 
-    private mutating func addBuffers(of connection: Connection, to count: inout BufferCount) {
+    private mutating func countBuffers(of connection: Connection, into count: inout BufferCount) {
         var own = transport.hasSocket(connection) ? 0 : ConnectionLimit.streamBytes
         if connection.input.block == ConnectionSlot.noBlock {
             own += Int(connection.input.capacity)
         }
-        own += requestServer.bufferBytes(of: connection, on: &self)
+        own += requestServer.replyBufferBytes(of: connection, on: &self)
         var block = connection.firstBlock
         while block != ConnectionSlot.noBlock {
             if Int(block) >= transport.pool.capacity {
@@ -306,40 +313,44 @@ extension Shard {
             }
             block = transport.pool[link: block].next
         }
-        var place = connection.firstPending
-        while place != PendingReplies.none {
-            if mail.pending[place].isCounted { own += ReplyMemory.inlineBytesMax }
-            for part in mail.pending.parts(of: place) {
+        var index = connection.firstPending
+        while index != PendingReplies.none {
+            if mail.pending[index].isCounted { own += ReplyMemory.inlineBytesMax }
+            for part in mail.pending.parts(at: index) {
                 count.add(part.bytes, to: connection.number)
                 own += part.backlog?.heldBytes ?? 0
             }
-            place = mail.pending[place].next
+            index = mail.pending[index].next
         }
         count.add(ownBytes: own, to: connection.number)
         if case .events(let stream) = connection.stream {
-            streamServer.addBuffers(of: stream, to: &count, on: &self)
+            streamServer.countBuffers(of: stream, into: &count, on: &self)
         }
     }
 
     /// Blocks and slots for replies are taken too often to be charged one by one. When they run short,
     /// the connections that keep them for long are counted.
-    mutating func makeRoomForReplies() {
+    mutating func evictStalledReplyHolders() {
         if transport.pool.isExhausted {
-            makeRoom(in: .replyBlocks, transport.pool.used, of: transport.pool.capacity) {
-                $0.isBackedUp($1) ? Int($1.blockCount) : 0
+            evictLargestHolder(
+                in: .replyBlocks, used: transport.pool.used, of: transport.pool.capacity
+            ) {
+                $0.isOutputBackedUp($1) ? Int($1.blockCount) : 0
             }
         }
         if areLongPartsShort {
-            makeRoom(in: .replyBlocks, transport.longLinks.count, of: settings.capacities.longParts)
-            {
-                $0.isBackedUp($1) ? $0.longPartCount(of: $1) : 0
+            evictLargestHolder(
+                in: .replyBlocks, used: transport.longLinks.count, of: settings.capacities.longParts
+            ) {
+                $0.isOutputBackedUp($1) ? $0.longPartCount(of: $1) : 0
             }
         }
-        if replySlots.isShort {
-            makeRoom(
-                in: .pendingReplies, mail.pending.count, of: replySlots.limit(for: .clusterRequest)
+        if replySlots.isNearlyFull {
+            evictLargestHolder(
+                in: .pendingReplies, used: mail.pending.count,
+                of: replySlots.limit(for: .clusterRequest)
             ) {
-                $0.isBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
+                $0.isOutputBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
             }
         }
     }
@@ -359,25 +370,25 @@ extension Shard {
         return count
     }
 
-    private mutating func makeRoom(
-        in name: PoolName, _ used: Int, of capacity: Int, weight: (inout Shard, Connection) -> Int
+    private mutating func evictLargestHolder(
+        in name: PoolName, used: Int, of capacity: Int, weight: (inout Shard, Connection) -> Int
     ) {
         var pool = Pool(name, capacity: capacity)
         for number in transport.connectionNumbers {
             let connection = transport.connection(number)
             guard connection.state != .free else { continue }
-            pool.forceAcquire(weight(&self, connection), for: payer(of: connection))
+            pool.forceAcquire(weight(&self, connection), for: tenant(of: connection))
         }
         let isStuck = min(pool.count, used) >= capacity - capacity / 8
         // The rest is in brief use.
         pool.capacity += pool.count - used
-        disconnect(pool.excess, in: name, weight: weight)
+        disconnectExcess(pool.excess, in: name, weight: weight)
         if isStuck, pool.excess == nil { name.counters.countRefusal(isUnfair: true) }
     }
 
     /// Whether a send has waited so long for the client or the link. A wait for the node's own reply
     /// does not count.
-    mutating func isBackedUp(_ connection: Connection, forMs waitMs: UInt64 = Self.backedUpMs)
+    mutating func isOutputBackedUp(_ connection: Connection, forMs waitMs: UInt64 = Self.backedUpMs)
         -> Bool
     {
         connection.isSending && connection.deadlineMeaning == .send
@@ -385,10 +396,10 @@ extension Shard {
     }
 
     /// Whether output waits because the client does not read it, and not for the node or its link.
-    package mutating func waitsForClient(_ connection: Connection) -> Bool {
+    package mutating func isBlockedBySlowReader(_ connection: Connection) -> Bool {
         guard connection.flags.contains(.sendInFlight) else { return false }
         return !transport.hasSocket(connection)
-            || KernelBuffers.isFull(transport.fd(of: connection))
+            || KernelBuffers.isSendBufferFull(transport.fd(of: connection))
     }
 
     /// The sends of a turn begin at its end, but their deadlines count from its start. A long turn

@@ -10,43 +10,43 @@ import Wire
 /// request, or more than the connection's share of a turn) is copied into memory of the
 /// connection's own.
 extension Shard {
-    mutating func received(_ connection: Connection, buffer: UInt16, count: Int) {
+    mutating func didReceive(_ connection: Connection, buffer: UInt16, count: Int) {
         let start = unsafe transport.driver.address(ofBuffer: buffer)
         let bytes = unsafe UnsafeRawBufferPointer(start: start, count: count).bytes
         if let layer = connection.layer {
-            receivedSecured(connection, layer, bytes)
+            handleEncryptedInput(connection, layer: layer, bytes: bytes)
         } else {
-            received(connection, bytes)
+            handleInput(connection, bytes)
         }
         transport.driver.recycleBuffer(buffer)
     }
 
     /// Passes bytes from the socket, TLS or HTTP/2 to the protocol.
     @inline(__always)
-    package mutating func received(_ connection: Connection, _ bytes: RawSpan) {
+    package mutating func handleInput(_ connection: Connection, _ bytes: RawSpan) {
         let count = bytes.count
         switch connection.state {
         case .open:
             if connection.isEventStream {
                 // A stream takes no requests, so what its client sends is discarded.
-                discard(count, of: connection)
-            } else if connection.input.count == 0, mayServe(connection) {
-                let used = serve(connection, bytes)
-                if used == count, isOnlySending(connection) { return }
-                if used < count { keep(connection, bytes.extracting(droppingFirst: used)) }
-                settle(connection)
+                discardInput(count, of: connection)
+            } else if connection.input.count == 0, mayServeNextRequest(connection) {
+                let used = serveInput(connection, bytes)
+                if used == count, hasOnlyOutputPending(connection) { return }
+                if used < count { bufferInput(connection, bytes.extracting(droppingFirst: used)) }
+                updateState(of: connection)
             } else {
-                keep(connection, bytes)
-                advance(connection)
+                bufferInput(connection, bytes)
+                serveBufferedInput(connection)
             }
-        case .lingering: discard(count, of: connection)
+        case .lingering: discardInput(count, of: connection)
         case .free, .closing: break
         }
     }
 
     /// A connection that serves no more requests gets no new share, so its excess adds up.
     @inline(never)
-    private mutating func discard(_ count: Int, of connection: Connection) {
+    private mutating func discardInput(_ count: Int, of connection: Connection) {
         connection.turnBytes = min(connection.turnBytes, 0) &- Int32(truncatingIfNeeded: count)
         guard connection.state == .lingering, !connection.flags.contains(.refused),
             !acceptsNoMoreRequests
@@ -63,10 +63,10 @@ extension Shard {
         }
     }
 
-    /// Whether the connection only has replies to send. Then `settle` can be skipped now: it is
-    /// called again once they are sent.
+    /// Whether the connection only has replies to send. Then `updateState` can be skipped now: it
+    /// is called again once they are sent.
     @inline(__always)
-    private mutating func isOnlySending(_ connection: Connection) -> Bool {
+    private mutating func hasOnlyOutputPending(_ connection: Connection) -> Bool {
         guard connection.firstBlock != ConnectionSlot.noBlock,
             connection.flags.isDisjoint(with: [.receivePaused, .waiting])
         else { return false }
@@ -75,19 +75,19 @@ extension Shard {
     }
 
     /// Continues with input that has already arrived.
-    package mutating func advance(_ connection: Connection) {
-        if connection.input.count > 0, mayServe(connection) {
-            let used = unsafe serve(connection, connection.input.unread.bytes)
+    package mutating func serveBufferedInput(_ connection: Connection) {
+        if connection.input.count > 0, mayServeNextRequest(connection) {
+            let used = unsafe serveInput(connection, connection.input.unread.bytes)
             connection.input.start &+= UInt32(truncatingIfNeeded: used)
-            if connection.input.count == 0 { endInput(connection) }
+            if connection.input.count == 0 { resetEmptyInput(connection) }
         }
-        settle(connection)
+        updateState(of: connection)
     }
 
     /// A fast upload fills its input again at once, and new memory would cost it a page
     /// fault for every 4 KiB. So it keeps its memory while there is plenty.
-    private mutating func endInput(_ connection: Connection) {
-        guard case .handler = connection.session, keepsInputMemory(connection) else {
+    private mutating func resetEmptyInput(_ connection: Connection) {
+        guard case .handler = connection.session, shouldKeepInputMemory(connection) else {
             return releaseInput(connection)
         }
         connection.input.start = 0
@@ -95,27 +95,27 @@ extension Shard {
     }
 
     @inline(never)
-    private mutating func keepsInputMemory(_ connection: Connection) -> Bool {
+    private mutating func shouldKeepInputMemory(_ connection: Connection) -> Bool {
         connection.input.block == ConnectionSlot.noBlock
             && handler(of: connection)?.keepsInputMemory == true
             && clientMemory.hasCapacity(for: 8 * Int(connection.input.capacity))
     }
 
     /// Whether the connection's next request may be parsed now.
-    package mutating func mayServe(_ connection: Connection) -> Bool {
+    package mutating func mayServeNextRequest(_ connection: Connection) -> Bool {
         return connection.flags.isDisjoint(with: [
             .closeAfterReply, .runnable, .awaitsReply, .awaitsCluster, .inputHeld,
         ])
             && connection.phase != .streaming
-            && hasOutputRoom(connection)
-            && mayAwaitMore(connection)
+            && hasOutputCapacity(connection)
+            && mayPipelineMoreRequests(connection)
             && connection.deferredBytes < ShardSettings.deferredBytesMax
     }
 
     /// Reading from an HTTP/2 connection pauses while its output is backed up. Each frame from the
     /// client may require a reply frame, and those would pile up in the session.
     @inline(__always)
-    private func hasOutputRoom(_ connection: Connection) -> Bool {
+    private func hasOutputCapacity(_ connection: Connection) -> Bool {
         if connection.blockCount < ShardSettings.frameBlocksMax { return true }
         if case .http2 = connection.session { return false }
         return connection.blockCount < ShardSettings.outputBlocksMax
@@ -132,12 +132,12 @@ extension Shard {
     /// Adds bytes to the connection's unread input. The driver stops reading from a peer at
     /// `inputPauseBytes`. After that, only what was already in its buffers can arrive: one batch at
     /// most.
-    private mutating func keep(_ connection: Connection, _ bytes: RawSpan) {
+    private mutating func bufferInput(_ connection: Connection, _ bytes: RawSpan) {
         let count = bytes.count
         // Nothing is served after the last reply, so nothing has to be kept.
         if connection.flags.contains(.closeAfterReply) { return }
         if connection.state != .open || bytes.isEmpty { return }
-        guard makeRoom(connection, for: count) else {
+        guard reserveInputCapacity(connection, for: count) else {
             reportDisconnection(of: connection, in: .clientMemory)
             return close(connection)
         }
@@ -148,13 +148,13 @@ extension Shard {
         connection.input.end = input.end &+ UInt32(truncatingIfNeeded: count)
     }
 
-    /// Makes room for `count` more bytes of input. False: client memory is used up.
+    /// Reserves space for `count` more bytes of input. False: client memory is used up.
     ///
     /// Input may take only a part of the block pool. Otherwise many half-received requests would
     /// block all replies. Beyond that part, a connection gets a separate allocation.
-    private mutating func makeRoom(_ connection: Connection, for count: Int) -> Bool {
+    private mutating func reserveInputCapacity(_ connection: Connection, for count: Int) -> Bool {
         if connection.input.capacity == 0, count <= BlockPool.blockBytes,
-            let block = takeInputBlock()
+            let block = acquireInputBlock()
         {
             connection.input = unsafe Input(
                 base: transport.pool.address(of: block), capacity: UInt32(BlockPool.blockBytes),
@@ -168,7 +168,7 @@ extension Shard {
             unsafe base.update(from: base + Int(input.start), count: input.count)
         } else {
             let capacity = max(needed, 2 * Int(input.capacity))
-            guard admitsInput(capacity, for: payer(of: connection)) else { return false }
+            guard hasMemoryForInput(capacity, for: tenant(of: connection)) else { return false }
             clientMemory.holdBuffer(capacity)
             let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
             if let base = unsafe input.base {
@@ -184,7 +184,7 @@ extension Shard {
     }
 
     /// A block of the pool for bytes that have arrived; nil: input has used up its part of the pool.
-    package mutating func takeInputBlock() -> UInt32? {
+    package mutating func acquireInputBlock() -> UInt32? {
         guard transport.inputBlocks < transport.pool.capacity / ShardSettings.inputShare,
             let block = transport.pool.allocate(mayUseReserve: false)
         else { return nil }
@@ -192,7 +192,7 @@ extension Shard {
         return block
     }
 
-    package func start(ofInputBlock block: UInt32) -> UnsafeMutablePointer<UInt8> {
+    package func baseAddress(ofInputBlock block: UInt32) -> UnsafeMutablePointer<UInt8> {
         unsafe transport.pool.address(of: block)
     }
 

@@ -15,7 +15,7 @@ struct LongLink {
     /// Set if the bytes are the elements of a list.
     var elements: ElementsText?
     /// Set if the part is compressed.
-    var coded: CodedPart?
+    var coded: CompressedPart?
     /// Set if the part is a run of messages. Then `bytes` is the batch that is being sent.
     var backlog: MessageBacklog?
 
@@ -42,7 +42,7 @@ extension Shard {
     // MARK: Adding
 
     /// Adds a part to the output by reference. False: there are too many parts.
-    public mutating func append(_ connection: Connection, _ part: LongPart) -> Bool {
+    public mutating func appendOutput(_ connection: Connection, part: LongPart) -> Bool {
         if part.range.isEmpty { return true }
         if connection.flags.contains(.defersReplies) {
             deferReply(connection, part)
@@ -61,7 +61,7 @@ extension Shard {
             end = start
         }
         if let coded = part.coded {
-            link.coded = CodedPart(
+            link.coded = CompressedPart(
                 part.range, of: coded, endsReply: part.endsReply, countedIn: clientMemory)
             start = BlockPool.blockBytes
             end = start
@@ -72,32 +72,32 @@ extension Shard {
         }
         guard let id = transport.longLinks.insert(link) else { return false }
         // The part ends beyond the size of a block, so no text is ever added behind it.
-        let number = UInt32(transport.pool.capacity) + id.rawValue
-        transport.pool[link: number] = BlockPool.Link(
+        let linkIndex = UInt32(transport.pool.capacity) + id.rawValue
+        transport.pool[link: linkIndex] = BlockPool.Link(
             next: ConnectionSlot.noBlock, start: UInt32(start), end: UInt32(end))
-        chain(connection, number, weight: weight)
-        if part.backlog != nil { updateWeight(ofLong: number, in: connection) }
-        makeDirty(connection)
+        appendOutputLink(connection, link: linkIndex, weight: weight)
+        if part.backlog != nil { updateWeight(ofLongPart: linkIndex, in: connection) }
+        scheduleFlush(connection)
         return true
     }
 
     /// Adds a message to the output by reference. A run of messages takes only one part. False: there
     /// are too many parts.
-    package mutating func append(_ connection: Connection, message: SharedMessage) -> Bool {
+    package mutating func appendOutput(_ connection: Connection, message: SharedMessage) -> Bool {
         if connection.flags.contains(.defersReplies) {
             deferReply(connection, message: message)
             return true
         }
-        guard let backlog = lastBacklog(of: connection) else {
-            return append(connection, LongPart(beginningWith: message))
+        guard let backlog = lastMessageBacklog(of: connection) else {
+            return appendOutput(connection, part: LongPart(beginningWith: message))
         }
         backlog.append(message)
-        updateWeight(ofLong: connection.lastBlock, in: connection)
+        updateWeight(ofLongPart: connection.lastBlock, in: connection)
         return true
     }
 
     /// The run of messages with which the connection's output ends, if it does.
-    package mutating func lastBacklog(of connection: Connection) -> MessageBacklog? {
+    package mutating func lastMessageBacklog(of connection: Connection) -> MessageBacklog? {
         let last = connection.lastBlock
         guard last != ConnectionSlot.noBlock, Int(last) >= transport.pool.capacity else {
             return nil
@@ -105,8 +105,8 @@ extension Shard {
         return transport.longLinks[transport.longLinkID(last)].backlog
     }
 
-    private mutating func updateWeight(ofLong number: UInt32, in connection: Connection) {
-        let id = transport.longLinkID(number)
+    private mutating func updateWeight(ofLongPart linkIndex: UInt32, in connection: Connection) {
+        let id = transport.longLinkID(linkIndex)
         guard let backlog = transport.longLinks[id].backlog else { return }
         let weight = UInt32(1 + backlog.lagBytes / BlockPool.blockBytes)
         connection.blockCount = connection.blockCount - transport.longLinks[id].weight + weight
@@ -115,15 +115,15 @@ extension Shard {
 
     /// Adds text and the long values in it. Memory for the text was reserved while it was put
     /// together.
-    public mutating func append(_ connection: Connection, _ text: LongText) -> Bool {
+    public mutating func appendOutput(_ connection: Connection, text: LongText) -> Bool {
         let plain = text.text
-        return append(connection, plain.bytes, text.parts)
+        return appendOutput(connection, text: plain.bytes, parts: text.parts)
     }
 
-    package mutating func append(
-        _ connection: Connection, _ text: RawSpan, _ parts: [LongText.Part]
+    package mutating func appendOutput(
+        _ connection: Connection, text: RawSpan, parts: [LongText.Part]
     ) -> Bool {
-        if parts.isEmpty { return append(connection, text, isNeeded: true) }
+        if parts.isEmpty { return appendOutput(connection, text, isNeeded: true) }
         // Text behind a long part begins a new block. If there are many parts, all text is copied
         // into one piece instead.
         let copy =
@@ -131,23 +131,25 @@ extension Shard {
             ? SharedBytes(text.count, countedIn: clientMemory) { $0.write(text) } : nil
         var from = 0
         for one in parts {
-            guard append(connection, text, from..<one.at, copy), append(connection, one.part) else {
+            guard appendOutput(connection, text: text, range: from..<one.at, copy: copy),
+                appendOutput(connection, part: one.part)
+            else {
                 return false
             }
             from = one.at
         }
-        return append(connection, text, from..<text.count, copy)
+        return appendOutput(connection, text: text, range: from..<text.count, copy: copy)
     }
 
-    private mutating func append(
-        _ connection: Connection, _ text: RawSpan, _ range: Range<Int>, _ copy: SharedBytes?
+    private mutating func appendOutput(
+        _ connection: Connection, text: RawSpan, range: Range<Int>, copy: SharedBytes?
     ) -> Bool {
-        if let copy { return append(connection, LongPart(copy, range)) }
-        return append(connection, text.extracting(range), isNeeded: true)
+        if let copy { return appendOutput(connection, part: LongPart(copy, range)) }
+        return appendOutput(connection, text.extracting(range), isNeeded: true)
     }
 
     /// Whether free blocks or client memory can take a copy of some output.
-    package mutating func hasRoom(forCopyOf bytes: Int) -> Bool {
+    package mutating func hasCapacity(forCopyOf bytes: Int) -> Bool {
         let freeBytes = (transport.pool.capacity - transport.pool.used) * BlockPool.blockBytes
         if bytes <= min(freeBytes, ReplyMemory.copiedBytesMax) { return true }
         return replyMemory.admits(bytes)
@@ -155,30 +157,31 @@ extension Shard {
 
     /// Copies bytes into memory of their own, because they are too long for blocks or no block is
     /// free. False: there is no memory for that either.
-    mutating func appendCopy(_ connection: Connection, _ bytes: RawSpan, _ isNeeded: Bool) -> Bool {
-        replyMemory.tenant = payer(of: connection)
+    mutating func appendOutputCopy(_ connection: Connection, bytes: RawSpan, isNeeded: Bool) -> Bool
+    {
+        replyMemory.tenant = tenant(of: connection)
         let isHeld = replyMemory.tryAcquire(bytes.count)
         guard isHeld || isNeeded else { return false }
         let copy = SharedBytes(bytes.count, countedIn: clientMemory, isCounted: isHeld) {
             $0.write(bytes)
         }
-        return append(connection, LongPart(copy))
+        return appendOutput(connection, part: LongPart(copy))
     }
 
     // MARK: Sending
 
     /// The next bytes of a long part, and how many to send now.
     @unsafe
-    mutating func nextBytes(ofLong number: UInt32, in connection: Connection) -> (
+    mutating func nextBytes(ofLongPart linkIndex: UInt32, in connection: Connection) -> (
         UnsafePointer<UInt8>, UInt32
     ) {
-        var link = transport.pool[link: number]
+        var link = transport.pool[link: linkIndex]
         if link.start == link.end {
             link.start = UInt32(BlockPool.blockBytes)
-            link.end = link.start + UInt32(makePiece(ofLong: number, in: connection))
-            transport.pool[link: number] = link
+            link.end = link.start + UInt32(generateNextChunk(ofLongPart: linkIndex, in: connection))
+            transport.pool[link: linkIndex] = link
         }
-        let long = transport.longLinks[transport.longLinkID(number)]
+        let long = transport.longLinks[transport.longLinkID(linkIndex)]
         // The link keeps these bytes until they are sent.
         let text =
             unsafe long.piece.map { unsafe UnsafeRawBufferPointer($0.memory) } ?? long.bytes.bytes
@@ -190,24 +193,26 @@ extension Shard {
     }
 
     /// Generates the next text of a long part, and returns its length.
-    private mutating func makePiece(ofLong number: UInt32, in connection: Connection) -> Int {
-        let id = transport.longLinkID(number)
+    private mutating func generateNextChunk(ofLongPart linkIndex: UInt32, in connection: Connection)
+        -> Int
+    {
+        let id = transport.longLinkID(linkIndex)
         let long = transport.longLinks[id]
         if let batch = long.backlog?.popBatch() {
             transport.longLinks[id].bytes = batch
-            updateWeight(ofLong: number, in: connection)
+            updateWeight(ofLongPart: linkIndex, in: connection)
             return batch.count
         }
-        if let elements = long.elements { return elements.fill(from: long.bytes) }
+        if let elements = long.elements { return elements.renderNextChunk(from: long.bytes) }
         guard let coded = long.coded else { invariantBroken("a long part has nothing to send") }
         transport.compressedBytes += PieceCompressor.pieceBytesMax
-        return coded.fill(from: long.bytes, by: &transport.compressor)
+        return coded.compressNextChunk(from: long.bytes, by: &transport.compressor)
     }
 
     /// Whether a long part has more text to generate. Called when all text generated so far is
     /// sent.
-    mutating func continues(_ number: UInt32) -> Bool {
-        let long = transport.longLinks[transport.longLinkID(number)]
+    mutating func longPartHasMore(_ linkIndex: UInt32) -> Bool {
+        let long = transport.longLinks[transport.longLinkID(linkIndex)]
         if let backlog = long.backlog { return backlog.count > 0 }
         return long.coded?.isAtEnd == false || long.elements?.isAtEnd == false
     }
@@ -215,17 +220,17 @@ extension Shard {
     /// Releases a link of the output chain: a block or a long part. Returns how many blocks it
     /// counted as.
     @inline(__always)
-    mutating func drop(_ number: UInt32) -> UInt32 {
-        guard Int(number) >= transport.pool.capacity else {
-            transport.pool.release(number)
+    mutating func releaseOutputLink(_ linkIndex: UInt32) -> UInt32 {
+        guard Int(linkIndex) >= transport.pool.capacity else {
+            transport.pool.release(linkIndex)
             return 1
         }
-        return dropLong(number)
+        return releaseLongPart(linkIndex)
     }
 
     @inline(never)
-    private mutating func dropLong(_ number: UInt32) -> UInt32 {
-        transport.longLinks.remove(transport.longLinkID(number)).weight
+    private mutating func releaseLongPart(_ linkIndex: UInt32) -> UInt32 {
+        transport.longLinks.remove(transport.longLinkID(linkIndex)).weight
     }
 
     // MARK: Texts of records
@@ -233,7 +238,7 @@ extension Shard {
     /// The JSON of an outcome's record; nil if it fits a message or a block. `runWork` has checked
     /// the memory for it.
     @unsafe package mutating func sharedText(_ outcome: Outcome, count: Int) -> SharedBytes? {
-        guard count > ReplyMemory.inlineBytesMax, let (form, record) = unsafe outcome.recordShown
+        guard count > ReplyMemory.inlineBytesMax, let (form, record) = unsafe outcome.renderedRecord
         else {
             return nil
         }
@@ -249,7 +254,7 @@ extension Shard {
     @unsafe public mutating func withBody(
         of outcome: Outcome, _ use: (inout Shard, _ body: RawSpan, _ long: SharedBytes?) -> Void
     ) {
-        let count = unsafe outcome.bodyCount(store.owners)
+        let count = unsafe outcome.bodyByteCount(store.owners)
         if count <= Shard.requestScratchBytes {
             var writer = requestScratch
             unsafe outcome.writeBody(store.owners, into: &writer)
@@ -265,7 +270,7 @@ extension Shard {
 
 extension Outcome {
     @inline(__always)
-    var recordShown: (SharedTexts.Form, Record)? {
+    var renderedRecord: (SharedTexts.Form, Record)? {
         switch body {
         case .record(let record): unsafe (.record, record)
         case .value(let record): unsafe (.value, record)
@@ -282,14 +287,14 @@ final class ElementsText {
     /// The text that is being sent.
     private(set) var window: OwnedBytes?
     private let clientMemory: ClientMemory
-    private var at: Int
+    private var offset: Int
     private let end: Int
-    /// How many bytes of the element at `at` were already converted.
+    /// How many bytes of the element at `offset` were already converted.
     private var written = 0
 
     init(_ range: Range<Int>, countedIn clientMemory: ClientMemory) {
         self.clientMemory = clientMemory
-        at = range.lowerBound
+        offset = range.lowerBound
         end = range.upperBound
     }
 
@@ -297,10 +302,10 @@ final class ElementsText {
         if window != nil { clientMemory.releaseBuffer(Self.windowBytes) }
     }
 
-    var isAtEnd: Bool { at >= end }
+    var isAtEnd: Bool { offset >= end }
 
     /// Makes the next text and returns its length.
-    func fill(from elements: SharedBytes) -> Int {
+    func renderNextChunk(from elements: SharedBytes) -> Int {
         if window == nil {
             clientMemory.holdBuffer(Self.windowBytes)
             window = unsafe OwnedBytes(uninitializedCount: Self.windowBytes)
@@ -309,10 +314,10 @@ final class ElementsText {
         var writer = unsafe ByteWriter(window!.start, capacity: Self.windowBytes)
         let headBytesMax = 32
         // Each use of a property would cost an exclusivity check.
-        var at = self.at
+        var offset = self.offset
         var written = self.written
-        while at < end, writer.hasCapacity(headBytesMax) {
-            let (bytes, next) = unsafe list.element(at: at)
+        while offset < end, writer.hasCapacity(headBytesMax) {
+            let (bytes, next) = unsafe list.element(at: offset)
             if written == 0 {
                 writer.write(byte: UInt8(ascii: "$"))
                 writer.write(decimal: UInt64(bytes.count))
@@ -325,9 +330,9 @@ final class ElementsText {
             guard written == bytes.count else { break }
             writer.writeLineEnd()
             written = 0
-            at = next
+            offset = next
         }
-        self.at = at
+        self.offset = offset
         self.written = written
         return writer.count
     }

@@ -18,14 +18,14 @@ extension Shard {
     /// Whether a reply would find a block, or needs none yet. Work that can wait does not begin
     /// otherwise. That bounds the replies without a block to the work that is in progress.
     @inline(__always)
-    public mutating func hasReplyRoom(_ connection: Connection) -> Bool {
-        connection.flags.contains(.defersReplies) || hasBlockRoom(connection)
+    public mutating func hasReplyCapacity(_ connection: Connection) -> Bool {
+        connection.flags.contains(.defersReplies) || hasBlockCapacity(connection)
     }
 
-    /// Whether the output blocks have room for a reply that is written at once.
+    /// Whether the output blocks have space for a reply that is written at once.
     @inline(__always)
-    package mutating func hasBlockRoom(_ connection: Connection) -> Bool {
-        lastBlockHasRoom(connection) || mayTakeBlock(connection)
+    package mutating func hasBlockCapacity(_ connection: Connection) -> Bool {
+        lastBlockHasCapacity(connection) || mayAcquireOutputBlock(connection)
     }
 
     /// Whether only the reserve of the output blocks is left, so that a copy might be refused.
@@ -34,7 +34,7 @@ extension Shard {
     /// The pool's reserve is for connections that have no block yet. One HTTP/2 client can open a thousand
     /// streams, so streams may use only half of the reserve.
     @inline(__always)
-    private func mayTakeBlock(_ connection: Connection) -> Bool {
+    private func mayAcquireOutputBlock(_ connection: Connection) -> Bool {
         if !transport.pool.isExhausted { return true }
         guard connection.blockCount == 0 else { return false }
         return transport.hasSocket(connection)
@@ -42,8 +42,8 @@ extension Shard {
     }
 
     @inlinable @inline(__always)
-    package mutating func lastBlockHasRoom(
-        _ connection: Connection, for bytes: Int = ShardSettings.replyRoomBytes
+    package mutating func lastBlockHasCapacity(
+        _ connection: Connection, for bytes: Int = ShardSettings.replyReserveBytes
     ) -> Bool {
         let last = connection.lastBlock
         return last != ConnectionSlot.noBlock
@@ -51,21 +51,22 @@ extension Shard {
     }
 
     @inline(always)
-    private mutating func addBlock(_ connection: Connection) -> Bool {
-        guard mayTakeBlock(connection), let block = transport.pool.allocate(mayUseReserve: true)
+    private mutating func addOutputBlock(_ connection: Connection) -> Bool {
+        guard mayAcquireOutputBlock(connection),
+            let block = transport.pool.allocate(mayUseReserve: true)
         else {
             return false
         }
         let start = BlockPool.dataOffset(of: block)
         transport.pool[link: block] = BlockPool.Link(
             next: ConnectionSlot.noBlock, start: start, end: start)
-        chain(connection, block, weight: 1)
+        appendOutputLink(connection, link: block, weight: 1)
         return true
     }
 
     /// Puts a link at the end of a connection's output.
     @inline(__always)
-    mutating func chain(_ connection: Connection, _ link: UInt32, weight: UInt32) {
+    mutating func appendOutputLink(_ connection: Connection, link: UInt32, weight: UInt32) {
         if connection.lastBlock == ConnectionSlot.noBlock {
             connection.firstBlock = link
         } else {
@@ -75,30 +76,33 @@ extension Shard {
         connection.blockCount &+= weight
     }
 
-    /// Gives the last block room for a reply. False: that needs a new block, and none is free. The
-    /// caller must write and commit, because a block without bytes would be sent as it is.
+    /// Ensures that the last block has space for a reply. False: that needs a new block, and none
+    /// is free. The caller must write and commit, because a block without bytes would be sent as it
+    /// is.
     @inline(__always)
-    package mutating func prepareLastBlock(_ connection: Connection) -> Bool {
-        lastBlockHasRoom(connection) || addBlock(connection)
+    package mutating func ensureOutputBlock(_ connection: Connection) -> Bool {
+        lastBlockHasCapacity(connection) || addOutputBlock(connection)
     }
 
-    /// A writer with at least `ShardSettings.replyRoomBytes`. The caller must write and commit
+    /// A writer with at least `ShardSettings.replyReserveBytes`. The caller must write and commit
     /// before any other output is made.
     ///
     /// Usually it writes into the last block. If no block is free, or earlier requests still wait
-    /// for their answers, it uses a buffer of the shard, and `commit` makes a copy.
+    /// for their replies, it uses a buffer of the shard, and `commitOutput` makes a copy.
     @unsafe @_lifetime(immortal)
-    public mutating func writer(_ connection: Connection) -> ByteWriter {
+    public mutating func outputWriter(for connection: Connection) -> ByteWriter {
         let isDeferred = connection.flags.contains(.defersReplies)
-        if !isDeferred, prepareLastBlock(connection) { return unsafe restOfLastBlock(connection) }
+        if !isDeferred, ensureOutputBlock(connection) {
+            return unsafe lastBlockWriter(for: connection)
+        }
         // Client memory can't refuse the copy, so a longer body has to ask for itself.
-        let capacity = isDeferred ? BlockPool.blockBytes : ShardSettings.replyRoomBytes
+        let capacity = isDeferred ? BlockPool.blockBytes : ShardSettings.replyReserveBytes
         return unsafe ByteWriter(mail.deferBuffer, capacity: capacity)
     }
 
     @inline(__always)
     @unsafe @_lifetime(immortal)
-    package mutating func restOfLastBlock(_ connection: Connection) -> ByteWriter {
+    package mutating func lastBlockWriter(for connection: Connection) -> ByteWriter {
         let last = connection.lastBlock
         let end = Int(transport.pool[link: last].end)
         return unsafe ByteWriter(
@@ -107,48 +111,49 @@ extension Shard {
 
     /// Adds what was written to the reply.
     @inlinable @inline(__always)
-    public mutating func commit(_ connection: Connection, _ writer: ByteWriter) {
-        if connection.flags.contains(.defersReplies) || !lastBlockHasRoom(connection) {
-            return commitCopy(connection, writer.bytes())
+    public mutating func commitOutput(_ connection: Connection, from writer: ByteWriter) {
+        if connection.flags.contains(.defersReplies) || !lastBlockHasCapacity(connection) {
+            return commitOutputCopy(connection, writer.bytes())
         }
-        commitToLastBlock(connection, writer)
+        commitToLastBlock(connection, from: writer)
     }
 
     @usableFromInline @inline(never)
-    mutating func commitCopy(_ connection: Connection, _ bytes: RawSpan) {
+    mutating func commitOutputCopy(_ connection: Connection, _ bytes: RawSpan) {
         if connection.flags.contains(.defersReplies) { return deferReply(connection, bytes) }
-        if !append(connection, bytes, isNeeded: true) {
-            disconnect(connection, forLackOf: .replyBlocks)
+        if !appendOutput(connection, bytes, isNeeded: true) {
+            disconnect(connection, becauseExhausted: .replyBlocks)
         }
     }
 
-    /// Copies replies that are next in order to the output. False: they need `append`, or must wait.
+    /// Copies replies that are next in order to the output. False: they need `appendOutput`, or
+    /// must wait.
     @inline(always)
     mutating func copyToLastBlock(_ connection: Connection, _ bytes: RawSpan) -> Bool {
         guard bytes.count > 0, connection.blockCount < ShardSettings.outputBlocksMax,
-            lastBlockHasRoom(connection, for: bytes.count)
-                || addFirstBlock(connection, for: bytes.count)
+            lastBlockHasCapacity(connection, for: bytes.count)
+                || addFirstOutputBlock(connection, for: bytes.count)
         else { return false }
-        var writer = unsafe restOfLastBlock(connection)
+        var writer = unsafe lastBlockWriter(for: connection)
         writer.write(bytes)
-        commitToLastBlock(connection, writer)
+        commitToLastBlock(connection, from: writer)
         return true
     }
 
     /// Begins the output of a connection that has none, if a reply of this size is sure to fit.
-    private mutating func addFirstBlock(_ connection: Connection, for bytes: Int) -> Bool {
-        connection.lastBlock == ConnectionSlot.noBlock && bytes <= ShardSettings.replyRoomBytes
-            && addBlock(connection)
+    private mutating func addFirstOutputBlock(_ connection: Connection, for bytes: Int) -> Bool {
+        connection.lastBlock == ConnectionSlot.noBlock && bytes <= ShardSettings.replyReserveBytes
+            && addOutputBlock(connection)
     }
 
     @inlinable @inline(__always)
-    package mutating func commitToLastBlock(_ connection: Connection, _ writer: ByteWriter) {
+    package mutating func commitToLastBlock(_ connection: Connection, from writer: ByteWriter) {
         transport.pool[link: connection.lastBlock].end &+= UInt32(truncatingIfNeeded: writer.count)
-        makeDirty(connection)
+        scheduleFlush(connection)
     }
 
     @inlinable
-    package mutating func makeDirty(_ connection: Connection) {
+    package mutating func scheduleFlush(_ connection: Connection) {
         guard !connection.flags.contains(.dirty) else { return }
         connection.flags.insert(.dirty)
         transport.dirty.append(connection.number)
@@ -159,7 +164,7 @@ extension Shard {
     ///
     /// `isNeeded`: allocate even beyond the limit, because memory was checked before the reply
     /// began.
-    public mutating func append(
+    public mutating func appendOutput(
         _ connection: Connection, _ bytes: RawSpan, isNeeded: Bool = false
     ) -> Bool {
         if connection.flags.contains(.defersReplies) {
@@ -167,28 +172,29 @@ extension Shard {
             return true
         }
         if bytes.count > ReplyMemory.copiedBytesMax {
-            return appendCopy(connection, bytes, isNeeded)
+            return appendOutputCopy(connection, bytes: bytes, isNeeded: isNeeded)
         }
-        var at = 0
-        while at < bytes.count {
-            guard lastBlockHasRoom(connection, for: 1) || addBlock(connection) else {
-                // A short rest is not worth the loss of a connection.
-                let rest = bytes.extracting(droppingFirst: at)
-                return appendCopy(
-                    connection, rest, isNeeded || rest.count <= ShardSettings.replyRoomBytes)
+        var offset = 0
+        while offset < bytes.count {
+            guard lastBlockHasCapacity(connection, for: 1) || addOutputBlock(connection) else {
+                // A short remainder is not worth the loss of a connection.
+                let rest = bytes.extracting(droppingFirst: offset)
+                return appendOutputCopy(
+                    connection, bytes: rest,
+                    isNeeded: isNeeded || rest.count <= ShardSettings.replyReserveBytes)
             }
-            var writer = unsafe restOfLastBlock(connection)
-            let count = min(writer.remaining, bytes.count - at)
-            writer.write(bytes.extracting(at..<at + count))
-            commitToLastBlock(connection, writer)
-            at += count
+            var writer = unsafe lastBlockWriter(for: connection)
+            let count = min(writer.remaining, bytes.count - offset)
+            writer.write(bytes.extracting(offset..<offset + count))
+            commitToLastBlock(connection, from: writer)
+            offset += count
         }
         return true
     }
 
     /// Sends what this turn has produced for each connection, after the commit point.
-    mutating func flushDirty() {
-        let isDue = uncork()
+    mutating func flushDirtyConnections() {
+        let isDue = uncorkIfDue()
         // Output that is produced during this flush waits for the next one.
         var turns = transport.dirty.count
         while turns > 0, let index = transport.dirty.popFirst() {
@@ -196,30 +202,30 @@ extension Shard {
             store.startNextSyncIfNeeded()
             let connection = transport.connection(index)
             connection.flags.remove(.dirty)
-            if !isDue, mayWaitForOthers(connection) {
+            if !isDue, shouldCork(connection) {
                 cork(connection)
             } else {
-                flush(connection)
+                flushOutput(connection)
             }
         }
     }
 
     /// Sends this turn's frames. Runs after the connections of the streams were flushed.
-    mutating func flushCarriers() {
-        var turns = transport.carriers.count
-        while turns > 0, let number = transport.carriers.popFirst() {
+    mutating func flushPendingFrames() {
+        var turns = transport.awaitingFrames.count
+        while turns > 0, let number = transport.awaitingFrames.popFirst() {
             turns -= 1
             let connection = transport.connection(number)
             connection.flags.remove(.awaitsFrames)
             if let flow = transport.flow(of: connection) {
-                flushGuest(connection, flow)
+                flushProxiedSession(connection, flow: flow)
                 continue
             }
             guard connection.state == .open, case .http2(let session) = connection.session else {
                 continue
             }
             unsafe requestServer.produceFrames(of: session, for: connection, on: &self)
-            flush(connection)
+            flushOutput(connection)
         }
     }
 
@@ -228,134 +234,136 @@ extension Shard {
     /// When everything is sent, further output follows only in the next turn, so that a fast reader
     /// can't starve other clients. For the same reason a long reply is sent in slices: writing a
     /// megabyte to each of a thousand sockets would make a turn last seconds.
-    mutating func flush(_ connection: Connection) {
+    mutating func flushOutput(_ connection: Connection) {
         if case .events(let number) = connection.stream {
             return streamServer.flush(number, to: connection, on: &self)
         }
-        if turn.isPaused, mayPauseOutput(of: connection) {
-            return postpone(connection, as: .bulk)
+        if turn.isPaused, isNextSendBulkOutput(of: connection) {
+            return postponeConnection(connection, as: .bulk)
         }
         var share = settings.turnBytesMax
-        if connection.isGreedy { share /= ShardSettings.greedyPart }
+        if connection.isGreedy { share /= ShardSettings.greedyDivisor }
         while connection.state == .open,
             !connection.flags.contains(.sendInFlight),
             connection.firstBlock != ConnectionSlot.noBlock
         {
-            if mustWaitToCompress(connection.firstBlock) { return makeDirty(connection) }
-            guard sendBlock(connection) else { return }
+            if mustWaitToCompress(connection.firstBlock) { return scheduleFlush(connection) }
+            guard sendFirstBlock(connection) else { return }
             if connection.firstBlock == ConnectionSlot.noBlock {
-                return outputLeft(connection)
+                return resumeAfterOutputDrained(connection)
             }
             share &-= Int32(truncatingIfNeeded: connection.sendCount)
-            if share <= 0 { return makeDirty(connection) }
+            if share <= 0 { return scheduleFlush(connection) }
         }
     }
 
     /// Whether the connection's next send is bulk work: a part of a long reply. A subscriber's
     /// messages are not, because it would fall behind on them.
     @inline(__always)
-    package mutating func mayPauseOutput(of connection: Connection) -> Bool {
+    package mutating func isNextSendBulkOutput(of connection: Connection) -> Bool {
         guard connection.blockCount >= ShardSettings.streamBlocksMax,
             !connection.flags.contains(.sendInFlight)
         else { return false }
         switch connection.session {
         case .http, .handler: return true
-        case .resp: return !listensToChannels(connection)
+        case .resp: return !hasChannelSubscriptions(connection)
         case .unknown, .http2: return false
         }
     }
 
     /// Sends the first block. True: the send completed at once. False: it is in flight, or waits
     /// for the link.
-    package mutating func sendBlock(_ connection: Connection) -> Bool {
+    package mutating func sendFirstBlock(_ connection: Connection) -> Bool {
         let block = connection.firstBlock
-        let hasLeft: Bool
+        let isSent: Bool
         if Int(block) < transport.pool.capacity {
             let link = transport.pool[link: block]
             let count = link.end &- link.start
             guard admitSend(connection, count: count) else { return false }
-            hasLeft = unsafe transport.sendBytes(
+            isSent = unsafe transport.sendBytes(
                 connection, UnsafePointer(transport.pool.address(of: block) + Int(link.start)),
                 count: Int(connection.sendCount))
         } else {
-            let (bytes, count) = unsafe nextBytes(ofLong: block, in: connection)
+            let (bytes, count) = unsafe nextBytes(ofLongPart: block, in: connection)
             guard admitSend(connection, count: count) else { return false }
-            hasLeft = unsafe transport.sendBytes(
+            isSent = unsafe transport.sendBytes(
                 connection, bytes, count: Int(connection.sendCount))
         }
-        if hasLeft {
-            dropSent(connection)
+        if isSent {
+            releaseSentOutput(connection)
         } else {
             connection.flags.insert(.sendInFlight)
             setDeadline(connection, .send, after: ShardSettings.sendStallMs)
         }
-        return hasLeft
+        return isSent
     }
 
-    package mutating func sent(_ connection: Connection, result: Int32) {
+    package mutating func didSend(on connection: Connection, result: Int32) {
         connection.flags.remove(.sendInFlight)
         guard connection.state == .open else { return }
         if result < 0 { return close(connection) }
         if case .events(let number) = connection.stream {
             return streamServer.didSend(number, to: connection, on: &self)
         }
-        dropSent(connection)
+        releaseSentOutput(connection)
         if connection.firstBlock != ConnectionSlot.noBlock {
             // Do not send at once: the next output may be the reply to a write of this turn, which
             // must wait for the commit point.
-            makeDirty(connection)
+            scheduleFlush(connection)
             // A part of the chain is sent, so the next requests may be answered.
             if connection.input.count > 0 || connection.phase == .streaming
                 || connection.flags.contains(.defersReplies)
             {
-                outputLeft(connection)
+                resumeAfterOutputDrained(connection)
             }
         } else {
-            outputLeft(connection)
+            resumeAfterOutputDrained(connection)
         }
     }
 
-    /// There is room for more output: produces it, or serves the requests that waited for room.
-    package mutating func outputLeft(_ connection: Connection) {
-        if connection.flags.contains(.defersReplies) { sendReady(connection) }
-        if case .http2 = connection.session { transport.awaitFrames(of: connection.number) }
+    /// There is space for more output: produces it, or serves the requests that waited for space.
+    package mutating func resumeAfterOutputDrained(_ connection: Connection) {
+        if connection.flags.contains(.defersReplies) { sendReadyReplies(connection) }
+        if case .http2 = connection.session { transport.scheduleFrameFlush(of: connection.number) }
         if connection.phase == .streaming || listingID(of: connection) != nil {
-            produceInTurn(connection)
+            produceStreamedOutput(connection)
         }
         if connection.input.count > 0 {
-            advance(connection)
+            serveBufferedInput(connection)
         } else {
-            settle(connection)
+            updateState(of: connection)
         }
     }
 
     @inline(never)
-    private mutating func produceInTurn(_ connection: Connection) {
-        if connection.isEventStream || turn.isBusy && postponeOutput(of: connection) { return }
-        beginStep()
-        requestServer.produce(for: connection, on: &self)
-        endStep(of: connection, addingNs: Self.socketNs)
+    private mutating func produceStreamedOutput(_ connection: Connection) {
+        if connection.isEventStream || turn.isBusy && postponeOutputIfNeeded(of: connection) {
+            return
+        }
+        beginTimedStep()
+        requestServer.produceOutput(for: connection, on: &self)
+        endTimedStep(of: connection, addingNs: Self.socketNs)
     }
 
-    package mutating func dropSent(_ connection: Connection) {
+    package mutating func releaseSentOutput(_ connection: Connection) {
         let block = connection.firstBlock
         transport.pool[link: block].start &+= connection.sendCount
         let link = transport.pool[link: block]
         metrics.counters.sentBytes &+= UInt64(connection.sendCount)
         if link.start < link.end { return }
-        if Int(block) >= transport.pool.capacity, continues(block) { return }
+        if Int(block) >= transport.pool.capacity, longPartHasMore(block) { return }
         connection.firstBlock = link.next
         if link.next == ConnectionSlot.noBlock {
             connection.lastBlock = ConnectionSlot.noBlock
         }
-        connection.blockCount &-= drop(block)
+        connection.blockCount &-= releaseOutputLink(block)
     }
 
     mutating func releaseOutput(_ connection: Connection) {
         var block = connection.firstBlock
         while block != ConnectionSlot.noBlock {
             let next = transport.pool[link: block].next
-            _ = drop(block)
+            _ = releaseOutputLink(block)
             block = next
         }
         connection.firstBlock = ConnectionSlot.noBlock
@@ -367,7 +375,7 @@ extension Shard {
 
     /// Whether to delay a short output because later replies of the pipeline are still on other
     /// shards. Then one send carries them all. The delay is a millisecond or two at most.
-    private mutating func mayWaitForOthers(_ connection: Connection) -> Bool {
+    private mutating func shouldCork(_ connection: Connection) -> Bool {
         guard connection.flags.contains(.defersReplies),
             !connection.flags.contains(.sendInFlight),
             connection.blockCount == 1
@@ -384,14 +392,14 @@ extension Shard {
     }
 
     /// Whether the waiting time is over. If so, all waiting replies are marked to be sent.
-    private mutating func uncork() -> Bool {
+    private mutating func uncorkIfDue() -> Bool {
         guard let due = transport.corkDueMs, turn.nowMs >= due else { return false }
         transport.corkDueMs = nil
         while let index = transport.corked.popFirst() {
             let connection = transport.connection(index)
             connection.flags.remove(.corked)
             if connection.state == .open, connection.firstBlock != ConnectionSlot.noBlock {
-                makeDirty(connection)
+                scheduleFlush(connection)
             }
         }
         return true

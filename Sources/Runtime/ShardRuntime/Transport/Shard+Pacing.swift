@@ -11,8 +11,8 @@ extension Shard {
     @inline(never)
     mutating func beginPacing(_ connection: Connection, socket fd: Int32?) {
         connection.flags.insert(.paced)
-        transport.pacer.reset(connection.number)
-        if let fd { KernelBuffers.limitUnsent(of: fd, to: Self.unsentBytesMax) }
+        transport.pacer.resetAccount(of: connection.number)
+        if let fd { KernelBuffers.limitUnsentBytes(of: fd, to: Self.unsentBytesMax) }
     }
 
     /// For a connection that has closed, or whose peer has turned out to be another node.
@@ -20,10 +20,10 @@ extension Shard {
     public mutating func endPacing(_ connection: Connection) {
         guard connection.flags.contains(.paced) else { return }
         if connection.state == .open, connection.flags.contains(.awaitsBandwidth) {
-            makeDirty(connection)
+            scheduleFlush(connection)
         }
         connection.flags.subtract([.paced, .awaitsBandwidth])
-        transport.pacer.reset(connection.number)
+        transport.pacer.resetAccount(of: connection.number)
     }
 
     /// Sets `sendCount` to as many of `count` bytes as may be sent now. False: none, and the connection
@@ -37,8 +37,9 @@ extension Shard {
     @inline(never)
     private mutating func admitPacedSend(_ connection: Connection) -> Bool {
         let pacer: Pacer = transport.pacer
-        let count = pacer.admit(
-            Int(connection.sendCount), of: connection.number, for: payer(of: connection),
+        let count = pacer.admittedBytes(
+            requested: Int(connection.sendCount), of: connection.number,
+            for: tenant(of: connection),
             atNs: turn.startNs)
         guard let count else {
             if connection.flags.insert(.awaitsBandwidth).inserted {
@@ -48,9 +49,9 @@ extension Shard {
         }
         connection.flags.remove(.awaitsBandwidth)
         connection.sendCount = UInt32(count)
-        if let carrier = transport.carrier(of: connection) {
+        if let parentConnection = transport.parentConnection(of: connection) {
             // The stream has waited, so its frames need not hold up those of other streams.
-            pacer.grant(count + Self.framingBytes, to: carrier.number)
+            pacer.grantCredit(count + Self.framingBytes, to: parentConnection.number)
         } else if !transport.isSecure(connection) {
             // TLS is counted when it is encrypted.
             pacer.countSend(count)
@@ -60,17 +61,18 @@ extension Shard {
 
     /// Lets the connections and topics send whose turn has come.
     @inline(never)
-    mutating func shareBandwidth() {
+    mutating func distributeBandwidth() {
         let pacer: Pacer = transport.pacer
         var work = streamServer.deliveryBudget(on: &self)
-        while work > 0, let (sender, bytes) = pacer.next(atNs: turn.startNs) {
+        while work > 0, let (sender, bytes) = pacer.nextSender(atNs: turn.startNs) {
             switch sender {
             case .connection(let number):
-                pacer.spend(Bandwidth.wireBytes(pacer.grant(bytes, to: number)))
-                makeDirty(transport.connection(number))
+                pacer.spendBudget(
+                    Bandwidth.wireBytes(forPayload: pacer.grantCredit(bytes, to: number)))
+                scheduleFlush(transport.connection(number))
             case .topic(let topic):
-                let used = topic.advance(share: work, wireBytes: bytes, on: &self)
-                pacer.spend(used.wireBytes)
+                let used = topic.deliverEvents(share: work, wireBytes: bytes, on: &self)
+                pacer.spendBudget(used.wireBytes)
                 work -= used.work
             }
         }
@@ -80,7 +82,7 @@ extension Shard {
     mutating func chargeBandwidth() { transport.pacer.endTurn(atNs: Clock.monotonicNs()) }
 
     @inline(never)
-    func bandwidthDueMs() -> UInt64 {
+    func nextPacedSendDueMs() -> UInt64 {
         guard let dueNs = transport.pacer.dueNs else { return .max }
         let nowNs = Clock.monotonicNs()
         return turn.nowMs + (dueNs <= nowNs ? 0 : max(1, (dueNs - nowNs) / 1_000_000))

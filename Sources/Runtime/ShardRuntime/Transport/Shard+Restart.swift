@@ -6,7 +6,7 @@ import Synchronization
 /// A shard's part in a restart under systemd.
 struct Restart {
     /// Sockets that the new process has accepted while it loads. In the kernel's queue they would
-    /// leave no room for the backend's.
+    /// leave no space for the backend's.
     var held: ArraySlice<(fd: Int32, listener: UInt32)> = []
 
     /// When the old process next looks for new clients.
@@ -26,30 +26,30 @@ extension Shard {
     // MARK: The new process
 
     @inline(never)
-    mutating func accepted(_ fd: Int32, listener: UInt32) {
+    mutating func didAcceptSocket(_ fd: Int32, listener: UInt32) {
         guard nodeState.holdsClients.load(ordering: .relaxed),
             listener != ListenerKind.operations.rawValue
-        else { return assignToShard(fd, listener: listener) }
+        else { return assignSocketToShard(fd, listener: listener) }
         transport.restart.held.append((fd, listener))
         // Only the usual limits share the connections fairly, though clients then get 503.
         let socketCount = nodeState.socketCount + transport.restart.held.count
         if socketCount >= settings.connectionsMax {
             nodeState.holdsClients.store(false, ordering: .relaxed)
-            while !transport.restart.held.isEmpty { releaseHeldSockets() }
+            while !transport.restart.held.isEmpty { resumeHeldSockets() }
         }
     }
 
     @inline(never)
-    mutating func releaseHeldSockets() {
+    mutating func resumeHeldSockets() {
         guard !nodeState.holdsClients.load(ordering: .relaxed) else { return }
         for _ in 0..<Self.heldPerTurnMax {
             guard let (fd, listener) = transport.restart.held.popFirst() else { break }
-            assignToShard(fd, listener: listener)
+            assignSocketToShard(fd, listener: listener)
         }
         if transport.restart.held.isEmpty {
             transport.restart.held = []
         } else {
-            nodeState.wakers[number].wake()
+            nodeState.wakers[shardIndex].wake()
         }
     }
 
@@ -58,11 +58,11 @@ extension Shard {
     /// A drain closes idle connections. A client does not retry on a connection that it has just
     /// opened, so the drain waits for such clients. The main thread wakes the shard meanwhile.
     @inline(never)
-    mutating func awaitFirstRequests() {
+    mutating func awaitFirstRequestsBeforeDrain() {
         stopAccepting()
         guard turn.nowMs >= transport.restart.scanDueMs else { return }
         transport.restart.scanDueMs = turn.nowMs + Self.scanEveryMs
-        guard !nodeState.listens.load(ordering: .relaxed), !hasNewClient() else {
+        guard !nodeState.isAccepting.load(ordering: .relaxed), !hasNewClient() else {
             transport.restart.quietSinceMs = nil
             return
         }
@@ -91,6 +91,6 @@ extension Shard {
     /// On a busy node, the check of a password takes longer than `quietMs`.
     private mutating func isLoggingIn(_ connection: Connection) -> Bool {
         connection.flags.contains(.awaitsReply) && !connection.flags.contains(.waiting)
-            && payer(of: connection).isAddress
+            && tenant(of: connection).isAddress
     }
 }

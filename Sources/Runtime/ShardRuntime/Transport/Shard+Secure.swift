@@ -25,7 +25,7 @@ extension Shard {
     public mutating func addTLS(to connection: Connection, for purpose: TLSSession.Purpose) -> Bool
     {
         guard let context = transport.certificates?.context,
-            mayBeginSession(connection, bytes: MemoryCheck.Allowance.tlsSession),
+            reserveSessionMemory(connection, bytes: MemoryCheck.Allowance.tlsSession),
             let session = TLSSession(context, for: purpose)
         else { return false }
         transport.addLayer(.secure(session), to: connection)
@@ -34,21 +34,21 @@ extension Shard {
         return true
     }
 
-    mutating func receivedSecured(_ connection: Connection, _ layer: LayerID, _ bytes: RawSpan) {
+    mutating func handleEncryptedInput(_ connection: Connection, layer: LayerID, bytes: RawSpan) {
         guard connection.state == .open, case .secure(let session) = transport.layers[layer].kind
         else {
             // This input is no longer needed. It counts toward the bytes that a lingering
             // connection may discard.
-            return received(connection, bytes)
+            return handleInput(connection, bytes)
         }
         guard session.phase == .handshake else {
-            return decrypt(connection, layer, session, bytes)
+            return decryptInput(connection, layer: layer, session: session, bytes: bytes)
         }
         guard turn.isBusy || connection.flags.contains(.holdsHandshake) else {
             return continueHandshake(connection, with: bytes)
         }
         postponeHandshake(connection, as: .startedHandshake)
-        received(connection, bytes)
+        handleInput(connection, bytes)
     }
 
     /// The connection is not served until then, so its input keeps the encrypted bytes.
@@ -56,13 +56,13 @@ extension Shard {
         _ connection: Connection, as kind: Scheduler.Kind
     ) {
         connection.flags.insert(.holdsHandshake)
-        postpone(connection, as: kind, for: handshakePayer(of: connection))
+        postponeConnection(connection, as: kind, for: handshakeTenant(of: connection))
     }
 
     /// A client says who it is only after its handshake.
-    private mutating func handshakePayer(of connection: Connection) -> Tenant {
-        let payer = payer(of: connection)
-        return nodeState.backendAddresses.contains(payer) ? .backend : payer
+    private mutating func handshakeTenant(of connection: Connection) -> Tenant {
+        let tenant = tenant(of: connection)
+        return nodeState.backendAddresses.contains(tenant) ? .backend : tenant
     }
 
     /// Goes on with the handshake bytes that have waited.
@@ -74,41 +74,42 @@ extension Shard {
         let held = connection.input.copyUnread()
         releaseInput(connection)
         continueHandshake(connection, with: held.bytes)
-        if connection.state == .open { outputLeft(connection) }
-        if hasEnded { socketEnded(connection, result: 0) }
+        if connection.state == .open { resumeAfterOutputDrained(connection) }
+        if hasEnded { handleSocketEnd(connection, result: 0) }
     }
 
     /// Works on handshake bytes at once. A connection without TLS gets it.
     public mutating func continueHandshake(_ connection: Connection, with bytes: RawSpan) {
-        let payer = handshakePayer(of: connection)
-        beginStep()
-        defer { endStep(of: payer) }
+        let tenant = handshakeTenant(of: connection)
+        beginTimedStep()
+        defer { endTimedStep(of: tenant) }
         guard connection.layer != nil || addTLS(to: connection, for: .node),
             let layer = connection.layer, case .secure(let session) = transport.layers[layer].kind
         else { return close(connection) }
-        decrypt(connection, layer, session, bytes)
+        decryptInput(connection, layer: layer, session: session, bytes: bytes)
         // After the handshake the connection waits for a request, which may take longer.
-        if connection.state == .open, session.phase == .open { settle(connection) }
+        if connection.state == .open, session.phase == .open { updateState(of: connection) }
     }
 
-    private mutating func decrypt(
-        _ connection: Connection, _ layer: LayerID, _ session: TLSSession, _ bytes: RawSpan
+    private mutating func decryptInput(
+        _ connection: Connection, layer: LayerID, session: TLSSession, bytes: RawSpan
     ) {
         unsafe session.feedCiphertext(bytes.unsafeBuffer)
-        let room = unsafe transport.plainRoom.memory
+        let buffer = unsafe transport.plaintextScratch.memory
         while connection.state == .open {
-            let count = unsafe session.decrypt(into: room)
+            let count = unsafe session.decrypt(into: buffer)
             if count == 0 { break }
-            unsafe received(connection, UnsafeRawBufferPointer(room).bytes.extracting(0..<count))
+            unsafe handleInput(
+                connection, UnsafeRawBufferPointer(buffer).bytes.extracting(0..<count))
         }
         // The connection may have closed before all input was consumed. Detach the buffer, which returns
         // to the driver.
         unsafe session.feedCiphertext(UnsafeRawBufferPointer(start: nil, count: 0))
         guard connection.state == .open else { return }
-        if transport.flushEncrypted(connection, layer) { sent(connection, result: 0) }
+        if transport.flushEncrypted(connection, layer: layer) { didSend(on: connection, result: 0) }
         switch session.phase {
         case .handshake, .open: break
-        case .ended: socketEnded(connection, result: 0)
+        case .ended: handleSocketEnd(connection, result: 0)
         case .failed:
             metrics.counters.tlsFailures &+= 1
             // Let the TLS alert reach the client before closing: it explains the error.
@@ -121,15 +122,15 @@ extension Shard {
     }
 
     /// Called when the driver has completed a send of encrypted bytes.
-    mutating func completeSecureSend(_ connection: Connection, _ layer: LayerID, result: Int32) {
+    mutating func completeSecureSend(_ connection: Connection, layer: LayerID, result: Int32) {
         // An earlier completion of the same batch may have closed the connection.
         guard connection.state != .closing else { return }
         if result < 0 { return close(connection) }
-        let hasLeft = transport.releaseEncrypted(connection, layer)
+        let isSent = transport.didSendEncrypted(connection, layer: layer)
         if transport.layers[layer].closes, !transport.layers[layer].isSending {
             return close(connection)
         }
-        if hasLeft { sent(connection, result: result) }
+        if isSent { didSend(on: connection, result: result) }
     }
 
     /// Whether the TLS handshake is still in progress.

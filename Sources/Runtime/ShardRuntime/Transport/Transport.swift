@@ -30,12 +30,12 @@ package import Wire
     /// Connections over `--max-connections`, which stay open until they get their error reply.
     var refusedCount = 0
     /// One for each slot that was ever taken.
-    var bills: [Bill] = []
+    var charges: [ConnectionCharge] = []
     var claims = PoolClaims()
 
     @usableFromInline package internal(set) var pool: BlockPool
     /// Memory for long replies.
-    var room = RoomWaiters()
+    var memoryQueue = MemoryWaitQueue()
     /// Parts of output that refer to a shared text instead of holding bytes of their own.
     var longLinks: Slab<LongLink>
     /// Compresses replies in pieces. `compressedBytes` counts its input during `compressionTurn`.
@@ -45,7 +45,7 @@ package import Wire
     /// Blocks of the pool that hold unread input.
     var inputBlocks = 0
     /// When unused memory is next released; nil while there is none.
-    var giveBackDueMs: UInt64?
+    var releaseDueMs: UInt64?
     package var freedFrames = 0
 
     @usableFromInline var timers: TimerWheel
@@ -61,11 +61,11 @@ package import Wire
     package private(set) var isPaced = false
 
     /// HTTP/2 connections with frames to send.
-    var carriers: IndexQueue
+    var awaitingFrames: IndexQueue
     /// The HTTP/2 stream of each connection that has `streamLayer`.
     var streams: [HTTP2Stream?] = unsafe []
     /// The `extraBytes` of the HTTP/2 connections that have any.
-    package var carrierMemory: [UInt32: HeldBytes] = [:]
+    package var http2Memory: [UInt32: HeldBytes] = [:]
     var layers: Slab<Layer>
     let streamLayer: LayerID
     package let frameBuffer = HTTP2FrameBuffer()
@@ -75,8 +75,8 @@ package import Wire
     let certificates: Certificates?
     /// Scratch buffers for decrypted input and for outgoing frames. Their contents are valid within
     /// one call only.
-    let plainRoom = unsafe OwnedBytes(uninitializedCount: BlockPool.blockBytes)
-    package let frameRoom = unsafe OwnedBytes(uninitializedCount: BlockPool.blockBytes)
+    let plaintextScratch = unsafe OwnedBytes(uninitializedCount: BlockPool.blockBytes)
+    package let frameScratch = unsafe OwnedBytes(uninitializedCount: BlockPool.blockBytes)
 
     /// The listening sockets of the shard that accepts: the main one, and the further ones.
     var listenerFDs = [Int32](repeating: -1, count: Self.listenersMax)
@@ -107,11 +107,12 @@ package import Wire
         let runnable = try IndexQueue(capacity: slotCount)
         let dirty = try IndexQueue(capacity: slotCount)
         let corked = try IndexQueue(capacity: slotCount)
-        let carriers = try IndexQueue(capacity: slotCount)
+        let awaitingFrames = try IndexQueue(capacity: slotCount)
         return Transport(
             driver: driver, slotCount: slotCount, pool: pool, timers: timers,
             connections: connections, freeSlots: freeSlots, runnable: runnable,
-            dirty: dirty, corked: corked, carriers: carriers, certificates: certificates,
+            dirty: dirty, corked: corked, awaitingFrames: awaitingFrames,
+            certificates: certificates,
             longPartsMax: capacities.longParts)
     }
 
@@ -119,7 +120,7 @@ package import Wire
         driver: Driver, slotCount: Int, pool: consuming BlockPool, timers: consuming TimerWheel,
         connections: ImmortalArray<ConnectionSlot>, freeSlots: ImmortalArray<UInt32>,
         runnable: consuming IndexQueue, dirty: consuming IndexQueue, corked: consuming IndexQueue,
-        carriers: consuming IndexQueue, certificates: Certificates?, longPartsMax: Int
+        awaitingFrames: consuming IndexQueue, certificates: Certificates?, longPartsMax: Int
     ) {
         self.driver = driver
         self.slotCount = slotCount
@@ -130,7 +131,7 @@ package import Wire
         self.runnable = runnable
         self.dirty = dirty
         self.corked = corked
-        self.carriers = carriers
+        self.awaitingFrames = awaitingFrames
         self.certificates = certificates
         longLinks = Slab(countMax: longPartsMax)
         var layers = Slab<Layer>(countMax: slotCount + 1)
@@ -141,7 +142,7 @@ package import Wire
     // MARK: Slots
 
     /// A slot for one more connection, or nil when all are taken.
-    mutating func takeSlot(isStream: Bool) -> Connection? {
+    mutating func acquireSlot(isStream: Bool) -> Connection? {
         if freeCount > 0 {
             freeCount -= 1
             return connection(freeSlots[freeCount])
@@ -157,7 +158,7 @@ package import Wire
         return connection(UInt32(untouchedSlots - 1))
     }
 
-    mutating func giveSlot(_ connection: Connection) {
+    mutating func releaseSlot(_ connection: Connection) {
         invariant(freeCount < untouchedSlots, "a connection's slot is freed twice")
         freeSlots[freeCount] = connection.number
         freeCount += 1

@@ -7,9 +7,9 @@ import Wire
 /// Carries out `/{t}/entries/{k}` on the shard of the log.
 enum EntryWork {
     @inline(never)
-    static func readPage(_ work: TableWork, _ key: Key, on shard: inout Shard) -> Outcome {
+    static func readPage(_ work: TableWork, key: Key, on shard: inout Shard) -> Outcome {
         let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
-        if let refusal = unsafe shard.readRefusal(work, record) { return refusal }
+        if let refusal = unsafe shard.readRefusal(work, record: record) { return refusal }
         guard let head = unsafe record, let log = unsafe log(in: head) else { return noLog }
         guard unsafe log.durableStatus != .unfinished else { return Shard.incompleteLog }
         let query = unsafe work.entryQuery
@@ -29,20 +29,20 @@ enum EntryWork {
     }
 
     @inline(never)
-    static func delete(_ work: TableWork, _ key: Key, on shard: inout Shard) -> Outcome {
+    static func deleteEntry(_ work: TableWork, key: Key, on shard: inout Shard) -> Outcome {
         let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
-        if let refusal = unsafe shard.accessRefusal(work, record) { return refusal }
+        if let refusal = unsafe shard.writeAccessRefusal(work, record: record) { return refusal }
         guard let log = unsafe record.flatMap(log) else { return noLog }
         guard unsafe log.durableStatus != .unfinished else { return Shard.incompleteLog }
         let offset = unsafe work.entryQuery.offset
         var cursor = unsafe shard.store.seek(log, to: .after(offset))
         cursor.holesLeft = 1
         guard let entry = unsafe shard.store.previousEntry(&cursor), entry.offset == offset else {
-            return cursor.state == .missing ? Shard.incompleteLog : noEntry(on: &shard)
+            return cursor.state == .missing ? Shard.incompleteLog : entryNotFound(on: &shard)
         }
         let write = unsafe LogWrite(key, by: work.caller.principal, writableOwners: .all)
         let reply = unsafe shard.store.deleteLogEntry(entry.id, write)
-        if case .refused(let status) = reply.status { return shard.outcome(refused: status) }
+        if case .refused(let status) = reply.status { return shard.refusalOutcome(for: status) }
         guard reply.hasDeleted else { return Shard.incompleteLog }
         return Outcome(status: .ok, body: .text("{\"deleted\":1}"), position: reply.position)
     }
@@ -55,7 +55,7 @@ enum EntryWork {
     private static var noLog: Outcome { .error(.notFound, "There is no log at this key") }
 
     /// A client that repeats its request takes this as success, so it waits for the first one's sync.
-    private static func noEntry(on shard: inout Shard) -> Outcome {
+    private static func entryNotFound(on shard: inout Shard) -> Outcome {
         var outcome = Outcome.error(.notFound, "The log has no entry at this offset")
         outcome.position = shard.store.keyspace.position
         return outcome
@@ -72,6 +72,6 @@ enum EntryWork {
             message =
                 "The next \(BackwardReadEnd.holesMax) entries are deleted: skip them with before=\(offset.text)"
         }
-        return Outcome(status: .contentTooLarge, body: shard.mail.body(of: ErrorText(message)))
+        return Outcome(status: .contentTooLarge, body: shard.mail.makeErrorBody(ErrorText(message)))
     }
 }

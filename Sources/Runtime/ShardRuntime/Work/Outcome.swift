@@ -62,7 +62,7 @@ public import Wire
     /// The table of that record.
     var table: TableNumber = 0
     /// Additional fields for the head of the reply.
-    package internal(set) var extras = AnswerExtras.none
+    package internal(set) var extras = ReplyExtras.none
     /// The journal position of the write that this outcome reveals. The outcome is sent once that
     /// position is committed.
     package internal(set) var position: CommitPosition = 0
@@ -74,7 +74,7 @@ public import Wire
 
     package init(
         status: HTTPStatus, body: Body, tag: (version: UInt64, stamp: Stamp)? = nil,
-        table: TableNumber = 0, extras: AnswerExtras = AnswerExtras.none,
+        table: TableNumber = 0, extras: ReplyExtras = ReplyExtras.none,
         position: CommitPosition = 0, needsSync: Bool = false, knownCount: UInt32 = 0
     ) {
         self.status = status
@@ -88,7 +88,7 @@ public import Wire
     }
 
     /// The error when client memory is used up.
-    public static let tooMuchHeld: StaticString =
+    public static let outOfClientMemory: StaticString =
         "The node is out of client memory (--client-memory): try again"
 
     static func record(_ status: HTTPStatus, _ record: Record) -> Outcome {
@@ -143,7 +143,7 @@ public import Wire
         )
     }
 
-    @unsafe package func bodyCount(_ owners: OwnerNumbers) -> Int {
+    @unsafe package func bodyByteCount(_ owners: OwnerNumbers) -> Int {
         switch body {
         case .none, .later: 0
         case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
@@ -172,7 +172,7 @@ public import Wire
         }
     }
 
-    /// `count` is the result of `bodyCount`.
+    /// `count` is the result of `bodyByteCount`.
     @unsafe package func copyBody(_ owners: OwnerNumbers, count: Int) -> [UInt8] {
         Array(capacity: count) { unsafe writeBody(owners, into: &$0) }
     }
@@ -229,12 +229,12 @@ public import Wire
     /// The address, quoted.
     let node: UnsafeRawBufferPointer
 
-    private static let opening: StaticString = "{\"success\":true,\"key\":"
+    private static let prefix: StaticString = "{\"success\":true,\"key\":"
     private static let middle: StaticString = ",\"primary_node\":"
     private static let replicasName: StaticString = ",\"replicas\":"
 
     @unsafe var byteCount: Int {
-        unsafe Self.opening.utf8CodeUnitCount + LossyJSONString.encodedCount(key.bytes)
+        unsafe Self.prefix.utf8CodeUnitCount + LossyJSONString.encodedCount(key.bytes)
             + Self.middle.utf8CodeUnitCount + node.count + Self.replicasName.utf8CodeUnitCount
             + "0}".utf8.count
     }
@@ -243,7 +243,7 @@ public import Wire
     /// is strong.
     @unsafe func write(replicas: Int = 0, into writer: inout ByteWriter) {
         invariant(replicas < 10, "byteCount leaves room for one digit")
-        writer.write(Self.opening)
+        writer.write(Self.prefix)
         unsafe LossyJSONString.write(key.bytes, into: &writer)
         writer.write(Self.middle)
         unsafe writer.write(node)
@@ -254,7 +254,7 @@ public import Wire
 }
 
 extension CommitPoint {
-    func mustDelay(_ outcome: Outcome) -> Bool {
+    func mustWaitForSync(_ outcome: Outcome) -> Bool {
         (waitsForDisk || outcome.needsSync) && outcome.position > synced
     }
 }
@@ -262,7 +262,7 @@ extension CommitPoint {
 extension Store {
     /// The error for a write whose table could not be created.
     @inline(never)
-    public mutating func tableRefusal(_ name: RawSpan, _ caller: Caller) -> Outcome {
+    public mutating func tableCreationRefusal(_ name: RawSpan, caller: Caller) -> Outcome {
         guard mayWrite(inMissingTable: name, as: caller) else {
             return .error(
                 .forbidden, Store.writeRefusalReason(under: registry.inherited, for: caller))
@@ -273,14 +273,14 @@ extension Store {
         )
     }
 
-    /// The reply to a write for which the journal has no room.
+    /// The reply to a write for which the journal has no space.
     var journalRefusal: Outcome {
         mutating get {
             guard let journal = journal else {
                 return .error(.serviceUnavailable, "The node is still loading")
             }
-            let trouble = unsafe journal.unsafeValue.diskProblem ?? .full
-            return .error(.serviceUnavailable, trouble.message)
+            let problem = unsafe journal.unsafeValue.diskProblem ?? .full
+            return .error(.serviceUnavailable, problem.message)
         }
     }
 }

@@ -5,24 +5,24 @@ import Storage
 import Wire
 
 /// A side record that remembers an append. `isCharged`: the quota may refuse a new one.
-public typealias AppendNote = (name: [UInt8], last: LastAppend, isCharged: Bool)
+public typealias AppendMarker = (name: [UInt8], last: LastAppend, isCharged: Bool)
 
 /// Writes to a log inside a step, and the side records by which it knows a repeated append.
 extension Shard {
-    /// Writes a log, with the entries at `places` of `body`. Returns its end.
+    /// Writes a log, with the entries at `ranges` of `body`. Returns its end.
     @unsafe @discardableResult
-    public mutating func change(
-        _ write: LogWrite, _ places: [Range<Int>] = [], of body: RawSpan = RawSpan()
+    public mutating func writeLogEntries(
+        _ write: LogWrite, at ranges: [Range<Int>] = [], of body: RawSpan = RawSpan()
     ) throws(DurableReply) -> LogOffset {
         let limit = store.limits.valueBytesMax
-        if let long = places.first(where: { $0.count > limit }) {
+        if let long = ranges.first(where: { $0.count > limit }) {
             throw .error(.contentTooLarge, .valueTooLong(long.count, max: limit))
         }
-        let entries = places.map { unsafe UnwrittenLogEntry(body.extracting($0).unsafeBuffer) }
+        let entries = ranges.map { unsafe UnwrittenLogEntry(body.extracting($0).unsafeBuffer) }
         let reply = unsafe store.writeLog(write, entries)
         switch reply.status {
         case .done: return reply.end
-        case .refused(let status): throw unsafe DurableReply(outcome(refused: status))
+        case .refused(let status): throw unsafe DurableReply(refusalOutcome(for: status))
         case .notOwnRetention: throw unsafe DurableReply(Self.notOwnRetention)
         case .missingPage: throw .incomplete
         case .wrongKind, .closed, .idTooSmall, .idsExhausted:
@@ -31,59 +31,63 @@ extension Shard {
     }
 
     /// The value of one of a log's side records.
-    public mutating func side(_ name: [UInt8], of record: Record) -> [UInt8]? {
+    public mutating func logSideRecord(named name: [UInt8], of record: Record) -> [UInt8]? {
         unsafe store.keyspace.sideRecord(named: name, of: Log(record)).map {
             unsafe Array($0.value)
         }
     }
 
     /// `isSequel`: it belongs to a write that was made, so no quota refuses it.
-    public mutating func setSide(
+    public mutating func setLogSideRecord(
         _ name: [UInt8], of key: Key, to value: [UInt8], isSequel: Bool = false,
-        chargesGuest: Bool = false
+        chargesWriter: Bool = false
     ) throws(DurableReply) {
         let status = unsafe value.withUnsafeBytes { value in
             var command = unsafe Command(
                 .put, key, by: .system, writableOwners: .all, value: Value(.bytes, value))
             command.isContinuation = isSequel
             return unsafe store.changeSideRecord(
-                name.bytes, of: key, with: command, chargesWriter: chargesGuest
+                name.bytes, of: key, with: command, chargesWriter: chargesWriter
             )
             .status
         }
         guard status == .created || status == .updated else {
-            throw unsafe DurableReply(outcome(refused: status))
+            throw unsafe DurableReply(refusalOutcome(for: status))
         }
     }
 
-    /// Appends, and notes the log's new end in the sides, as one transaction.
-    @unsafe public mutating func change(
-        _ write: LogWrite, _ places: [Range<Int>], of body: RawSpan, noting sides: [AppendNote]
+    /// Appends, and records the log's new end in the sides, as one transaction.
+    @unsafe public mutating func writeLogEntries(
+        _ write: LogWrite, at ranges: [Range<Int>], of body: RawSpan,
+        recording sides: [AppendMarker]
     ) throws(DurableReply) -> LogOffset {
-        // Nothing can undo the append, so the sides get their memory and journal room before it.
+        // Nothing can undo the append, so the sides get their memory and journal space before it.
         let began = store.beginLogTransaction()
         defer { store.endLogTransaction(hasBegun: began) }
         for (name, last, isCharged) in sides {
-            try unsafe reserveSide(name, of: write.key, last.stored.count, isCharged: isCharged)
+            try unsafe reserveLogSideRecord(
+                name, of: write.key, bytes: last.stored.count, isCharged: isCharged)
         }
-        var room = Store.journalBytesMax(changes: 2 * sides.count)
-        guard room == 0 || store.reserveJournalSpace(room) else {
-            throw unsafe DurableReply(outcome(refused: .unwritable))
+        var journalBytes = Store.journalBytesMax(changes: 2 * sides.count)
+        guard journalBytes == 0 || store.reserveJournalSpace(journalBytes) else {
+            throw unsafe DurableReply(refusalOutcome(for: .unwritable))
         }
-        defer { store.releaseJournalSpace(room) }
-        let end = try unsafe change(write, places, of: body)
-        store.releaseJournalSpace(room)
-        room = 0
+        defer { store.releaseJournalSpace(journalBytes) }
+        let end = try unsafe writeLogEntries(write, at: ranges, of: body)
+        store.releaseJournalSpace(journalBytes)
+        journalBytes = 0
         for case (let name, var last, _) in sides {
             last.end = end
-            try unsafe setSide(name, of: write.key, to: last.stored, isSequel: true)
+            try unsafe setLogSideRecord(name, of: write.key, to: last.stored, isSequel: true)
         }
         return end
     }
 
     /// Makes a side record so long that a value of `bytes` replaces it in place. What it says stays.
     /// `isCharged`: the quota may refuse a new one.
-    private mutating func reserveSide(_ name: [UInt8], of key: Key, _ bytes: Int, isCharged: Bool)
+    private mutating func reserveLogSideRecord(
+        _ name: [UInt8], of key: Key, bytes: Int, isCharged: Bool
+    )
         throws(DurableReply)
     {
         let record = unsafe store.keyspace.get(key, at: turn.wallMs)
@@ -97,13 +101,16 @@ extension Shard {
         }
         let last = unsafe old.flatMap { LastAppend(stored: unsafe Array($0.value)) }
         let value = last?.encoded(paddedTo: bytes) ?? [UInt8](repeating: 0, count: bytes + 8)
-        try unsafe setSide(
-            name, of: key, to: value, isSequel: old != nil || !isCharged, chargesGuest: isCharged)
+        try unsafe setLogSideRecord(
+            name, of: key, to: value, isSequel: old != nil || !isCharged, chargesWriter: isCharged)
     }
 
     /// The append that a side record of this log remembers.
-    public mutating func lastAppend(_ name: [UInt8], of record: Record) -> LastAppend? {
-        guard var last = unsafe side(name, of: record).flatMap(LastAppend.init(stored:)) else {
+    public mutating func lastAppend(inSideRecord name: [UInt8], of record: Record) -> LastAppend? {
+        guard
+            var last = unsafe logSideRecord(named: name, of: record).flatMap(
+                LastAppend.init(stored:))
+        else {
             return nil
         }
         let log = unsafe Log(record)

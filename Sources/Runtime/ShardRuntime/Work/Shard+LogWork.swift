@@ -22,15 +22,15 @@ extension Shard {
     /// The table's rules, the owner and `If-Match` are checked by now. `command` has the key, the
     /// writer's rights and the expiry.
     @inline(never)
-    mutating func appendOutcome(
-        _ work: TableWork, _ command: borrowing Command, _ record: Record?
+    mutating func appendToLog(
+        _ work: TableWork, command: borrowing Command, record: Record?
     ) -> Outcome {
         let options = unsafe work.appendOptions
         var write = unsafe LogWrite(
             command.key, by: command.principal, writableOwners: command.writableOwners)
         var retention = LogRetention()
         if let record = unsafe record {
-            if options.isOnlyIfAbsent { return unsafe preconditionFailed(work, record) }
+            if options.isOnlyIfAbsent { return unsafe preconditionFailed(work, record: record) }
             guard unsafe record.kind == .log else { return Self.noLog }
             let log = unsafe Log(record)
             guard unsafe log.holdsJSON else {
@@ -59,13 +59,13 @@ extension Shard {
             return .error(.conflict, "The log has used the last possible Redis stream ID")
         case .notOwnRetention: return Self.notOwnRetention
         case .missingPage: return Self.incompleteLog
-        case .refused(let status): return outcome(refused: status)
+        case .refused(let status): return refusalOutcome(for: status)
         }
     }
 
-    /// The answer to an append whose `Idempotency-Key` the log knows; nil for any other.
+    /// The reply to an append whose `Idempotency-Key` the log knows; nil for any other.
     @inline(never)
-    mutating func repeatedAppend(_ work: TableWork) -> Outcome? {
+    mutating func outcomeOfRepeatedAppend(_ work: TableWork) -> Outcome? {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         guard let digest = unsafe work.appendOptions.idempotencyKey,
             let first = unsafe store.rememberedAppend(digest, to: key)
@@ -83,9 +83,9 @@ extension Shard {
     /// A record, and for a log also the offset at which a subscription with `from` would begin, or
     /// the number of entries after an offset.
     @inline(never)
-    mutating func place(_ work: TableWork, _ key: Key) -> Outcome {
+    mutating func readWithLogOffset(_ work: TableWork, key: Key) -> Outcome {
         let stored = unsafe store.keyspace.get(key, at: turn.wallMs)
-        if let refusal = unsafe readRefusal(work, stored) { return refusal }
+        if let refusal = unsafe readRefusal(work, record: stored) { return refusal }
         guard let record = unsafe stored else { return .keyNotFound }
         var found = unsafe Outcome.record(.ok, record)
         if unsafe store.commitPoint.mustDelayReply(revealing: record) {
@@ -104,7 +104,7 @@ extension Shard {
         let cursor = unsafe store.seek(Log(record), from: from)
         if cursor.state == .gone || cursor.state == .ahead {
             found.body = unsafe .logWithOffset(
-                record, store.offset(afterLosing: cursor.offset, in: Log(record)))
+                record, store.recoveryOffset(forMissing: cursor.offset, in: Log(record)))
             return found
         }
         guard cursor.state == .ready else { return Self.incompleteLog }
@@ -114,11 +114,12 @@ extension Shard {
 
     /// Runs a step on the log's shard.
     @inline(never)
-    mutating func runLogStep(_ work: TableWork, _ key: Key) -> Outcome {
+    mutating func runLogStep(_ work: TableWork, key: Key) -> Outcome {
         guard let step = unsafe work.logStep else { return .keyNotFound }
         guard unsafe step.run(&self, work, key) else { return .later }
         var outcome = Outcome(status: .ok, body: .none)
-        // A write waits even if it changed nothing: the answer to a repetition confirms the original.
+        // A write waits even if it changed nothing: the reply to a repetition confirms the
+        // original.
         let record = unsafe work.kind == .get ? store.keyspace.get(key, at: turn.wallMs) : nil
         if unsafe work.kind != .get
             || record.map({ unsafe store.commitPoint.mustDelayReply(revealing: $0) }) == true
@@ -147,7 +148,7 @@ extension Shard {
 extension Store {
     /// Where a reader stands whose offset the log does not have. It never goes back, because lost
     /// entries can return with their node. But no node has issued an offset from the future.
-    package mutating func offset(afterLosing offset: LogOffset, in log: Log) -> LogOffset {
+    package mutating func recoveryOffset(forMissing offset: LogOffset, in log: Log) -> LogOffset {
         let isFromFuture =
             unsafe offset > log.end && offset.stamp.milliseconds > wallMs + HybridClock.driftMaxMs
         return unsafe isFromFuture ? log.end : max(offset, log.start)

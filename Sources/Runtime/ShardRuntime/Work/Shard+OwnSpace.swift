@@ -13,21 +13,21 @@ import Wire
 extension Shard {
     /// The space of a user. Identifiers are random, so their lower half is enough to distinguish
     /// users. Even after a collision, each user would see only their own records.
-    static func space(of user: Identifier) -> Space {
+    static func privateSpace(of user: Identifier) -> Space {
         Space(rawValue: user.low == 0 ? ~0 : user.low)
     }
 
     /// The number of the user's private table, which is made if it is missing. nil: the node has
     /// too many.
-    package mutating func ownTable(of user: Identifier) -> TableNumber? {
-        let space = Self.space(of: user)
+    package mutating func privateTable(of user: Identifier) -> TableNumber? {
+        let space = Self.privateSpace(of: user)
         let name = TableName.defaultName.bytes
         if let known = store.tables.number(of: name, in: space) { return known }
         return store.registry.number(of: name, in: space, adding: true, updating: &store.tables)
     }
 
     /// Converts the outcome for a record to the reply format of `/v1/kv`.
-    mutating func showValue(_ outcome: inout Outcome, of work: TableWork) {
+    mutating func convertToKVReply(_ outcome: inout Outcome, of work: TableWork) {
         switch (work.kind, outcome.status) {
         case (.get, .ok):
             guard case .record(let record) = outcome.body else { break }

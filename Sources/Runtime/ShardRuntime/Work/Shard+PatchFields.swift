@@ -12,7 +12,9 @@ extension Shard {
 
     /// Gives fields other values, and removes those that the patch says are `null`. A number or an object
     /// becomes its text, as a Redis client would write it.
-    @unsafe mutating func patchFields(_ command: consuming Command, _ patch: RawSpan) -> Outcome {
+    @unsafe mutating func patchHashFields(_ command: consuming Command, with patch: RawSpan)
+        -> Outcome
+    {
         guard JSONKind(of: patch) == .object else {
             return .error(
                 .conflict, "A patch for a hash must be an object: or replace the hash with PUT")
@@ -21,18 +23,18 @@ extension Shard {
         let bytes = patch.count + (patch.count / 5 + 1) * Self.overheadBytes
         return unsafe withUnsafeTemporaryAllocation(byteCount: bytes + patch.count, alignment: 8) {
             [command] memory in
-            unsafe patchFields(
-                command, patch, room: .init(rebasing: memory[..<bytes]),
+            unsafe patchHashFields(
+                command, with: patch, buffer: .init(rebasing: memory[..<bytes]),
                 text: .init(rebasing: memory[bytes...]))
         }
     }
 
-    /// `room` takes the edits, and `text` one decoded member at a time.
-    private mutating func patchFields(
-        _ command: consuming Command, _ patch: RawSpan, room: UnsafeMutableRawBufferPointer,
+    /// `buffer` takes the edits, and `text` one decoded member at a time.
+    private mutating func patchHashFields(
+        _ command: consuming Command, with patch: RawSpan, buffer: UnsafeMutableRawBufferPointer,
         text: UnsafeMutableRawBufferPointer
     ) -> Outcome {
-        var edits = unsafe MemberEdits(in: room)
+        var edits = unsafe MemberEdits(in: buffer)
         var members = JSONMembers(patch)
         reading: while true {
             switch members.next() {
@@ -62,15 +64,15 @@ extension Shard {
         }
         guard edits.count > 0 else {
             command.kind = .get
-            var same = unsafe outcome(of: command)
+            var same = unsafe executeCommand(command)
             same.status = .ok
             return same
         }
         command.kind = .splice
         unsafe command.value = Value(.hash, UnsafeRawBufferPointer(start: nil, count: 0))
         unsafe command.splice.inserted = edits.bytes
-        var made = unsafe outcome(of: command)
-        if made.status == .created { made.status = .ok }
-        return made
+        var result = unsafe executeCommand(command)
+        if result.status == .created { result.status = .ok }
+        return result
     }
 }

@@ -8,8 +8,8 @@ extension Shard {
     /// Measures the long record of an outcome. If the work has changed nothing, this also makes the
     /// text, or postpones the work.
     @inline(never)
-    mutating func render(_ outcome: inout Outcome, of work: TableWork) {
-        guard let (form, record) = unsafe outcome.recordShown else { return }
+    mutating func renderLongRecord(_ outcome: inout Outcome, of work: TableWork) {
+        guard let (form, record) = unsafe outcome.renderedRecord else { return }
         let isRead = work.kind == .get || outcome.status == .preconditionFailed
         let mayWait = isRead && !work.isDraft
         let shown = outcome
@@ -17,7 +17,7 @@ extension Shard {
         switch unsafe store.render(
             form, record: record, of: work.table,
             as: work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,
-            measure: { unsafe shown.bodyCount(owners) },
+            measure: { unsafe shown.bodyByteCount(owners) },
             write: { unsafe shown.writeBody(owners, into: &$0) })
         {
         case .length(let count) where work.isHead:
@@ -36,7 +36,7 @@ extension Shard {
 
     /// Whether a PATCH can run now. It reads the whole value, and its reply can't be refused once
     /// the write has happened.
-    mutating func mayPatch(_ record: Record, _ work: TableWork) -> Bool {
+    mutating func hasMemoryToPatch(_ record: Record, for work: TableWork) -> Bool {
         guard unsafe record.mayBeLongText, unsafe !store.hasTooManyParts(record) else {
             return true
         }

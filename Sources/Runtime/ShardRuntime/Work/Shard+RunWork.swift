@@ -9,41 +9,49 @@ import Wire
 /// Carries out work on a key of this shard, whichever protocol or node has asked for it.
 extension Shard {
     /// Carries out work on a key of this shard. The outcome is valid until the next work. If it
-    /// says `mustWait`, the caller passes the work to `waitForRoom`.
+    /// says `mustWait`, the caller passes the work to `queueUntilMemoryIsFree`.
     package mutating func runWork(_ work: TableWork) -> Outcome {
         if unsafe followsWaitingWrite(work) { return .later }
-        if store.usesConsensusForLogs, unsafe mustDivert(work) { return .later }
-        var outcome = unsafe outcome(of: work)
+        if store.usesConsensusForLogs, unsafe mustDivertToStrongLog(work) { return .later }
+        var outcome = unsafe executeWork(work)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
         if work.kind != .get {
-            announceChanges()
+            announceKeyChangesIfAny()
             if store.limits.quota != nil {
                 if work.caller.isBackend {
-                    storeBackend(work.caller.principal)
+                    markOwnerAsBackend(work.caller.principal)
                 } else {
                     outcome.extras.quotaOwner = work.caller.principal.rawValue
                 }
             }
         }
-        if work.form == .value { unsafe showValue(&outcome, of: work) }
-        if unsafe outcome.recordShown?.1.mayBeLongText == true { unsafe render(&outcome, of: work) }
-        if work.form == .value, !work.isDraft, !outcome.mustWait { unsafe countUse(work, outcome) }
+        if work.form == .value { unsafe convertToKVReply(&outcome, of: work) }
+        if unsafe outcome.renderedRecord?.1.mayBeLongText == true {
+            unsafe renderLongRecord(&outcome, of: work)
+        }
+        if work.form == .value, !work.isDraft, !outcome.mustWait {
+            unsafe countUsage(of: work, outcome: outcome)
+        }
         return outcome
     }
 
     @inline(always)
-    private mutating func outcome(of work: TableWork) -> Outcome {
+    private mutating func executeWork(_ work: TableWork) -> Outcome {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if work.kind == .get {
             return unsafe work.form.rawValue <= TableWork.Form.value.rawValue
-                ? read(work, key) : readUnusual(work, key)
+                ? readRecord(work, key: key) : readSpecialForm(work, key: key)
         }
         store.keyspace.writer = work.caller
         if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
-            if work.kind == .logStep { return unsafe runLogStep(work, key) }
-            if work.kind == .deleteEntry { return unsafe EntryWork.delete(work, key, on: &self) }
-            if let refusal = unsafe readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
+            if work.kind == .logStep { return unsafe runLogStep(work, key: key) }
+            if work.kind == .deleteEntry {
+                return unsafe EntryWork.deleteEntry(work, key: key, on: &self)
+            }
+            if let refusal = unsafe readRefusal(
+                work, record: store.keyspace.get(key, at: turn.wallMs))
+            {
                 return refusal
             }
             let count =
@@ -59,14 +67,18 @@ extension Shard {
             !clientMemory.admitsReply(toRequestBytes: work.valueCount, for: Tenant(work.caller))
         {
             replyMemory.signalMemoryPressure()
-            return .error(.serviceUnavailable, Outcome.tooMuchHeld)
+            return .error(.serviceUnavailable, Outcome.outOfClientMemory)
         }
         let record = unsafe store.keyspace.get(key, at: turn.wallMs)
         let access = store.writeAccess(to: work.table, for: work.caller)
-        if let refusal = unsafe accessRefusal(work, record, access) { return refusal }
-        if work.kind == .append, let repeated = unsafe repeatedAppend(work) { return repeated }
+        if let refusal = unsafe writeAccessRefusal(work, record: record, access: access) {
+            return refusal
+        }
+        if work.kind == .append, let repeated = unsafe outcomeOfRepeatedAppend(work) {
+            return repeated
+        }
         if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
-            let refusal = unsafe conditionRefusal(work, record)
+            let refusal = unsafe preconditionRefusal(work, record: record)
         {
             return refusal
         }
@@ -92,33 +104,33 @@ extension Shard {
             return unsafe streamServer.publish(work, isJSON: true, hasWaited: false, on: &self)
         case .check: return Outcome(status: .ok, body: .none)
         case .get, .put, .logStep, .listeners, .deleteEntry: break
-        case .addUse: return unsafe addUse(work, command)
-        case .append: return unsafe appendOutcome(work, command, record)
+        case .addUse: return unsafe addToUsageRecord(work, command: command)
+        case .append: return unsafe appendToLog(work, command: command, record: record)
         case .delete: command.kind = .delete
         case .patch:
             guard let record = unsafe record else { return .keyNotFound }
             // The reply contains the whole value, not only what the patch changes.
-            if let refusal = unsafe readRefusal(work, record) { return refusal }
-            guard unsafe mayPatch(record, work) else { return .later }
+            if let refusal = unsafe readRefusal(work, record: record) { return refusal }
+            guard unsafe hasMemoryToPatch(record, for: work) else { return .later }
             command.expiry = work.ttlMs > 0 ? command.expiry : .keep
-            return unsafe patch(command, record, work.value.bytes)
+            return unsafe patchRecord(command, record: record, patch: work.value.bytes)
         }
-        return unsafe outcome(of: command)
+        return unsafe executeCommand(command)
     }
 
     @inline(never)
-    private mutating func readUnusual(_ work: TableWork, _ key: Key) -> Outcome {
+    private mutating func readSpecialForm(_ work: TableWork, key: Key) -> Outcome {
         switch work.form {
-        case .place: unsafe place(work, key)
-        case .log: unsafe runLogStep(work, key)
-        case .entries: unsafe EntryWork.readPage(work, key, on: &self)
-        default: unsafe showUsage(work, key)
+        case .position: unsafe readWithLogOffset(work, key: key)
+        case .log: unsafe runLogStep(work, key: key)
+        case .entries: unsafe EntryWork.readPage(work, key: key, on: &self)
+        default: unsafe readUsage(work, key: key)
         }
     }
 
-    private mutating func read(_ work: TableWork, _ key: Key) -> Outcome {
+    private mutating func readRecord(_ work: TableWork, key: Key) -> Outcome {
         let stored = unsafe store.keyspace.get(key, at: turn.wallMs)
-        if let refusal = unsafe readRefusal(work, stored) { return refusal }
+        if let refusal = unsafe readRefusal(work, record: stored) { return refusal }
         guard let record = unsafe stored else { return .keyNotFound }
         // Non-public data is never compressed. The compressed length would reveal how much of it
         // matches data that an attacker has placed beside it.
@@ -149,17 +161,17 @@ extension Shard {
 
     /// Why the client may not read the key; nil if it may.
     @inline(__always)
-    public mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+    public mutating func readRefusal(_ work: TableWork, record: Record?) -> Outcome? {
         let access = store.readAccess(to: work.table, for: work.caller)
         if access.reach == .all { return nil }
         let isOpen =
             unsafe record.map { unsafe access.permits($0) }
             ?? (unsafe access.mayDiscover(work.key.bytes))
-        return unsafe isOpen ? nil : unseen(work, record)
+        return unsafe isOpen ? nil : readDeniedOutcome(work, record: record)
     }
 
     @inline(never)
-    private mutating func unseen(_ work: TableWork, _ record: Record?) -> Outcome {
+    private mutating func readDeniedOutcome(_ work: TableWork, record: Record?) -> Outcome {
         let rules = store.rules(of: work.table)
         if rules.read == .open {
             return unsafe .error(
@@ -190,13 +202,14 @@ extension Shard {
     }
 
     /// Why the client may not write the key; nil if it may.
-    public mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        unsafe accessRefusal(work, record, store.writeAccess(to: work.table, for: work.caller))
+    public mutating func writeAccessRefusal(_ work: TableWork, record: Record?) -> Outcome? {
+        unsafe writeAccessRefusal(
+            work, record: record, access: store.writeAccess(to: work.table, for: work.caller))
     }
 
     @inline(always)
-    private mutating func accessRefusal(
-        _ work: TableWork, _ record: Record?, _ access: Access
+    private mutating func writeAccessRefusal(
+        _ work: TableWork, record: Record?, access: Access
     ) -> Outcome? {
         guard
             unsafe access.writableOwners(at: work.key.bytes, deletes: work.kind == .delete)
@@ -213,23 +226,28 @@ extension Shard {
     }
 
     /// Why a precondition refuses a write; nil if all hold.
-    private mutating func conditionRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+    private mutating func preconditionRefusal(_ work: TableWork, record: Record?) -> Outcome? {
         if let field = unsafe work.ifMatch {
-            guard let matches = unsafe Self.matches(field.bytes, record, allowsWeak: false) else {
+            guard
+                let matches = unsafe Self.matchesETag(
+                    field.bytes, record: record, allowsWeak: false)
+            else {
                 return Self.malformedTag
             }
             guard let record = unsafe record else {
                 return work.kind == .put
                     ? .error(.preconditionFailed, "There is no such record") : .keyNotFound
             }
-            if !matches { return unsafe preconditionFailed(work, record) }
+            if !matches { return unsafe preconditionFailed(work, record: record) }
         }
         if let field = unsafe work.ifNoneMatch {
-            guard let matches = unsafe Self.matches(field.bytes, record, allowsWeak: true) else {
+            guard
+                let matches = unsafe Self.matchesETag(field.bytes, record: record, allowsWeak: true)
+            else {
                 return Self.malformedTag
             }
             if matches, let record = unsafe record {
-                return unsafe preconditionFailed(work, record)
+                return unsafe preconditionFailed(work, record: record)
             }
         }
         return nil
@@ -237,59 +255,60 @@ extension Shard {
 
     /// Whether a condition field matches the record. Nil if the field is malformed, even if there
     /// is no record: a malformed condition must not let a write pass.
-    private static func matches(_ field: RawSpan, _ record: Record?, allowsWeak: Bool) -> Bool? {
+    private static func matchesETag(_ field: RawSpan, record: Record?, allowsWeak: Bool) -> Bool? {
         unsafe EntityTag.matches(
             field, version: record?.version ?? 0, stamp: record?.stamp ?? Stamp(rawValue: 0),
             allowsWeak: allowsWeak)
     }
 
     /// The reply contains the present record if the client may read it.
-    mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
+    mutating func preconditionFailed(_ work: TableWork, record: Record) -> Outcome {
         guard unsafe store.isVisible(record, to: work.caller) else {
             return .error(.preconditionFailed, "The record does not meet the precondition")
         }
         return unsafe .record(.preconditionFailed, record)
     }
 
-    private mutating func patch(
-        _ command: consuming Command, _ record: Record, _ patch: RawSpan
+    private mutating func patchRecord(
+        _ command: consuming Command, record: Record, patch: RawSpan
     ) -> Outcome {
         guard patch.count <= JSONMergePatch.patchBytesMax else {
             return .error(
                 .contentTooLarge, "A patch may have at most 1 MiB: apply it in parts, or use PUT")
         }
-        if unsafe record.kind == .hash { return unsafe patchFields(command, patch) }
+        if unsafe record.kind == .hash { return unsafe patchHashFields(command, with: patch) }
         guard unsafe record.kind == .json, unsafe JSONKind(of: record.value.bytes) == .object else {
             return .error(
                 .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
             )
         }
         if unsafe record.mayBeLongText { unsafe replyMemory.chargeRenderBudget(record.valueCount) }
-        let most = unsafe JSONMergePatch.resultBytesMax(patch: patch, target: record.value.bytes)
-        return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) {
-            [command] room in
-            unsafe merge(patch, into: record, command, room: room)
+        let bytesMax = unsafe JSONMergePatch.resultBytesMax(
+            patch: patch, target: record.value.bytes)
+        return unsafe withUnsafeTemporaryAllocation(byteCount: bytesMax, alignment: 8) {
+            [command] buffer in
+            unsafe applyMergePatch(patch, to: record, command: command, buffer: buffer)
         }
     }
 
-    private mutating func merge(
-        _ patch: RawSpan, into record: Record, _ command: consuming Command,
-        room: UnsafeMutableRawBufferPointer
+    private mutating func applyMergePatch(
+        _ patch: RawSpan, to record: Record, command: consuming Command,
+        buffer: UnsafeMutableRawBufferPointer
     ) -> Outcome {
         let hashing = store.keyspace.hasher
         switch unsafe JSONMergePatch.apply(
-            patch, to: record.value.bytes, into: room, hash: { hashing.hash($0, $1) })
+            patch, to: record.value.bytes, into: buffer, hash: { hashing.hash($0, $1) })
         {
         case .merged(let count):
             guard count <= store.limits.valueBytesMax else {
                 return .error(
                     .contentTooLarge, "The patched value would be longer than --max-value allows")
             }
-            unsafe command.value = Value(.json, UnsafeRawBufferPointer(rebasing: room[..<count]))
-            var made = unsafe outcome(of: command)
-            if made.status == .created { made.status = .ok }
-            return made
-        case .tooLarge: return outcome(refused: .tooLarge)
+            unsafe command.value = Value(.json, UnsafeRawBufferPointer(rebasing: buffer[..<count]))
+            var result = unsafe executeCommand(command)
+            if result.status == .created { result.status = .ok }
+            return result
+        case .tooLarge: return refusalOutcome(for: .tooLarge)
         case .tooManyMembers:
             return .error(
                 .contentTooLarge, "A patch may have at most 32768 fields: apply it in parts")
@@ -312,31 +331,31 @@ extension Shard {
         }
     }
 
-    /// Runs a command on a key of this shard, without a look at the table's rules.
-    @unsafe public mutating func outcome(of command: borrowing Command) -> Outcome {
+    /// Runs a command on a key of this shard, without checking the table's rules.
+    @unsafe public mutating func executeCommand(_ command: borrowing Command) -> Outcome {
         let reply = unsafe store.execute(command)
         switch reply.status {
         case .created, .updated, .found:
             guard let record = unsafe reply.record else { return .keyNotFound }
             // Every PUT answers 201, whether the key is new or not.
-            var made = unsafe Outcome.record(.created, record)
-            made.position = reply.position
-            made.needsSync = unsafe command.key.table < ReservedTable.count
-            return made
+            var result = unsafe Outcome.record(.created, record)
+            result.position = reply.position
+            result.needsSync = unsafe command.key.table < ReservedTable.count
+            return result
         case .deleted:
             return Outcome(
                 status: .ok, body: .text("{\"message\":\"Deleted locally\"}"),
                 position: reply.position)
         default:
             guard reply.status == .conditionFailed, let record = unsafe reply.record else {
-                return outcome(refused: reply.status)
+                return refusalOutcome(for: reply.status)
             }
             return unsafe .record(.preconditionFailed, record)
         }
     }
 
     @inline(never)
-    package mutating func outcome(refused status: Reply.Status) -> Outcome {
+    package mutating func refusalOutcome(for status: Reply.Status) -> Outcome {
         switch status {
         case .created, .updated, .found, .deleted, .missing: return .keyNotFound
         case .notOwner:

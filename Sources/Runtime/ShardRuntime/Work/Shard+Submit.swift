@@ -2,17 +2,17 @@ package import HTTPAPI
 import Storage
 package import Wire
 
-/// The result of `submit`.
+/// The result of `submitWork`.
 public enum Submitted {
     /// It was carried out on this shard, and the outcome may be sent now.
     case done(Outcome)
     /// The outcome will be delivered later, under the ticket.
     case pending
-    /// No slot is free for the answer, or the mailbox of the key's shard is full.
+    /// No slot is free for the reply, or the mailbox of the key's shard is full.
     case busy
 }
 
-/// The answer to work whose reply is short, as a value of its own.
+/// The result of work whose reply is short, as a value of its own.
 package struct WorkResult {
     package let status: HTTPStatus
     package let error: ErrorText?
@@ -28,39 +28,40 @@ package struct WorkResult {
 
 extension Shard {
     /// Submits one part of a client's request. `then` gets its result, at once or later. False: there
-    /// is no room for the work now, and `then` is never called.
-    package mutating func submit(
+    /// is no capacity for the work now, and `then` is never called.
+    package mutating func submitWork(
         part work: TableWork, from connection: Connection,
         then: @escaping (inout Shard, WorkResult) -> Void
     ) -> Bool {
-        let submitted = unsafe submit(work, from: connection) { shard, slot in
-            shard.mail.pending.ticket(in: slot) { shard, answer in
-                let body = answer.status.rawValue < 300 ? unsafe Array(answer.body) : []
+        let submitted = unsafe submitWork(work, from: connection) { shard, slot in
+            shard.mail.pending.makeTicket(in: slot) { shard, reply in
+                let body = reply.status.rawValue < 300 ? unsafe Array(reply.body) : []
                 then(
                     &shard,
-                    unsafe WorkResult(status: answer.status, error: answer.error, body: body))
+                    unsafe WorkResult(status: reply.status, error: reply.error, body: body))
             }
         }
         switch submitted {
         case .busy: return false
         case .pending: break
         case .done(let outcome):
-            noteReply(revealing: outcome, to: connection)
+            markUncommittedReply(revealing: outcome, to: connection)
             let owners = store.owners
             let isSuccess = outcome.status.rawValue < 300
             let body =
-                isSuccess ? unsafe outcome.copyBody(owners, count: outcome.bodyCount(owners)) : []
+                isSuccess
+                ? unsafe outcome.copyBody(owners, count: outcome.bodyByteCount(owners)) : []
             then(&self, unsafe WorkResult(status: outcome.status, error: outcome.error, body: body))
         }
         return true
     }
 
-    /// Submits work for a cold path. `then` gets the answer after the commit point, or nil at once if
-    /// there is no room for the work. The result is false in that case.
+    /// Submits work for a cold path. `then` gets the reply after the commit point, or nil at once
+    /// if there is no capacity for the work. The result is false in that case.
     ///
     /// Work on a key of this node that has no `then` is never refused, because nobody would notice.
     @discardableResult
-    public mutating func submit(_ work: TableWork, then: ((inout Shard, WorkAnswer?) -> Void)?)
+    public mutating func submitWork(_ work: TableWork, then: ((inout Shard, WorkReply?) -> Void)?)
         -> Bool
     {
         var ticket = PendingReplies.noTicket
@@ -69,17 +70,19 @@ extension Shard {
                 then(&self, nil)
                 return false
             }
-            ticket = mail.pending.ticket(in: slot, then: then)
+            ticket = mail.pending.makeTicket(in: slot, then: then)
         }
-        guard store.isInCluster, unsafe isPassed(work) else {
-            unsafe send(work, ticket: ticket)
+        guard store.isInCluster, unsafe mustForward(work) else {
+            unsafe sendWorkToKeyShard(work, ticket: ticket)
             return true
         }
-        switch unsafe pass(work, from: nil, ticket: { [ticket] _, _ in ticket }) {
-        case .done(let outcome): unsafe postAnswer(outcome, to: number, ticket: ticket)
+        switch unsafe forwardWork(work, from: nil, ticket: { [ticket] _, _ in ticket }) {
+        case .done(let outcome): unsafe postOutcome(outcome, to: shardIndex, ticket: ticket)
         case .pending: break
         case .busy:
-            if let place = mail.pending.place(of: ticket) { _ = mail.pending.takeClosure(place) }
+            if let index = mail.pending.index(ofTicket: ticket) {
+                _ = mail.pending.takeClosure(at: index)
+            }
             then?(&self, nil)
             return false
         }
@@ -87,32 +90,33 @@ extension Shard {
     }
 
     /// The same for work that needs the cluster's consensus.
-    public mutating func propose(
-        _ work: TableWork, then: @escaping (inout Shard, WorkAnswer?) -> Void
+    public mutating func proposeWork(
+        _ work: TableWork, then: @escaping (inout Shard, WorkReply?) -> Void
     ) {
         guard let slot = replySlots.reserve(for: .clusterRequest) else { return then(&self, nil) }
-        let ticket = mail.pending.ticket(in: slot, then: then)
-        unsafe propose(work, ticket: ticket)
+        let ticket = mail.pending.makeTicket(in: slot, then: then)
+        unsafe proposeWork(work, ticket: ticket)
     }
 
     /// Carries out a client's work wherever its key lives. `ticket` is called only if the outcome comes
-    /// later. The caller passes an outcome that it sends at once to `noteReply`.
+    /// later. The caller passes an outcome that it sends at once to `markUncommittedReply`.
     public mutating func submitOperation(
         _ work: TableWork, from connection: Connection?,
         ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {
-        unsafe submit(work, from: connection, ticket: ticket)
+        unsafe submitWork(work, from: connection, ticket: ticket)
     }
 
-    /// A ticket whose answer goes to `then`, once, even if its client has left.
-    public mutating func ticket(
-        in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkAnswer) -> Void
+    /// A ticket whose reply goes to `then`, once, even if its client has left.
+    public mutating func makeTicket(
+        in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkReply) -> Void
     ) -> UInt64 {
-        mail.pending.ticket(in: slot, then: then)
+        mail.pending.makeTicket(in: slot, then: then)
     }
 
-    /// Notes that a reply of this turn shows the outcome. If the journal then fails, it is withheld.
-    public func noteReply(revealing outcome: Outcome, to connection: Connection) {
+    /// Records that a reply of this turn shows the outcome. If the journal then fails, it is
+    /// withheld.
+    public func markUncommittedReply(revealing outcome: Outcome, to connection: Connection) {
         if outcome.position > 0 { connection.revealedTurn = turn.number }
     }
 
@@ -123,54 +127,55 @@ extension Shard {
     /// locked the key, once there is memory for the reply, or once the write is durable. `connection` is the
     /// connection of a client that may send conditions.
     @inline(__always)
-    package mutating func submit(
-        _ work: TableWork, from connection: Connection? = nil, mayPass: Bool = true,
+    package mutating func submitWork(
+        _ work: TableWork, from connection: Connection? = nil, mayForward: Bool = true,
         ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {
-        if store.isInCluster, mayPass, unsafe isPassed(work) {
-            return unsafe pass(work, from: connection, ticket: ticket)
+        if store.isInCluster, mayForward, unsafe mustForward(work) {
+            return unsafe forwardWork(work, from: connection, ticket: ticket)
         }
         // Once the work has run, it is too late to refuse it.
         guard let slot = replySlots.reserve(for: .request) else { return .busy }
         if let connection, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
-            if unsafe needsAgreement(work) {
-                guard mayWaitForCluster, mayPropose(bytes: work.valueCount) else {
+            if unsafe needsConsensus(work) {
+                guard mayWaitForCluster, hasMemoryToCopy(bytes: work.valueCount) else {
                     return .busy
                 }
-                unsafe propose(work, from: connection, ticket: ticket(&self, slot))
+                unsafe proposeWork(work, from: connection, ticket: ticket(&self, slot))
                 return .pending
             }
-            switch unsafe work.readsFirst ? requestLease(for: work) : .here {
-            case .here: break
+            switch unsafe work.readsFirst ? requestLease(for: work) : .granted {
+            case .granted: break
             case .refused(let block):
-                Self.reportRefusal(block)
+                Self.reportWriteRefusal(block)
                 return .done(.refused(block))
             case .waits:
                 guard mayWaitForCluster else { return .busy }
-                unsafe waitForLease(work, connection, ticket: ticket(&self, slot))
+                unsafe queueUntilWriteLeader(work, for: connection, ticket: ticket(&self, slot))
                 return .pending
             }
         }
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
-        guard target == number else {
+        guard target == shardIndex else {
             guard let space = unsafe reserveMail(for: work, to: target) else { return .busy }
-            unsafe post(work, in: space, ticket: ticket(&self, slot), from: connection)
+            unsafe postWork(work, in: space, ticket: ticket(&self, slot), from: connection)
             return .pending
         }
-        if hasLocks, mustWait(work.hash) {
-            unsafe waitForLock(work, ticket: ticket(&self, slot))
+        if hasLocks, mustWaitForLock(work.hash) {
+            unsafe queueUntilUnlocked(work, ticket: ticket(&self, slot))
             return .pending
         }
         let outcome = unsafe runWork(work)
         if outcome.mustWait {
-            unsafe waitForRoom(work, ticket: ticket(&self, slot))
+            unsafe queueUntilMemoryIsFree(work, ticket: ticket(&self, slot))
             return .pending
         }
-        if store.commitPoint.mustDelay(outcome) {
-            unsafe postAnswer(outcome, to: number, ticket: ticket(&self, slot))
+        if store.commitPoint.mustWaitForSync(outcome) {
+            unsafe postOutcome(outcome, to: shardIndex, ticket: ticket(&self, slot))
             return .pending
         }
-        return unsafe .done(outcome.status == .forbidden ? namingKey(of: work, outcome) : outcome)
+        return unsafe .done(
+            outcome.status == .forbidden ? addingKeyToRefusal(of: work, outcome) : outcome)
     }
 }

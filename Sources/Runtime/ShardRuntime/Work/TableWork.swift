@@ -15,7 +15,7 @@ public import Storage
         case get, put, patch, delete
         /// Whether a put would be allowed: the first step of a put of many keys.
         case check
-        /// Sends a message that is not stored to the key's listeners.
+        /// Sends a message that is not stored to the key's subscribers.
         case publish
         /// Adds counts to a user's usage history.
         case addUse
@@ -24,7 +24,7 @@ public import Storage
         /// A write of the Durable Streams protocol. From this kind on they are no plain writes,
         /// and come last so that one comparison finds them.
         case logStep
-        /// How many subscribers the key has.
+        /// How many subscribers the key has. The log of slow turns prints this case's name.
         case listeners
         /// Deletes the entry of a log that `entryQuery` names.
         case deleteEntry
@@ -39,7 +39,7 @@ public import Storage
         /// A user's history, as `/usage` shows it.
         case usageByHour, usageByDay, usageTotals
         /// The record, with the offset in a log that `from` names.
-        case place
+        case position
         /// Nothing: `logStep` does the work, and keeps its result.
         case log
         /// For `listeners`: `subscribersCounted` alone, because it includes those of this node.
@@ -66,7 +66,7 @@ public import Storage
     @usableFromInline @safe package var form = Form.record
     /// The content type of the value, if the value is raw bytes.
     @usableFromInline @safe package var contentType = ContentTypes.unknown
-    /// The write is on the disk before the answer leaves, whatever `--fsync` says.
+    /// The write is on the disk before the reply leaves, whatever `--fsync` says.
     @safe public var needsSync = false
     /// What `X-Consistency` asks for.
     @safe public var consistency = TableConsistency.inherited
@@ -77,7 +77,7 @@ public import Storage
     @usableFromInline @safe package var isHead = false
     /// Whose rights the key's shard checks.
     @safe public var caller = Caller.nobody
-    /// A route checks its request before it may create a table. It then sets both with `address`.
+    /// A route checks its request before it may create a table. It then sets both with `setTable`.
     @safe public var table: TableNumber = 0
     @usableFromInline @safe package var hash: UInt64 = 0
     /// 0: the record does not expire.
@@ -142,13 +142,13 @@ extension TableWork {
     }
 
     /// Sets the table, and the hash by which the shards find the key.
-    public mutating func address(to table: TableNumber, on shard: borrowing Shard) {
-        unsafe address(to: table, shard.store.keyspace.hasher)
+    public mutating func setTable(_ table: TableNumber, on shard: borrowing Shard) {
+        unsafe setTable(table, hashing: shard.store.keyspace.hasher)
     }
 
     /// Sets the table, and the hash that depends on it.
     @inlinable @inline(__always)
-    package mutating func address(to table: TableNumber, _ hashing: KeyHash) {
+    package mutating func setTable(_ table: TableNumber, hashing: KeyHash) {
         self.table = table
         hash = unsafe hashing.hash(table, key.bytes)
     }
@@ -165,7 +165,7 @@ extension Shard {
             unsafe value.withUnsafeBytes { value in
                 var work = unsafe TableWork(
                     kind: kind, form: form, caller: caller, key: key, value: value)
-                unsafe work.address(to: table, store.keyspace.hasher)
+                unsafe work.setTable(table, hashing: store.keyspace.hasher)
                 return unsafe body(&self, &work)
             }
         }
@@ -176,51 +176,51 @@ extension Shard {
 extension TableWork {
     /// The header field as it was sent; nil if it is absent.
     public var ifNoneMatch: UnsafeRawBufferPointer? {
-        get { unsafe bytes(of: .ifNoneMatch) }
-        set { unsafe set(.ifNoneMatch, to: newValue) }
+        get { unsafe argumentBytes(of: .ifNoneMatch) }
+        set { unsafe setArgument(.ifNoneMatch, to: newValue) }
     }
 
     /// The text of a `LogStart`, or of `LogStart.parseAfterOffset`.
     package var from: UnsafeRawBufferPointer? {
-        get { unsafe bytes(of: .from) }
-        set { unsafe set(.from, to: newValue) }
+        get { unsafe argumentBytes(of: .from) }
+        set { unsafe setArgument(.from, to: newValue) }
     }
 
-    var appendOptions: AppendOptions { unsafe load(.appendOptions) ?? AppendOptions() }
+    var appendOptions: AppendOptions { unsafe loadArgument(.appendOptions) ?? AppendOptions() }
 
-    var entryQuery: EntryQuery { unsafe load(.entryQuery) ?? EntryQuery() }
+    var entryQuery: EntryQuery { unsafe loadArgument(.entryQuery) ?? EntryQuery() }
 
     var logStep: LogStep? {
-        let step: Unmanaged<LogStep>? = unsafe load(.logStep)
+        let step: Unmanaged<LogStep>? = unsafe loadArgument(.logStep)
         return unsafe step?.takeUnretainedValue()
     }
 
     /// The subscribers that were counted before the work reached the key's shard.
-    var subscribersCounted: Int { unsafe load(.subscribers) ?? 0 }
+    var subscribersCounted: Int { unsafe loadArgument(.subscribers) ?? 0 }
 
     /// Lends an append with its options.
     public func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
-        unsafe lend(options, as: .appendOptions, body)
+        unsafe withArgument(options, as: .appendOptions, body)
     }
 
     package func with<Value>(_ query: EntryQuery, _ body: (TableWork) -> Value) -> Value {
-        unsafe lend(query, as: .entryQuery, body)
+        unsafe withArgument(query, as: .entryQuery, body)
     }
 
     /// The caller keeps the step alive until the work is answered.
     public func with<Value>(_ step: LogStep, _ body: (TableWork) -> Value) -> Value {
-        unsafe lend(Unmanaged.passUnretained(step), as: .logStep, body)
+        unsafe withArgument(Unmanaged.passUnretained(step), as: .logStep, body)
     }
 
     package func with<Value>(subscribersCounted count: Int, _ body: (TableWork) -> Value) -> Value {
-        unsafe lend(count, as: .subscribers, body)
+        unsafe withArgument(count, as: .subscribers, body)
     }
 
-    private func bytes(of kind: Argument.Kind) -> UnsafeRawBufferPointer? {
+    private func argumentBytes(of kind: Argument.Kind) -> UnsafeRawBufferPointer? {
         unsafe argument.kind == kind ? argument.bytes : nil
     }
 
-    private mutating func set(_ kind: Argument.Kind, to bytes: UnsafeRawBufferPointer?) {
+    private mutating func setArgument(_ kind: Argument.Kind, to bytes: UnsafeRawBufferPointer?) {
         if let bytes = unsafe bytes {
             unsafe argument = Argument(bytes: bytes, kind: kind)
         } else if unsafe argument.kind == kind {
@@ -228,29 +228,29 @@ extension TableWork {
         }
     }
 
-    private func load<Plain: BitwiseCopyable>(_ kind: Argument.Kind) -> Plain? {
-        unsafe bytes(of: kind)?.loadUnaligned(as: Plain.self)
+    private func loadArgument<Plain: BitwiseCopyable>(_ kind: Argument.Kind) -> Plain? {
+        unsafe argumentBytes(of: kind)?.loadUnaligned(as: Plain.self)
     }
 
-    private func lend<Plain: BitwiseCopyable, Value>(
+    private func withArgument<Plain: BitwiseCopyable, Value>(
         _ plain: Plain, as kind: Argument.Kind, _ body: (TableWork) -> Value
     ) -> Value {
         unsafe withUnsafeBytes(of: plain) { bytes in
             var work = unsafe self
-            unsafe work.set(kind, to: bytes)
+            unsafe work.setArgument(kind, to: bytes)
             return unsafe body(work)
         }
     }
 }
 
 /// The optional header fields of a reply.
-public struct AnswerExtras {
+public struct ReplyExtras {
     /// No further fields.
-    public static var none: AnswerExtras { AnswerExtras() }
+    public static var none: ReplyExtras { ReplyExtras() }
     /// No cache may store the reply.
-    public static var uncached: AnswerExtras { AnswerExtras(noStore: true) }
+    public static var uncached: ReplyExtras { ReplyExtras(noStore: true) }
     /// The client should try again in a second.
-    public static var retrySoon: AnswerExtras { AnswerExtras(retryAfterS: 1) }
+    public static var retrySoon: ReplyExtras { ReplyExtras(retryAfterS: 1) }
 
     /// 0: the reply has no Retry-After field.
     package internal(set) var retryAfterS: UInt32 = 0
@@ -261,7 +261,7 @@ public struct AnswerExtras {
     /// For 304: the content coding of the client's cached copy.
     package internal(set) var heldCoding = ContentCoding.identity
     /// The request went through the strong log, which decides its `X-Needletail-Token`.
-    package internal(set) var isAgreed = false
+    package internal(set) var isStrong = false
     /// The content type of a body that is user data, not the node's own JSON. Browsers get such a
     /// body in a sandbox.
     package internal(set) var valueType: UInt16? = nil
@@ -274,7 +274,7 @@ public struct AnswerExtras {
 
     package init(
         retryAfterS: UInt32 = 0, noStore: Bool = false, isCompressible: Bool = false,
-        heldCoding: ContentCoding = ContentCoding.identity, isAgreed: Bool = false,
+        heldCoding: ContentCoding = ContentCoding.identity, isStrong: Bool = false,
         valueType: UInt16? = nil, isReplayed: Bool = false, quotaOwner: UInt32 = 0,
         headLength: UInt32 = 0
     ) {
@@ -282,7 +282,7 @@ public struct AnswerExtras {
         self.noStore = noStore
         self.isCompressible = isCompressible
         self.heldCoding = heldCoding
-        self.isAgreed = isAgreed
+        self.isStrong = isStrong
         self.valueType = valueType
         self.isReplayed = isReplayed
         self.quotaOwner = quotaOwner

@@ -9,10 +9,10 @@ import Wire
 /// only the uncompressed source, which is shared with other clients.
 ///
 /// Each piece is a chunk of the body (RFC 9112 7.1).
-final class CodedPart {
+final class CompressedPart {
     private let reply: CompressedReply
     private let clientMemory: ClientMemory
-    private var at: Int
+    private var offset: Int
     private let end: Int
     private let endsReply: Bool
     /// The chunk that is being sent.
@@ -24,30 +24,30 @@ final class CodedPart {
     ) {
         self.reply = reply
         self.clientMemory = clientMemory
-        at = range.lowerBound
+        offset = range.lowerBound
         end = range.upperBound
         self.endsReply = endsReply
     }
 
     deinit { dropChunk() }
 
-    var isAtEnd: Bool { at >= end }
+    var isAtEnd: Bool { offset >= end }
 
     /// Makes the next chunk and returns its length.
-    func fill(from source: SharedBytes, by compressor: inout PieceCompressor) -> Int {
+    func compressNextChunk(from source: SharedBytes, by compressor: inout PieceCompressor) -> Int {
         dropChunk()
-        let next = min(end, at + PieceCompressor.pieceBytesMax)
+        let next = min(end, offset + PieceCompressor.pieceBytesMax)
         let isLast = endsReply && next == end
         let piece = unsafe compressor.compress(
-            source.span.extracting(at..<next).unsafeBuffer, of: reply, isLast: isLast)
-        at = next
+            source.span.extracting(offset..<next).unsafeBuffer, of: reply, isLast: isLast)
+        offset = next
 
         let framingBytesMax = 32
         let chunkBytes = piece.count + framingBytesMax
         clientMemory.holdBuffer(chunkBytes)
-        let room = unsafe OwnedBytes(uninitializedCount: chunkBytes)
-        chunk = room
-        var writer = unsafe ByteWriter(room.start, capacity: chunkBytes)
+        let buffer = unsafe OwnedBytes(uninitializedCount: chunkBytes)
+        chunk = buffer
+        var writer = unsafe ByteWriter(buffer.start, capacity: chunkBytes)
         HTTPChunkWriter.writeChunkHead(piece.count, into: &writer)
         unsafe writer.write(piece)
         writer.writeLineEnd()
@@ -77,20 +77,20 @@ extension Shard {
     }
 
     /// Adds a text and the long values in it as a compressed body, or as the next part of one.
-    package mutating func append(
+    package mutating func appendCompressedOutput(
         _ connection: Connection, _ text: LongText, of reply: CompressedReply, endsReply: Bool
     ) -> Bool {
         let plain = text.text
         let copy = SharedBytes(plain.count, countedIn: clientMemory) { $0.write(plain.bytes) }
         var from = 0
         for one in text.parts {
-            guard append(connection, LongPart(copy, from..<one.at, of: reply)),
-                append(connection, LongPart(one.part.bytes, one.part.range, of: reply))
+            guard appendOutput(connection, part: LongPart(copy, from..<one.at, of: reply)),
+                appendOutput(connection, part: LongPart(one.part.bytes, one.part.range, of: reply))
             else { return false }
             from = one.at
         }
         // The last part contains the closing bracket, so it is never empty.
-        return append(
-            connection, LongPart(copy, from..<copy.count, of: reply, endsReply: endsReply))
+        return appendOutput(
+            connection, part: LongPart(copy, from..<copy.count, of: reply, endsReply: endsReply))
     }
 }

@@ -30,7 +30,7 @@ public struct KeyName: Hashable {
 }
 
 /// A `TableWork` without its key and table, as it travels to a replica.
-struct PassedWork {
+struct ForwardedWork {
     var kind: TableWork.Kind
     var form: TableWork.Form
     var consistency: TableConsistency
@@ -79,11 +79,11 @@ struct PassedWork {
     }
 }
 
-/// A replica's answer to a `PassedWork`.
-struct PassedAnswer {
+/// A replica's reply to a `ForwardedWork`.
+struct ForwardedReply {
     var status: HTTPStatus
     var tag: (version: UInt64, stamp: Stamp)?
-    var extras: AnswerExtras
+    var extras: ReplyExtras
     var body: [UInt8]
     /// Known only where the work has run: it does not travel.
     var reason = Outcome.Reason.none
@@ -117,28 +117,28 @@ extension Packer {
 
 extension Unpacker {
     /// Reads what `put(optional:)` has added.
-    public mutating func takeOptional() -> [UInt8]? { readFlag() ? readBytes() : nil }
+    public mutating func readOptional() -> [UInt8]? { readFlag() ? readBytes() : nil }
 
     /// Reads a list of stamps.
-    public mutating func takeStamps() -> [Stamp] {
+    public mutating func readStamps() -> [Stamp] {
         (0..<readCount(bytesMin: 8)).map { _ in readStamp() }
     }
 
     /// Reads a key with its table.
-    public mutating func takeKeyName() -> KeyName {
+    public mutating func readKeyName() -> KeyName {
         KeyName(space: Space(rawValue: read(UInt64.self)), table: readBytes(), key: readBytes())
     }
 }
 
-/// The formats of passed work and of its answer. The work has one number and one last argument, and
-/// its kind and form say what they are.
+/// The formats of forwarded work and of its reply. The work has one number and one last argument,
+/// and its kind and form say what they are.
 extension Shard {
-    mutating func packed(_ work: TableWork, addsTable: Bool, token: Stamp?) -> [UInt8] {
+    mutating func packWork(_ work: TableWork, addsTable: Bool, token: Stamp?) -> [UInt8] {
         var packer = Packer()
         packer.put(work.kind.rawValue)
         packer.put(work.form.rawValue)
         packer.put(work.consistency.rawValue)
-        pack(work.caller, into: &packer)
+        packCaller(work.caller, into: &packer)
         packer.put(Array(store.contentTypes.text(of: work.contentType)))
         packer.put(work.needsSync)
         packer.put(work.isHead)
@@ -170,87 +170,88 @@ extension Shard {
         return packer.bytes
     }
 
-    mutating func work(packed bytes: [UInt8], on flow: Flow) -> PassedWork? {
-        var from = Unpacker(bytes)
+    mutating func unpackWork(from bytes: [UInt8], on flow: Flow) -> ForwardedWork? {
+        var unpacker = Unpacker(bytes)
         // A step of a log would be an address in another process.
-        guard let kind = TableWork.Kind(rawValue: from.read(UInt8.self)), kind != .logStep,
-            let form = TableWork.Form(rawValue: from.read(UInt8.self)), form != .log,
-            let consistency = TableConsistency(rawValue: from.read(UInt8.self)),
-            let caller = takeCaller(&from, for: flow)
+        guard let kind = TableWork.Kind(rawValue: unpacker.read(UInt8.self)), kind != .logStep,
+            let form = TableWork.Form(rawValue: unpacker.read(UInt8.self)), form != .log,
+            let consistency = TableConsistency(rawValue: unpacker.read(UInt8.self)),
+            let caller = unpackCaller(from: &unpacker, for: flow)
         else { return nil }
-        let type = contentType(from.readBytes())
-        let needsSync = from.readFlag()
-        let isHead = from.readFlag()
-        let count = from.read(Int64.self)
-        var work = PassedWork(
+        let type = contentTypeNumber(of: unpacker.readBytes())
+        let needsSync = unpacker.readFlag()
+        let isHead = unpacker.readFlag()
+        let count = unpacker.read(Int64.self)
+        var work = ForwardedWork(
             kind: kind, form: form, consistency: consistency, needsSync: needsSync, isHead: isHead,
-            contentType: type, caller: caller, addsTable: from.readFlag(),
-            token: from.takeStamps().first, value: from.readBytes(), ifMatch: from.takeOptional())
+            contentType: type, caller: caller, addsTable: unpacker.readFlag(),
+            token: unpacker.readStamps().first, value: unpacker.readBytes(),
+            ifMatch: unpacker.readOptional())
         if kind == .listeners { work.subscribersCounted = Int(count) } else { work.ttlMs = count }
         if kind == .append {
-            let limits = (0..<3).map { _ in from.read(Int64.self) }.map { $0 < 0 ? nil : $0 }
+            let limits = (0..<3).map { _ in unpacker.read(Int64.self) }.map { $0 < 0 ? nil : $0 }
             var options = AppendOptions()
             options.count = limits[0].map { Int($0) }
             options.bytes = limits[1].map { Int($0) }
             options.ageMs = limits[2]
-            options.isOnlyIfAbsent = from.readFlag()
-            if from.remainingBytes > 0 {
+            options.isOnlyIfAbsent = unpacker.readFlag()
+            if unpacker.remainingBytes > 0 {
                 options.idempotencyKey = Identifier(
-                    high: from.read(UInt64.self), low: from.read(UInt64.self))
+                    high: unpacker.read(UInt64.self), low: unpacker.read(UInt64.self))
             }
             work.appendOptions = options
         } else if form == .entries {
-            let offset = LogOffset(stamp: from.readStamp(), ordinal: from.read(UInt32.self))
-            let limit = Int(from.read(UInt32.self))
+            let offset = LogOffset(stamp: unpacker.readStamp(), ordinal: unpacker.read(UInt32.self))
+            let limit = Int(unpacker.read(UInt32.self))
             guard EntryQuery.limits.contains(limit) else { return nil }
             work.entryQuery = EntryQuery(offset: offset, limit: limit)
-        } else if form == .place {
-            work.from = from.takeOptional()
+        } else if form == .position {
+            work.from = unpacker.readOptional()
         } else {
-            work.ifNoneMatch = from.takeOptional()
+            work.ifNoneMatch = unpacker.readOptional()
         }
-        return from.isValid ? work : nil
+        return unpacker.isValid ? work : nil
     }
 
-    mutating func pack(_ answer: PassedAnswer, into packer: inout Packer) {
-        let extras = answer.extras
+    mutating func packReply(_ reply: ForwardedReply, into packer: inout Packer) {
+        let extras = reply.extras
         let types = store.contentTypes
-        packer.put(answer.status.rawValue)
-        packer.put(answer.tag != nil)
-        packer.put(answer.tag?.version ?? 0)
-        packer.put(answer.tag?.stamp.rawValue ?? 0)
+        packer.put(reply.status.rawValue)
+        packer.put(reply.tag != nil)
+        packer.put(reply.tag?.version ?? 0)
+        packer.put(reply.tag?.stamp.rawValue ?? 0)
         packer.put(extras.retryAfterS)
         packer.put(extras.isCompressible)
         packer.put(extras.heldCoding.rawValue)
         packer.put(extras.headLength)
         packer.put(optional: extras.valueType.map { Array(types.text(of: $0)) })
-        packer.put(answer.body)
+        packer.put(reply.body)
         let usage = store.limits.quota?.usage(of: RecordOwner(rawValue: extras.quotaOwner))
         packer.put(Int64(usage?.keys ?? -1))
         packer.put(Int64(usage?.bytes ?? -1))
         if extras.isReplayed { packer.put(true) }
     }
 
-    mutating func takeAnswer(_ from: inout Unpacker) -> PassedAnswer {
-        let status = HTTPStatus(rawValue: from.read(UInt16.self)) ?? .serviceUnavailable
-        let hasTag = from.readFlag()
-        let version = from.read(UInt64.self)
-        let stamp = from.readStamp()
-        var extras = AnswerExtras(retryAfterS: from.read(UInt32.self))
-        extras.isCompressible = from.readFlag()
-        extras.heldCoding = ContentCoding(rawValue: from.read(UInt8.self)) ?? .identity
-        extras.headLength = from.read(UInt32.self)
-        if let type = from.takeOptional() { extras.valueType = contentType(type) }
-        let body = from.readBytes()
+    mutating func unpackReply(from unpacker: inout Unpacker) -> ForwardedReply {
+        let status = HTTPStatus(rawValue: unpacker.read(UInt16.self)) ?? .serviceUnavailable
+        let hasTag = unpacker.readFlag()
+        let version = unpacker.read(UInt64.self)
+        let stamp = unpacker.readStamp()
+        var extras = ReplyExtras(retryAfterS: unpacker.read(UInt32.self))
+        extras.isCompressible = unpacker.readFlag()
+        extras.heldCoding = ContentCoding(rawValue: unpacker.read(UInt8.self)) ?? .identity
+        extras.headLength = unpacker.read(UInt32.self)
+        if let type = unpacker.readOptional() { extras.valueType = contentTypeNumber(of: type) }
+        let body = unpacker.readBytes()
         let usage = Quota.Amount(
-            keys: Int(from.read(Int64.self)), bytes: Int(from.read(Int64.self)))
-        extras.isReplayed = from.remainingBytes > 0 && from.readFlag()
-        return PassedAnswer(
+            keys: Int(unpacker.read(Int64.self)), bytes: Int(unpacker.read(Int64.self)))
+        extras.isReplayed = unpacker.remainingBytes > 0 && unpacker.readFlag()
+        return ForwardedReply(
             status: status, tag: hasTag ? (version, stamp) : nil, extras: extras, body: body,
             usage: usage.keys < 0 ? nil : usage)
     }
 
-    private mutating func contentType(_ text: [UInt8]) -> UInt16 {
+    private mutating func contentTypeNumber(of text: [UInt8]) -> UInt16 {
         let types = store.contentTypes
         return types.findOrAddNumber(of: text.bytes) ?? ContentTypes.unknown
     }

@@ -1,12 +1,12 @@
 import Keyspace
 /// Requests that wait until there is memory for their replies.
-struct RoomWaiters {
+struct MemoryWaitQueue {
     struct Subscription: Hashable {
         let shard: Int
         let number: SubscriptionID
     }
 
-    var waiters: [Shard.RoomWaiter] = []
+    var waiters: [Shard.MemoryWaiter] = []
     /// The hashes of the keys that a waiting request will write.
     var waitingWrites = Set<UInt64>()
     /// Subscriptions that have ended since the last retry, with the number of waiters at that time.

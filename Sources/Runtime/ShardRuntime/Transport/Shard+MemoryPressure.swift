@@ -8,8 +8,8 @@ public import Storage
 /// Handles the exhaustion of client memory.
 ///
 /// A request for a long value waits a few seconds and is then refused with 503. A stream waits for
-/// its first record until its client leaves. Nobody waits behind another tenant who has no room.
-/// Meanwhile connections with long replies that have stopped reading are closed.
+/// its first record until its client leaves. Nobody waits behind another tenant that has no memory
+/// left. Meanwhile connections with long replies that have stopped reading are closed.
 extension Shard {
     /// The account of the memory that the node holds for clients.
     public var clientMemory: ClientMemory { nodeState.clientMemory }
@@ -21,21 +21,21 @@ extension Shard {
     }
 
     /// An empty reservation for a caller's work.
-    package func memory(for caller: Caller) -> HeldBytes {
+    package func makeMemoryReservation(for caller: Caller) -> HeldBytes {
         HeldBytes(countedIn: clientMemory, for: Tenant(caller))
     }
 
     /// A message about a key of this shard that can't be answered yet.
-    package struct RoomWaiter {
-        package let message: KeptMessage
+    package struct MemoryWaiter {
+        package let message: OwnedMessage
         package let from: Int
-        package let payer: Tenant
+        package let tenant: Tenant
         package let sinceMs: UInt64
 
-        package init(message: KeptMessage, from: Int, payer: Tenant, sinceMs: UInt64) {
+        package init(message: OwnedMessage, from: Int, tenant: Tenant, sinceMs: UInt64) {
             self.message = message
             self.from = from
-            self.payer = payer
+            self.tenant = tenant
             self.sinceMs = sinceMs
         }
 
@@ -47,51 +47,51 @@ extension Shard {
         }
     }
 
-    /// Keeps a message until there is memory for its answer.
-    package mutating func waitForRoom(_ message: MessageView, from shard: Int) {
+    /// Keeps a message until there is memory for its reply.
+    package mutating func queueUntilMemoryIsFree(_ message: MessageView, from shard: Int) {
         if message.kind == .work, message.head(as: Message.Work.self).work == .publish {
-            return streamServer.delay(message, from: shard, on: &self)
+            return streamServer.delayPublish(message, from: shard, on: &self)
         }
-        let copy = KeptMessage(copying: message)
-        if transport.room.waiters.isEmpty, replyMemory.retryMs != turn.nowMs {
+        let copy = OwnedMessage(copying: message)
+        if transport.memoryQueue.waiters.isEmpty, replyMemory.retryMs != turn.nowMs {
             replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
         }
-        transport.room.waiters.append(
-            RoomWaiter(
-                message: copy, from: shard, payer: replyMemory.tenant,
-                sinceMs: transport.room.resumedSinceMs ?? turn.nowMs))
-        if let key = transport.room.waiters.last?.writtenKey {
-            transport.room.waitingWrites.insert(key)
+        transport.memoryQueue.waiters.append(
+            MemoryWaiter(
+                message: copy, from: shard, tenant: replyMemory.tenant,
+                sinceMs: transport.memoryQueue.resumedSinceMs ?? turn.nowMs))
+        if let key = transport.memoryQueue.waiters.last?.writtenKey {
+            transport.memoryQueue.waitingWrites.insert(key)
         }
     }
 
-    package func hasWaitingWrite(_ hash: UInt64) -> Bool {
-        transport.room.waitingWrites.contains(hash)
+    package func hasWaitingWrite(keyHash hash: UInt64) -> Bool {
+        transport.memoryQueue.waitingWrites.contains(hash)
     }
 
     /// Whether new work must queue behind a write of its key, so that a pipeline keeps its order.
     @inline(__always)
     mutating func followsWaitingWrite(_ work: TableWork) -> Bool {
-        !transport.room.waitingWrites.isEmpty && transport.room.resumedSinceMs == nil
-            && !work.isDraft && transport.room.waitingWrites.contains(work.hash)
+        !transport.memoryQueue.waitingWrites.isEmpty && transport.memoryQueue.resumedSinceMs == nil
+            && !work.isDraft && transport.memoryQueue.waitingWrites.contains(work.hash)
     }
 
     /// Drops the waiting requests of a subscription that has ended, before they are tried again.
-    package mutating func endWaiting(of subscription: SubscriptionID, from shard: Int) {
-        guard !transport.room.waiters.isEmpty else { return }
-        transport.room.ended[.init(shard: shard, number: subscription)] =
-            transport.room.waiters.count
+    package mutating func cancelMemoryWaits(of subscription: SubscriptionID, from shard: Int) {
+        guard !transport.memoryQueue.waiters.isEmpty else { return }
+        transport.memoryQueue.ended[.init(shard: shard, number: subscription)] =
+            transport.memoryQueue.waiters.count
     }
 
-    private mutating func dropEndedWaiters() {
-        let ended = transport.room.ended
-        let waiters = transport.room.waiters
+    private mutating func dropCancelledMemoryWaiters() {
+        let ended = transport.memoryQueue.ended
+        let waiters = transport.memoryQueue.waiters
         guard !ended.isEmpty else { return }
-        transport.room.ended = [:]
-        transport.room.waiters = waiters.enumerated().compactMap { place, waiter in
-            guard waiter.message.view.kind == .ask,
+        transport.memoryQueue.ended = [:]
+        transport.memoryQueue.waiters = waiters.enumerated().compactMap { index, waiter in
+            guard waiter.message.view.kind == .subscriptionRequest,
                 case let number = streamServer.subscription(of: waiter.message.view),
-                place < ended[.init(shard: waiter.from, number: number)] ?? 0
+                index < ended[.init(shard: waiter.from, number: number)] ?? 0
             else { return waiter }
             return nil
         }
@@ -99,109 +99,112 @@ extension Shard {
 
     /// Tries each tenant's waiting messages again, in order, until one finds no memory. Tenants
     /// take turns: those that were served move behind the others.
-    mutating func resumeRoomWaiters() {
+    mutating func resumeMemoryWaiters() {
         guard turn.nowMs >= replyMemory.retryMs else { return }
         replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
         // The first waiting request may generate long text even if this turn's budget is used up,
         // unless it has only just arrived. Otherwise a pipeline would get two budgets in one turn.
-        if transport.room.waiters.first?.sinceMs != turn.nowMs { replyMemory.renderedBytes = 0 }
-        dropEndedWaiters()
-        refuseLateWork()
-        let waiters = transport.room.waiters
-        transport.room.waiters = []
+        if transport.memoryQueue.waiters.first?.sinceMs != turn.nowMs {
+            replyMemory.renderedBytes = 0
+        }
+        dropCancelledMemoryWaiters()
+        refuseTimedOutMemoryWaiters()
+        let waiters = transport.memoryQueue.waiters
+        transport.memoryQueue.waiters = []
         var served = Set<Tenant>()
         var stopped = Set<Tenant>()
         var isTurnUsed = false
         for waiter in waiters {
-            guard !isTurnUsed, !stopped.contains(waiter.payer), mayTakeStep(for: waiter.payer)
+            guard !isTurnUsed, !stopped.contains(waiter.tenant), mayRunStep(for: waiter.tenant)
             else {
-                stopped.insert(waiter.payer)
-                transport.room.waiters.append(waiter)
+                stopped.insert(waiter.tenant)
+                transport.memoryQueue.waiters.append(waiter)
                 continue
             }
-            let before = transport.room.waiters.count
-            transport.room.resumedSinceMs = waiter.sinceMs
-            beginStep()
-            receive(waiter.message.view, from: waiter.from)
-            endStep(of: waiter.payer)
-            transport.room.resumedSinceMs = nil
-            if transport.room.waiters.count == before {
-                served.insert(waiter.payer)
+            let before = transport.memoryQueue.waiters.count
+            transport.memoryQueue.resumedSinceMs = waiter.sinceMs
+            beginTimedStep()
+            handleMessage(waiter.message.view, from: waiter.from)
+            endTimedStep(of: waiter.tenant)
+            transport.memoryQueue.resumedSinceMs = nil
+            if transport.memoryQueue.waiters.count == before {
+                served.insert(waiter.tenant)
             } else {
-                stopped.insert(waiter.payer)
+                stopped.insert(waiter.tenant)
                 isTurnUsed = replyMemory.isRenderBudgetSpent()
             }
         }
-        if !served.isEmpty, transport.room.ended.isEmpty {
-            let left = transport.room.waiters
-            transport.room.waiters =
-                left.filter { !served.contains($0.payer) }
-                + left.filter { served.contains($0.payer) }
+        if !served.isEmpty, transport.memoryQueue.ended.isEmpty {
+            let left = transport.memoryQueue.waiters
+            transport.memoryQueue.waiters =
+                left.filter { !served.contains($0.tenant) }
+                + left.filter { served.contains($0.tenant) }
         }
-        if !transport.room.waitingWrites.isEmpty {
-            transport.room.waitingWrites = Set(transport.room.waiters.compactMap(\.writtenKey))
+        if !transport.memoryQueue.waitingWrites.isEmpty {
+            transport.memoryQueue.waitingWrites = Set(
+                transport.memoryQueue.waiters.compactMap(\.writtenKey))
         }
     }
 
     /// Refuses the requests that have waited for too long, wherever they are in the queue: a stream in
     /// front of them may wait without a limit.
-    private mutating func refuseLateWork() {
+    private mutating func refuseTimedOutMemoryWaiters() {
         let now = turn.nowMs
-        func isLate(_ waiter: RoomWaiter) -> Bool {
-            now >= waiter.sinceMs + ShardSettings.roomWaitMs && waiter.message.view.kind == .work
+        func isLate(_ waiter: MemoryWaiter) -> Bool {
+            now >= waiter.sinceMs + ShardSettings.memoryWaitMs && waiter.message.view.kind == .work
         }
-        let late = transport.room.waiters.filter(isLate)
+        let late = transport.memoryQueue.waiters.filter(isLate)
         guard !late.isEmpty else { return }
-        transport.room.waiters.removeAll(where: isLate)
+        transport.memoryQueue.waiters.removeAll(where: isLate)
         for waiter in late {
             unsafe refuseWork(waiter.message.view, from: waiter.from)
         }
     }
 
     /// Whether received bytes may be kept.
-    mutating func admitsInput(_ bytes: Int, for payer: Tenant) -> Bool {
+    mutating func hasMemoryForInput(_ bytes: Int, for tenant: Tenant) -> Bool {
         replyMemory.dropUnusedTexts(for: bytes)
         if !clientMemory.hasCapacity(for: bytes + clientMemory.reserveBytes) {
             replyMemory.signalMemoryPressure()
         }
-        return clientMemory.admitsInput(bytes, for: payer)
+        return clientMemory.admitsInput(bytes, for: tenant)
     }
 
     /// Counts memory for a request that is still arriving. Such requests also have a pool of their
     /// own, so that they leave memory for replies.
-    public mutating func reserveBody(_ bytes: Int, for payer: Tenant) -> Bool {
-        guard admitsInput(bytes, for: payer) else { return false }
+    public mutating func reserveBodyMemory(_ bytes: Int, for tenant: Tenant) -> Bool {
+        guard hasMemoryForInput(bytes, for: tenant) else { return false }
         // A buffer grows by doubling. The longest value must fit even if the budget is small.
         let oneBodyMax = min(2 * (store.limits.valueBytesMax + 64 * 1024), settings.bodyBudgetBytes)
-        let isTaken = nodeState.bodies.withLock { bodies in
+        let isAcquired = nodeState.bodies.withLock { bodies in
             guard bodies.count + bytes <= oneBodyMax else {
-                return bodies.tryAcquire(bytes, for: payer)
+                return bodies.tryAcquire(bytes, for: tenant)
             }
-            bodies.forceAcquire(bytes, for: payer)
+            bodies.forceAcquire(bytes, for: tenant)
             return true
         }
-        if isTaken { clientMemory.forceAcquire(bytes, for: payer) }
-        return isTaken
+        if isAcquired { clientMemory.forceAcquire(bytes, for: tenant) }
+        return isAcquired
     }
 
-    /// Gives back what `reserveBody` has counted.
-    public func releaseBody(_ bytes: Int, of payer: Tenant) {
-        nodeState.releaseBody(bytes, of: payer)
+    /// Gives back what `reserveBodyMemory` has counted.
+    public func releaseBodyMemory(_ bytes: Int, of tenant: Tenant) {
+        nodeState.releaseBodyMemory(bytes, of: tenant)
     }
 
     /// Closes a connection that is stuck with a long reply, so that others can be answered: at most one
     /// every few milliseconds. It is that of the tenant with the most such connections.
-    mutating func closeMostStalled() {
+    mutating func closeMostStalledConnection() {
         guard turn.nowMs >= transport.stalledCheckMs else { return }
         let startNs = Clock.threadCPUTimeNs()
         defer {
-            let pauseMs = max(Self.exhaustedRetryMs, Self.pauseMs(afterLookSince: startNs))
+            let pauseMs = max(Self.exhaustedRetryMs, Self.cooldownMs(afterScanSince: startNs))
             transport.stalledCheckMs = turn.nowMs + pauseMs
         }
         let wantsMemory = replyMemory.hasMemoryPressure
-        if wantsMemory { countBuffers() }
+        if wantsMemory { chargeBuffersToTenants() }
         replyMemory.handleMemoryPressure()
-        makeRoomForReplies()
+        evictStalledReplyHolders()
         let wantsBlocks = transport.pool.isExhausted
         guard wantsBlocks || wantsMemory else { return }
         let name: PoolName = wantsBlocks ? .replyBlocks : .clientMemory
@@ -209,11 +212,11 @@ extension Shard {
         for number in transport.connectionNumbers {
             let connection = transport.connection(number)
             // A connection that has accepted no bytes for a second is stuck; others are merely slow.
-            guard connection.state == .open, isBackedUp(connection, forMs: 1_000),
+            guard connection.state == .open, isOutputBackedUp(connection, forMs: 1_000),
                 !connection.flags.contains(.awaitsBandwidth),
                 wantsBlocks ? connection.blockCount > 0 : hasLongOutput(connection)
             else { continue }
-            stuck[payer(of: connection), default: []].append(connection)
+            stuck[tenant(of: connection), default: []].append(connection)
         }
         // While one tenant holds too much memory, no other loses for it.
         if !wantsBlocks, let largest = clientMemory.largestAboveShare {
@@ -226,23 +229,24 @@ extension Shard {
         }
         name.counters.countRefusal(isUnfair: false)
         // An HTTP/2 client opens streams faster than they could be closed one by one.
-        if wantsBlocks, let carrier = transport.carrier(of: connection) {
-            return close(greediestCarrier() ?? carrier)
+        if wantsBlocks, let parentConnection = transport.parentConnection(of: connection) {
+            return close(http2ConnectionWithMostBlocks() ?? parentConnection)
         }
         close(connection)
     }
 
     /// The HTTP/2 connection whose waiting streams hold the most blocks. One slow client behind a
     /// proxy must not end the proxy's connection.
-    private mutating func greediestCarrier() -> Connection? {
+    private mutating func http2ConnectionWithMostBlocks() -> Connection? {
         var blocks: [UInt32: Int] = [:]
         for number in transport.connectionNumbers {
             let connection = transport.connection(number)
             guard connection.state == .open, connection.deadlineMeaning == .send,
                 connection.blockCount > 0,
-                let carrier = transport.carrier(of: connection), carrier.state == .open
+                let parentConnection = transport.parentConnection(of: connection),
+                parentConnection.state == .open
             else { continue }
-            blocks[carrier.number, default: 0] += Int(connection.blockCount)
+            blocks[parentConnection.number, default: 0] += Int(connection.blockCount)
         }
         return blocks.max { $0.value < $1.value }.map { transport.connection($0.key) }
     }
@@ -263,15 +267,15 @@ extension Shard {
         mutating get {
             var due = min(
                 min(transport.timers.nextDeadlineMs ?? .max, transport.corkDueMs ?? .max),
-                min(transport.acceptRetryMs ?? .max, transport.giveBackDueMs ?? .max))
+                min(transport.acceptRetryMs ?? .max, transport.releaseDueMs ?? .max))
             if transport.runnable.count > 0, transport.pool.isExhausted {
                 due = min(due, turn.nowMs + Self.exhaustedRetryMs)
             }
-            if !transport.room.waiters.isEmpty { due = min(due, replyMemory.retryMs) }
+            if !transport.memoryQueue.waiters.isEmpty { due = min(due, replyMemory.retryMs) }
             if replyMemory.hasMemoryPressure { due = min(due, transport.stalledCheckMs) }
             if transport.claims.arePending { due = min(due, transport.claims.nextMs) }
             if !replyMemory.texts.isEmpty { due = min(due, replyMemory.texts.dueMs) }
-            if transport.isPaced { due = min(due, bandwidthDueMs()) }
+            if transport.isPaced { due = min(due, nextPacedSendDueMs()) }
             return due == .max ? nil : due
         }
     }

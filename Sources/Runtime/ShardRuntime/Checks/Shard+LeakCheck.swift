@@ -9,15 +9,15 @@ import Synchronization
 /// left is a bug of ours: the node logs it, and the tests' harnesses fail on that line.
 extension Shard {
     /// How long messages in flight and abandoned commands get to end.
-    private static var restPatienceMs: UInt64 { 3000 }
+    private static var leakCheckTimeoutMs: UInt64 { 3000 }
 
     /// Whether the check is over. Until then the shard takes a turn each millisecond.
     @inline(never)
-    mutating func hasRested() -> Bool {
+    mutating func pollLeakCheckIsDone() -> Bool {
         metrics.checks.wakeMs = nil
-        if nodeState.checks.isRestChecked.load(ordering: .relaxed) { return true }
-        let own = leftovers()
-        let shard = number
+        if nodeState.checks.isLeakCheckDone.load(ordering: .relaxed) { return true }
+        let own = countLeakedResources()
+        let shard = shardIndex
         let all = nodeState.checks.leftovers.withLock { all in
             all[shard] = own
             return Array(all.values)
@@ -29,18 +29,18 @@ extension Shard {
         if store.isInCluster, left.contains(where: { $0.kind == "tickets" }) { left = [] }
         let nowMs = Clock.monotonicMs()
         let isWorking = left.contains { $0.kind == "long_commands" || $0.kind == "scheduled_work" }
-        if metrics.checks.restDueMs == nil || isWorking {
-            metrics.checks.restDueMs = nowMs + Self.restPatienceMs
+        if metrics.checks.leakCheckDueMs == nil || isWorking {
+            metrics.checks.leakCheckDueMs = nowMs + Self.leakCheckTimeoutMs
         }
         if all.count < shardCount || !left.isEmpty,
-            nowMs < metrics.checks.restDueMs ?? 0
+            nowMs < metrics.checks.leakCheckDueMs ?? 0
         {
             metrics.checks.dueMs = .max
             metrics.checks.wakeMs = nowMs + 1
             return false
         }
-        let isFirst = !nodeState.checks.isRestChecked.exchange(true, ordering: .relaxed)
-        // A shard that has not looked yet may hold lasting memory.
+        let isFirst = !nodeState.checks.isLeakCheckDone.exchange(true, ordering: .relaxed)
+        // A shard that has not checked yet may hold lasting memory.
         if isFirst, !left.isEmpty, all.count == shardCount {
             log.error(
                 "not at rest",
@@ -50,24 +50,24 @@ extension Shard {
         return true
     }
 
-    private mutating func leftovers() -> Leftovers {
-        // Caches are no leftovers.
+    private mutating func countLeakedResources() -> Leftovers {
+        // Caches are not leaks.
         replyMemory.texts.dropUnused(nowMs: turn.nowMs)
-        let ofCommands = commandServer?.leftovers(on: &self) ?? []
-        let ofStreams = streamServer.leftovers(on: &self)
+        let ofCommands = commandServer?.countLeakedResources(on: &self) ?? []
+        let ofStreams = streamServer.countLeakedResources(on: &self)
         var counts: [(kind: String, count: Int)] = []
-        func note(_ kind: String, _ count: Int) { if count != 0 { counts.append((kind, count)) } }
-        note("locks", transactions.locks.granted.count)
-        note("lock_waiters", transactions.locks.waitingNumbers.count)
-        note("writers", transactions.activeWriters)
-        note("long_writers", transactions.longWriters)
-        note("memory_waiters", transport.room.waiters.count)
-        note("scheduled_work", scheduling.scheduler.count)
-        note("tickets", mail.pending.count)
-        note("slot_reservations", replySlots.count - mail.pending.count)
-        for (kind, count) in ofCommands + ofStreams.counts { note(kind, count) }
-        note("blocks", transport.pool.used)
-        note("long_parts", transport.longLinks.count)
+        func record(_ kind: String, _ count: Int) { if count != 0 { counts.append((kind, count)) } }
+        record("locks", transactions.locks.granted.count)
+        record("lock_waiters", transactions.locks.waitingNumbers.count)
+        record("writers", transactions.activeWriters)
+        record("long_writers", transactions.longWriters)
+        record("memory_waiters", transport.memoryQueue.waiters.count)
+        record("scheduled_work", scheduling.scheduler.count)
+        record("tickets", mail.pending.count)
+        record("slot_reservations", replySlots.count - mail.pending.count)
+        for (kind, count) in ofCommands + ofStreams.counts { record(kind, count) }
+        record("blocks", transport.pool.used)
+        record("long_parts", transport.longLinks.count)
         // Flows between nodes serve many clients, and stay open.
         let flowBytes = peers.flows.open.values.reduce(0) { $0 + $1.heldBytes }
         return Leftovers(counts: counts, lastingBytes: ofStreams.lastingBytes + flowBytes)

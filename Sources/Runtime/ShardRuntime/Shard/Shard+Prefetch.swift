@@ -9,21 +9,24 @@ public import Storage
 extension Shard {
     /// How many keys of one turn, or of one RESP pipeline, are prefetched. The others are fetched
     /// when they are needed.
-    @inlinable static var fetchedAheadMax: Int { 64 }
+    @inlinable static var prefetchedKeysMax: Int { 64 }
 
     /// Prefetches the records of all requests that have just arrived, before the first one is
     /// parsed. Many connections with one request each gain as much as one pipeline.
-    mutating func fetchAhead(_ batch: Span<Completion>) {
+    mutating func prefetchRecords(for batch: Span<Completion>) {
         guard batch.count > 1, shardCount == 1 else { return }
         var count = 0
-        commandServer?.findKeys(in: batch, count: &count, on: &self)
-        if count < batch.count { requestServer.findKeys(in: batch, count: &count, on: &self) }
-        for index in 0..<count { store.keyspace.prefetchRecord(aheadHashes[index]) }
+        commandServer?.collectKeyHashes(in: batch, count: &count, on: &self)
+        if count < batch.count {
+            requestServer.collectKeyHashes(in: batch, count: &count, on: &self)
+        }
+        for index in 0..<count { store.keyspace.prefetchRecord(prefetchHashes[index]) }
     }
 
 }
 
-/// Finds the keys to prefetch. A type implements `hashOfFirstKey`, as an `InputReader` does `takeNext`.
+/// Finds the keys to prefetch. A type implements `hashOfFirstKey`, as an `InputReader` does
+/// `consumeNextRequest`.
 @usableFromInline package protocol KeyFinder {
     /// False spares the loop over a batch.
     static func hasClients(on shard: borrowing Shard) -> Bool
@@ -33,19 +36,20 @@ extension Shard {
         from connection: Connection, in bytes: RawSpan, on shard: borrowing Shard
     ) -> UInt64?
 
-    /// Adds the first key of each buffer to the `count` of `Shard.aheadHashes`.
-    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard)
+    /// Adds the first key of each buffer to the `count` of `Shard.prefetchHashes`.
+    static func collectKeyHashes(
+        in batch: Span<Completion>, count: inout Int, on shard: inout Shard)
 }
 
 extension KeyFinder {
     @inlinable package static func hasClients(on shard: borrowing Shard) -> Bool { true }
 
     @inlinable @inline(always)
-    package static func findKeys(
+    package static func collectKeyHashes(
         in batch: Span<Completion>, count: inout Int, on shard: inout Shard
     ) {
         guard hasClients(on: shard) else { return }
-        for index in 0..<batch.count where count < Shard.fetchedAheadMax {
+        for index in 0..<batch.count where count < Shard.prefetchedKeysMax {
             let completion = batch[index]
             guard completion.kind == .received else { continue }
             let connection = shard.transport.connection(completion.index)
@@ -54,7 +58,7 @@ extension KeyFinder {
             guard let hash = unsafe hashOfFirstKey(from: connection, in: bytes.bytes, on: shard)
             else { continue }
             shard.store.keyspace.prefetchBucket(hash)
-            shard.aheadHashes[count] = hash
+            shard.prefetchHashes[count] = hash
             count &+= 1
         }
     }

@@ -1,0 +1,234 @@
+import Cluster
+package import Keyspace
+import Storage
+import Wire
+
+/// The requests that another node forwards on one flow, all about one key.
+private final class ForwardedKey {
+    let name: KeyName
+    let flow: Flow
+    /// It stands for the client's connection, and keeps a stopping node from ending.
+    let proxiedSession: Connection
+    var queue: ArraySlice<ForwardedWork> = []
+    var startedCount: UInt32 = 0
+    var runningCount = 0
+    /// The next request waits for the running ones, which it could overtake.
+    var isHeld = false
+    /// The last request was a strong append, which only another append can't overtake.
+    var isAppending = false
+    /// No more requests start. The flow is refused when the running ones are answered.
+    var isRefusing = false
+
+    init(_ name: KeyName, flow: Flow, proxiedSession: Connection) {
+        self.name = name
+        self.flow = flow
+        self.proxiedSession = proxiedSession
+    }
+}
+
+/// A replica's side of `Shard+Forwarding`. The work goes through `submitWork` as that of a client
+/// here does.
+extension Shard {
+    /// A proxied session outlasts every wait for a lease or a majority.
+    private static var proxiedSessionIdleMs: UInt64 { 60_000 }
+
+    /// Whether this node serves a key.
+    public func servesKey(_ name: KeyName) -> Bool {
+        guard let mapView = store.mapView else { return false }
+        return mapView.served.has(name.group)
+            || !mapView.map.isSpread(name.space, table: name.table)
+    }
+
+    /// Whether another node must carry out what concerns this key.
+    public func isServedElsewhere(_ name: KeyName) -> Bool {
+        store.mapView != nil && !servesKey(name)
+    }
+
+    mutating func acceptForwardedWork(on flow: Flow, first: [UInt8]) {
+        var unpacker = Unpacker(first)
+        let name = unpacker.readKeyName()
+        let writes = unpacker.readStamps()
+        guard unpacker.isValid, servesKey(name), let proxiedSession = admitProxiedSession(on: flow)
+        else {
+            return refuseFlow(flow)
+        }
+        // A drain closes an idle connection.
+        proxiedSession.phase = .streaming
+        let key = ForwardedKey(name, flow: flow, proxiedSession: proxiedSession)
+        flow.handler = { shard, flow, event in
+            if case .writable = event { return shard.runForwardedQueue(key) }
+            guard case .message(let bytes, _) = event else {
+                return shard.handleProxiedSessionEvent(proxiedSession, event: event)
+            }
+            shard.setDeadline(proxiedSession, .idle, after: Self.proxiedSessionIdleMs)
+            if let work = shard.unpackWork(from: bytes, on: flow) {
+                key.queue.append(work)
+            } else {
+                key.isRefusing = true
+            }
+            shard.runForwardedQueue(key)
+        }
+        afterReceivingWrites(writes, suspendForwardedQueue(key))
+    }
+
+    /// Starts nothing until the returned step is called. With false, the flow is refused.
+    private func suspendForwardedQueue(_ key: ForwardedKey) -> (inout Shard, Bool) -> Void {
+        key.isHeld = true
+        key.runningCount += 1
+        return { shard, mayResume in
+            key.runningCount -= 1
+            if !mayResume { key.isRefusing = true }
+            shard.runForwardedQueue(key)
+        }
+    }
+
+    private mutating func runForwardedQueue(_ key: ForwardedKey) {
+        while key.flow.isOpen {
+            if key.runningCount == 0 { key.isHeld = false }
+            if key.isRefusing, key.runningCount == 0 {
+                refuseFlow(key.flow)
+                return close(key.proxiedSession)
+            }
+            guard !key.isRefusing, !key.isHeld, key.flow.hasCapacity, let work = key.queue.first
+            else {
+                return
+            }
+            if key.isAppending, key.runningCount > 0, work.kind != .append { return }
+            if let token = work.token {
+                key.queue[key.queue.startIndex].token = nil
+                return afterReceivingWrite(token: token, suspendForwardedQueue(key))
+            }
+            guard servesKey(key.name), !acceptsNoMoreRequests, key.proxiedSession.state == .open,
+                replySlots.hasFreeSlots(.request), !isNotReady(for: key.flow.peer)
+            else {
+                key.isRefusing = true
+                continue
+            }
+            key.queue.removeFirst()
+            key.startedCount &+= 1
+            startForwardedWork(work, for: key, sequence: key.startedCount &- 1)
+        }
+    }
+
+    private mutating func startForwardedWork(
+        _ forwarded: ForwardedWork, for key: ForwardedKey, sequence: UInt32, mayWait: Bool = true
+    ) {
+        guard
+            let table = tableNumber(
+                named: key.name.table, in: key.name.space, adding: forwarded.addsTable)
+        else {
+            let isRead = forwarded.kind == .get
+            guard mayWait,
+                needsConsensus(table: nil, requested: forwarded.consistency, isRead: isRead)
+            else {
+                return unsafe sendForwardedOutcome(
+                    outcomeForMissingTable(forwarded), for: key, sequence: sequence)
+            }
+            // A strong write on another node may have just created the table.
+            let resume = suspendForwardedQueue(key)
+            let isWaiting = afterReadBarrier { shard, isCommitted in
+                if !isCommitted {
+                    unsafe shard.sendForwardedOutcome(
+                        .error(.serviceUnavailable, Self.noMajority), for: key, sequence: sequence)
+                } else if key.flow.isOpen, shard.servesKey(key.name) {
+                    shard.startForwardedWork(
+                        forwarded, for: key, sequence: sequence, mayWait: false)
+                }
+                resume(&shard, shard.servesKey(key.name))
+            }
+            if !isWaiting {
+                key.runningCount -= 1
+                key.isRefusing = true
+            }
+            return
+        }
+        unsafe forwarded.withWork(on: key.name.key, in: table) { work in
+            var work = unsafe work
+            work.hash = unsafe store.keyspace.hasher.hash(table, work.key.bytes)
+            unsafe submitForwardedWork(work, for: key, sequence: sequence)
+        }
+    }
+
+    private mutating func outcomeForMissingTable(_ work: ForwardedWork) -> Outcome {
+        if work.addsTable { return .error(.insufficientStorage, "The node has too many tables") }
+        guard let count = work.subscribersCounted else { return .keyNotFound }
+        return subscriberCountForMissingTable(count, for: work.caller)
+    }
+
+    private mutating func submitForwardedWork(
+        _ work: TableWork, for key: ForwardedKey, sequence: UInt32
+    ) {
+        // These need no consensus, and they wait for no lease.
+        let connection = work.kind == .publish || work.kind == .listeners ? nil : key.proxiedSession
+        let isStrong = unsafe connection != nil && needsConsensus(work)
+        key.isAppending = unsafe writesStrongLog(work)
+        let isRead = work.kind == .get
+        let submitted = unsafe submitWork(work, from: connection, mayForward: false) {
+            shard, slot in
+            key.runningCount += 1
+            return shard.mail.pending.makeTicket(in: slot) { shard, result in
+                let reply = ForwardedReply(
+                    status: result.status, tag: result.tag, extras: result.extras,
+                    body: unsafe Array(result.body), reason: result.reason)
+                key.runningCount -= 1
+                if isRead || reply.isRefusal, !shard.hasMemoryToCopy(bytes: reply.body.count) {
+                    var outcome = Outcome.error(.serviceUnavailable, Outcome.outOfClientMemory)
+                    outcome.extras.retryAfterS = 1
+                    unsafe shard.sendForwardedOutcome(outcome, for: key, sequence: sequence)
+                } else {
+                    shard.sendForwardedReply(reply, for: key, sequence: sequence)
+                }
+                shard.runForwardedQueue(key)
+            }
+        }
+        switch submitted {
+        case .done(let outcome): unsafe sendForwardedOutcome(outcome, for: key, sequence: sequence)
+        case .busy: key.isRefusing = true
+        case .pending:
+            // Reads that wait for memory would all be answered, however full the flow is.
+            let holds = isStrong ? !store.isStrong(work.table) && !key.isAppending : isRead
+            if holds || key.proxiedSession.flags.contains(.awaitsCluster) { key.isHeld = true }
+        }
+    }
+
+    @unsafe private mutating func sendForwardedOutcome(
+        _ outcome: Outcome, for key: ForwardedKey, sequence: UInt32
+    ) {
+        let owners = store.owners
+        let count = unsafe outcome.bodyByteCount(owners)
+        let body = unsafe [UInt8](unsafeUninitializedCapacity: count) { buffer, written in
+            guard let start = buffer.baseAddress, count > 0 else { return }
+            var writer = unsafe ByteWriter(start, capacity: count)
+            unsafe outcome.writeBody(owners, into: &writer)
+            written = writer.count
+        }
+        let forwarded = ForwardedReply(
+            status: outcome.status, tag: outcome.tag, extras: outcome.extras, body: body,
+            reason: outcome.reason)
+        sendForwardedReply(forwarded, for: key, sequence: sequence)
+    }
+
+    private mutating func sendForwardedReply(
+        _ reply: ForwardedReply, for key: ForwardedKey, sequence: UInt32
+    ) {
+        // The group has left while the work waited. A refusal sends it to another replica.
+        if reply.reason == .moved {
+            key.isRefusing = true
+            return
+        }
+        var packer = Packer()
+        packer.put(sequence)
+        packer.put(newestWriteStamp(isStrong: reply.extras.isStrong))
+        packReply(reply, into: &packer)
+        sendFlowMessage(packer.bytes, on: key.flow)
+    }
+
+    /// A table that nobody has written to has the inherited rules.
+    package mutating func subscriberCountForMissingTable(_ count: Int, for caller: Caller)
+        -> Outcome
+    {
+        let isOpen = store.registry.inherited.readableOwners(for: caller).mayRevealExistence(
+            isNamed: false)
+        return Outcome(status: .ok, body: .count(isOpen ? count : 0))
+    }
+}

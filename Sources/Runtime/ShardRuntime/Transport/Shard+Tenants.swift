@@ -1,0 +1,174 @@
+import Accounts
+import Buffers
+import Machine
+import Monitoring
+public import Pools
+
+/// Charges each connection to its tenant, in the node's `ConnectionLimit`s.
+extension Shard {
+    /// Who is charged for what the connection holds.
+    @inline(__always)
+    public mutating func tenant(of connection: Connection) -> Tenant {
+        transport.charges[Int(connection.number)].tenant
+    }
+
+    package mutating func isFromTrustedProxy(_ connection: Connection) -> Bool {
+        transport.charges[Int(connection.number)].isProxied
+    }
+
+    /// Counts a new connection: a socket, a stream of a `parentConnection`, or a proxied session,
+    /// whose `fd` is -1. False: it is over the limit.
+    mutating func chargeConnection(
+        _ connection: Connection, on fd: Int32, parentConnection: Connection?
+    )
+        -> Bool
+    {
+        var charge = ConnectionCharge()
+        if let parentConnection {
+            charge = ConnectionCharge(
+                tenant: tenant(of: parentConnection),
+                isProxied: isFromTrustedProxy(parentConnection))
+        } else if fd >= 0 {
+            let peer = PeerAddress.read(ofSocket: fd)
+            charge.isProxied = isTrustedProxy(peer)
+            charge.tenant = .address(peer.network)
+        }
+        while transport.charges.count <= connection.number {
+            transport.charges.append(ConnectionCharge())
+        }
+        transport.charges[Int(connection.number)] = charge
+        if parentConnection?.flags.contains(.refused) == true { return false }
+        let isStream = parentConnection != nil || fd < 0
+        if isStream, !hasMemoryForInput(ConnectionLimit.streamBytes, for: charge.tenant) {
+            return false
+        }
+        guard acquireFromPool(1, of: isStream ? .http2Streams : .connections, for: charge.tenant)
+        else {
+            return false
+        }
+        transport.charges[Int(connection.number)].isCounted = true
+        if isStream { clientMemory.holdBuffer(ConnectionLimit.streamBytes) }
+        return true
+    }
+
+    /// Undoes all that was counted for a connection. It must still have its layer.
+    mutating func releaseConnectionCharge(_ connection: Connection) {
+        let charge = transport.charges[Int(connection.number)]
+        guard charge.isCounted else { return }
+        transport.charges[Int(connection.number)].isCounted = false
+        forEachConnectionLimit(of: connection) { limit, amount in limit.release(amount, of: charge)
+        }
+        if !transport.hasSocket(connection) {
+            clientMemory.releaseBuffer(ConnectionLimit.streamBytes)
+        }
+    }
+
+    /// Call before a socket gets a session of TLS or HTTP/2. False: the caller closes it.
+    package mutating func reserveSessionMemory(_ connection: Connection, bytes: Int) -> Bool {
+        guard transport.hasSocket(connection), transport.charges[Int(connection.number)].isCounted
+        else {
+            return true
+        }
+        let tenant = tenant(of: connection)
+        guard acquireFromPool(bytes, of: .sessions, for: tenant) else {
+            metrics.counters.connectionsRefused &+= 1
+            return false
+        }
+        transport.charges[Int(connection.number)].sessionBytes += Int32(bytes)
+        return true
+    }
+
+    /// The client of a connection has identified itself.
+    public mutating func setTenant(_ tenant: Tenant, of connection: Connection) {
+        let charge = transport.charges[Int(connection.number)]
+        guard tenant != charge.tenant, charge.isCounted else { return }
+        if tenant == .backend, transport.hasSocket(connection), transport.isSecure(connection) {
+            let network = PeerAddress.read(ofSocket: transport.fd(of: connection)).network
+            nodeState.backendAddresses.insert(.address(network))
+        }
+        forEachConnectionLimit(of: connection) { limit, amount in
+            limit.transfer(amount, of: charge, to: tenant)
+        }
+        transport.charges[Int(connection.number)].tenant = tenant
+        // A browser's socket is its user's, so that users behind one address don't share.
+        if let parentConnection = transport.parentConnection(of: connection),
+            self.tenant(of: parentConnection).isAddress
+        {
+            setTenant(tenant, of: parentConnection)
+        }
+    }
+
+    /// Whether a connection may stay open as a subscriber. If not, the caller refuses and ends it.
+    public mutating func admitSubscriber(_ connection: Connection, as tenant: Tenant) -> Bool {
+        if transport.charges[Int(connection.number)].isSubscriber { return true }
+        guard transport.charges[Int(connection.number)].isCounted else { return false }
+        setTenant(tenant, of: connection)
+        if let parentConnection = transport.parentConnection(of: connection),
+            !admitSubscriber(parentConnection, as: self.tenant(of: parentConnection))
+        {
+            // A browser would keep the socket for its next attempt.
+            requestServer.http2.drain(parentConnection, on: &self)
+            return false
+        }
+        let pool: PoolName = transport.hasSocket(connection) ? .connections : .http2Streams
+        let bytes = Int(transport.charges[Int(connection.number)].sessionBytes)
+        var isAdmitted = acquireFromPool(1, of: pool, for: tenant, asSubscriber: true)
+        if isAdmitted, bytes > 0,
+            !acquireFromPool(bytes, of: .sessions, for: tenant, asSubscriber: true)
+        {
+            withConnectionLimit(pool) { $0.releaseSubscriber(1, for: tenant) }
+            isAdmitted = false
+        }
+        if !isAdmitted { metrics.counters.connectionsRefused &+= 1 }
+        transport.charges[Int(connection.number)].isSubscriber = isAdmitted
+        return isAdmitted
+    }
+
+    /// A burst of clients may come faster than the shards resolve claims. Then this shard evicts
+    /// connections at once.
+    private mutating func acquireFromPool(
+        _ amount: Int, of name: PoolName, for tenant: Tenant, asSubscriber: Bool = false
+    ) -> Bool {
+        let excess = withConnectionLimit(name) {
+            (asSubscriber ? $0.subscribers : $0.all).excessToReclaim(blocking: amount, for: tenant)
+        }
+        if let excess, excess.tenant != tenant {
+            evictConnections(excess, in: name, ofSubscribers: asSubscriber, isAlone: true)
+        }
+        return withConnectionLimit(name) {
+            $0.acquire(amount, for: tenant, asSubscriber: asSubscriber)
+        }
+    }
+
+    private mutating func forEachConnectionLimit(
+        of connection: Connection, _ body: (inout ConnectionLimit, Int) -> Void
+    ) {
+        withConnectionLimit(transport.hasSocket(connection) ? .connections : .http2Streams) {
+            body(&$0, 1)
+        }
+        let bytes = Int(transport.charges[Int(connection.number)].sessionBytes)
+        if bytes > 0 { withConnectionLimit(.sessions) { body(&$0, bytes) } }
+    }
+
+    /// The limit of sessions follows the memory that is free.
+    package mutating func withConnectionLimit<Value>(
+        _ name: PoolName, _ body: (inout ConnectionLimit) -> Value
+    )
+        -> Value
+    {
+        switch name {
+        case .http2Streams: return nodeState.http2Streams.withLock(body)
+        case .sessions:
+            var others = clientMemory.heldBytes
+            for shard in nodeState.metrics {
+                others += Int(shard.counters.keyspaceBytes + shard.counters.indexBytes)
+            }
+            let bytesMax = nodeState.sessionMemory.bytesMax(beside: others)
+            return nodeState.sessions.withLock { limit in
+                limit.resize(to: bytesMax)
+                return body(&limit)
+            }
+        default: return nodeState.sockets.withLock(body)
+        }
+    }
+}
