@@ -23,9 +23,9 @@ import Testing
         channel.withBytes { bytes in
             add(channels.firstSubscription(of: bytes), "")
             var patterns: [Channels.NameID] = []
-            channels.findPatterns(for: bytes, into: &patterns)
+            channels.findCandidatePatterns(for: bytes, into: &patterns)
             for number in patterns {
-                let pattern = String(decoding: channels.pattern(number), as: UTF8.self)
+                let pattern = String(decoding: channels.patternText(of: number), as: UTF8.self)
                 add(channels.firstSubscription(ofPattern: number), " \(pattern)")
             }
         }
@@ -37,7 +37,8 @@ import Testing
         isPattern: Bool = false
     ) -> Int? {
         name.withBytes { bytes in
-            let cost = channels.cost(of: subscriber, bytes, kind: isPattern ? .pattern : .channel)
+            let cost = channels.subscriptionCost(
+                for: subscriber, name: bytes, kind: isPattern ? .pattern : .channel)
             if cost != nil {
                 channels.subscribe(subscriber, to: bytes, kind: isPattern ? .pattern : .channel)
             }
@@ -104,9 +105,9 @@ import Testing
         }
         let left = model.map { $0[2] == 1 ? "p\($0[1] % 7)*\($0[1])" : "c\($0[1])" }
         #expect(taken == left.count * Channels.subscriptionBytes + left.joined().count)
-        for subscriber in subscribers { channels.leave(subscriber) }
+        for subscriber in subscribers { channels.detachSubscriber(subscriber) }
         #expect(heard(channels, "c1").isEmpty)
-        while channels.hasLeaving { channels.takeApart(most: 10) }
+        while channels.hasDetached { channels.purgeDetachedSubscriptions(limit: 10) }
         #expect(channels.isEmpty && channels.patternCount == 0)
     }
 }

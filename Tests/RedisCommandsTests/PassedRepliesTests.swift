@@ -15,7 +15,7 @@ import Testing
             var (splitter, found) = (ReplySplitter(), [[UInt8]]())
             for start in stride(from: 0, to: bytes.count, by: size) {
                 splitter.feed(Array(bytes[start...].prefix(size)))
-                while let reply = splitter.next() { found.append(reply) }
+                while let reply = splitter.nextReply() { found.append(reply) }
             }
             #expect(found == Self.replies)
             #expect(splitter.byteCount == 0)
@@ -28,12 +28,12 @@ import Testing
         for cut in 1..<bytes.count - 5 {
             var (splitter, found) = (ReplySplitter(), [[UInt8]]())
             splitter.feed(Array(bytes[..<cut]))
-            #expect(splitter.next() == nil)
+            #expect(splitter.nextReply() == nil)
             #expect(splitter.partialCount == cut)
-            splitter.dropPartial(for: [1])
+            splitter.dropPartialReply(replacingWith: [1])
             for byte in bytes[cut...] {
                 splitter.feed([byte])
-                while let reply = splitter.next() { found.append(reply) }
+                while let reply = splitter.nextReply() { found.append(reply) }
                 #expect(splitter.byteCount < 8)
             }
             #expect(found == [[1], Array("+OK\r\n".utf8)])

@@ -52,18 +52,18 @@ import Testing
 
     @Test(arguments: declared)
     func `a script that names only its KEYS locks these`(_ script: String) {
-        #expect(ScriptKeys.areDeclared(in: Array(script.utf8)))
+        #expect(ScriptKeys.usesOnlyDeclaredKeys(in: Array(script.utf8)))
     }
 
     @Test(arguments: undeclared)
     func `a script that may touch other keys runs alone`(_ script: String) {
-        #expect(!ScriptKeys.areDeclared(in: Array(script.utf8)))
+        #expect(!ScriptKeys.usesOnlyDeclaredKeys(in: Array(script.utf8)))
     }
 
     @Test func `a text that is cut anywhere is understood or not, but ends`() {
         for script in Self.declared + Self.undeclared {
             for count in 0..<script.utf8.count {
-                _ = ScriptKeys.areDeclared(in: Array(script.utf8.prefix(count)))
+                _ = ScriptKeys.usesOnlyDeclaredKeys(in: Array(script.utf8.prefix(count)))
             }
         }
     }

@@ -3,71 +3,73 @@ public import Safety
 public import Storage
 public import Wire
 
-/// One command while it runs, on the shard that has its keys: its words, who sent it, and its reply.
+/// One command while it runs, on the shard that has its keys: its arguments, who sent it, and its
+/// reply.
 ///
-/// It is safe because it can't escape the scope that lends it the words and the writer, and the store
-/// and the scratch space live as long as the shard.
+/// It is safe because it can't escape the scope that lends it the arguments and the writer, and the
+/// store and the scratch space live as long as the shard.
 ///
 /// What a plain GET or SET needs is inlinable, and passes no `Call` to a function that is not. So
 /// the shard keeps those two calls in registers.
 @safe public struct Call: ~Escapable {
-    public let facts: CommandMetadata
-    @usableFromInline var words: RESPArguments
+    public let metadata: CommandMetadata
+    @usableFromInline var arguments: RESPArguments
     @usableFromInline var context: RESPContext
     /// Where this command's reply begins in `out`.
     @usableFromInline let replyStart: Int
-    @usableFromInline let outPlace: UnsafeMutablePointer<RESPWriter>
-    @usableFromInline let storePlace: Immortal<Store>
-    @usableFromInline let scratchPlace: UnsafeMutablePointer<CommandScratch>
+    @usableFromInline let outPointer: UnsafeMutablePointer<RESPWriter>
+    @usableFromInline let storePointer: Immortal<Store>
+    @usableFromInline let scratchPointer: UnsafeMutablePointer<CommandScratch>
 
     @inlinable @inline(__always)
-    @_lifetime(copy words)
+    @_lifetime(copy arguments)
     public init(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
-        _ store: Immortal<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
+        store: Immortal<Store>, scratch: UnsafeMutablePointer<CommandScratch>,
         into out: UnsafeMutablePointer<RESPWriter>
     ) {
-        self.facts = facts
-        self.words = words
+        self.metadata = metadata
+        self.arguments = arguments
         self.context = context
         replyStart = unsafe out.pointee.count
-        unsafe outPlace = out
-        storePlace = store
-        unsafe scratchPlace = scratch
+        unsafe outPointer = out
+        storePointer = store
+        unsafe scratchPointer = scratch
     }
 
-    /// A call that is only asked about, as by `effortUs`. What it writes as a reply is dropped.
-    @_lifetime(copy words)
+    /// A call that is only inspected, as by `estimateEffortUs`. Its reply is discarded.
+    @_lifetime(copy arguments)
     public init(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
-        _ store: Immortal<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
+        store: Immortal<Store>, scratch: UnsafeMutablePointer<CommandScratch>
     ) {
-        let dropped = unsafe scratch.pointee.dropped
+        let dropped = unsafe scratch.pointee.discardedReplies
         unsafe dropped.pointee.removeAll()
-        unsafe self.init(facts, words, context, store, scratch, into: dropped)
+        unsafe self.init(
+            metadata, arguments, context: context, store: store, scratch: scratch, into: dropped)
     }
 
     // Swift 6.3 crashes on `unsafeAddress` here, in a condition such as `a && out.version == 3`.
     @inlinable var out: RESPWriter {
-        @_transparent _read { yield unsafe outPlace.pointee }
-        @_transparent nonmutating _modify { yield unsafe &outPlace.pointee }
+        @_transparent _read { yield unsafe outPointer.pointee }
+        @_transparent nonmutating _modify { yield unsafe &outPointer.pointee }
     }
 
     @inlinable var store: Store {
-        @_transparent _read { yield storePlace.value }
-        @_transparent nonmutating _modify { yield unsafe &storePlace.unsafeValue }
+        @_transparent _read { yield storePointer.value }
+        @_transparent nonmutating _modify { yield unsafe &storePointer.unsafeValue }
     }
 
     @inlinable var scratch: CommandScratch {
-        @_transparent _read { yield unsafe scratchPlace.pointee }
-        @_transparent nonmutating _modify { yield unsafe &scratchPlace.pointee }
+        @_transparent _read { yield unsafe scratchPointer.pointee }
+        @_transparent nonmutating _modify { yield unsafe &scratchPointer.pointee }
     }
 
-    /// The same call with other words.
-    @_lifetime(copy self, copy words)
-    func with(_ words: RESPArguments) -> Call {
+    /// The same call with other arguments.
+    @_lifetime(copy self, copy arguments)
+    func withArguments(_ arguments: RESPArguments) -> Call {
         var other = self
-        other.words = words
+        other.arguments = arguments
         return other
     }
 
@@ -81,18 +83,23 @@ public import Wire
 
     /// The same call for a further part of the reply. An error replaces only that part.
     @_lifetime(copy self)
-    func continued() -> Call {
-        unsafe Call(facts, words, context, storePlace, scratchPlace, into: outPlace)
+    func forNextReplyPart() -> Call {
+        unsafe Call(
+            metadata, arguments, context: context, store: storePointer, scratch: scratchPointer,
+            into: outPointer)
     }
 
     /// The same call, whose reply is dropped.
     @_lifetime(copy self)
-    func silenced() -> Call { unsafe Call(facts, words, context, storePlace, scratchPlace) }
+    func discardingReply() -> Call {
+        unsafe Call(
+            metadata, arguments, context: context, store: storePointer, scratch: scratchPointer)
+    }
 
     // MARK: Reading
 
     /// It is safe because each call that reads its record needs an `unsafe` mark.
-    @safe public enum Found {
+    @safe public enum Lookup {
         case record(Record)
         case missing
         /// The error has been written.
@@ -101,20 +108,20 @@ public import Wire
 
     /// Names a record of the client's table. It must not outlive `key`.
     @unsafe @inlinable @inline(always)
-    func storeKey(_ key: RawSpan) -> Key {
+    func makeStoreKey(_ key: RawSpan) -> Key {
         unsafe Key(context.table, key.unsafeBuffer, hasher: store.keyspace.hasher)
     }
 
     /// The key's record. This does not check the client's access.
     @inlinable @inline(always)
-    func stored(_ key: RawSpan) -> Record? {
-        unsafe store.keyspace.get(storeKey(key), at: store.wallMs)
+    func uncheckedRecord(_ key: RawSpan) -> Record? {
+        unsafe store.keyspace.get(makeStoreKey(key), at: store.wallMs)
     }
 
     /// The key's record, if the client may read it.
     @inlinable @inline(__always)
-    public func look(_ key: RawSpan) -> Found {
-        guard let record = unsafe stored(key) else {
+    public func lookUp(_ key: RawSpan) -> Lookup {
+        guard let record = unsafe uncheckedRecord(key) else {
             store.counts.misses &+= 1
             if unsafe store.readAccess(to: context.table, for: context.caller).mayDiscover(key) {
                 return .missing
@@ -147,18 +154,20 @@ public import Wire
 
     /// The text of a string. Valid until the next change or the next text.
     @unsafe @inlinable @inline(__always) @_lifetime(immortal)
-    func text(_ record: Record) -> RawSpan { unsafe RawSpan(unsafeBuffer: scratch.text(record)) }
+    func stringValue(of record: Record) -> RawSpan {
+        unsafe RawSpan(unsafeBuffer: scratch.stringValue(of: record))
+    }
 
     /// The same, and empty if there is no record.
     @unsafe @_lifetime(immortal)
-    func text(orNothing record: Record?) -> RawSpan {
+    func stringValueOrEmpty(of record: Record?) -> RawSpan {
         guard let record = unsafe record else { return RawSpan() }
-        return unsafe text(record)
+        return unsafe stringValue(of: record)
     }
 
     /// Parses an integer. nil: the error has been written.
     @inline(__always)
-    func integer(_ word: RawSpan) -> Int64? { out.requireInteger(word) }
+    func parseInteger(_ argument: RawSpan) -> Int64? { out.requireInteger(argument) }
 
     var noBytes: UnsafeRawBufferPointer { unsafe UnsafeRawBufferPointer(start: nil, count: 0) }
 
@@ -166,14 +175,14 @@ public import Wire
 
     /// A command for the store, on behalf of the client. It must not outlive `key`.
     @unsafe @inlinable @inline(__always)
-    func command(
+    func makeCommand(
         _ kind: Command.Kind, _ key: RawSpan, value: Value = unsafe .none,
         expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
         let reach = unsafe store.writeAccess(to: context.table, for: context.caller).writableOwners(
             at: key, deletes: kind == .delete)
         return unsafe Command(
-            kind, storeKey(key), by: context.caller.author,
+            kind, makeStoreKey(key), by: context.caller.author,
             writableOwners: reach, value: value, expiry: expiry, condition: condition)
     }
 
@@ -181,29 +190,30 @@ public import Wire
     /// False: the write was refused, and the error has replaced the reply so far.
     @unsafe @inlinable @inline(__always) @discardableResult
     func write(_ command: borrowing Command, event: KeyEvent?) -> Bool {
-        unsafe outcome(ofWriting: command, event: event) != nil
+        unsafe writeReturningOutcome(command, event: event) != nil
     }
 
     /// Stores `bytes` under a key, as `write` does.
     @inlinable @inline(always) @discardableResult
     func put(
-        _ key: RawSpan, _ kind: ValueKind, _ bytes: RawSpan, expiry: Expiry = .never,
+        _ key: RawSpan, kind: ValueKind, bytes: RawSpan, expiry: Expiry = .never,
         event: KeyEvent?
     ) -> Bool {
         unsafe write(
-            command(.put, key, value: Value(kind, bytes.unsafeBuffer), expiry: expiry), event: event
+            makeCommand(.put, key, value: Value(kind, bytes.unsafeBuffer), expiry: expiry),
+            event: event
         )
     }
 
     /// Deletes a key, as `write` does.
     @discardableResult
     func delete(_ key: RawSpan, event: KeyEvent?) -> Bool {
-        unsafe write(command(.delete, key), event: event)
+        unsafe write(makeCommand(.delete, key), event: event)
     }
 
     /// `write`, for a command whose reply depends on what happened. nil: the write was refused.
     @unsafe @inlinable @inline(__always)
-    func outcome(ofWriting command: borrowing Command, event: KeyEvent?) -> Reply? {
+    func writeReturningOutcome(_ command: borrowing Command, event: KeyEvent?) -> Reply? {
         let reply = unsafe store.execute(command)
         switch reply.status {
         case .created, .updated, .deleted:
@@ -213,7 +223,7 @@ public import Wire
             }
         case .found, .missing, .conditionFailed: break
         default:
-            refuse(reply.status)
+            refuseWrite(reply.status)
             return nil
         }
         return reply
@@ -221,39 +231,40 @@ public import Wire
 
     /// Replaces the reply so far with the reason for a refused write.
     @inlinable @inline(__always)
-    func refuse(_ status: Reply.Status) {
+    func refuseWrite(_ status: Reply.Status) {
         out.replaceReply(
-            from: replyStart, withError: RedisError.refusal(status, isInCluster: store.isInCluster))
+            from: replyStart,
+            withError: RedisError.message(for: status, isInCluster: store.isInCluster))
     }
 
     /// Announces a further event of a write, such as the deletion of a list that became empty.
-    func note(_ event: KeyEvent, _ key: RawSpan) {
+    func emitEvent(_ event: KeyEvent, key: RawSpan) {
         store.notifyKeyEvent(event, for: key, in: context.table)
     }
 
     /// Whether the target of a write exists. A key that the client may not write counts as absent,
     /// so that the write is refused alike in both cases.
-    func isThere(_ key: RawSpan) -> Bool {
+    func writableKeyExists(_ key: RawSpan) -> Bool {
         guard unsafe store.writeAccess(to: context.table, for: context.caller).mayDiscover(key)
         else {
             return false
         }
-        return unsafe stored(key) != nil
+        return unsafe uncheckedRecord(key) != nil
     }
 
-    /// Why the key at `place` can't be replaced or deleted. A command with several keys asks before
-    /// its first write.
-    func refusal(ofReplacing place: Int) -> Reply.Status? {
-        guard mayOverwrite(words[place]) else { return .notOwner }
+    /// Why the key at `index` can't be replaced or deleted. A command with several keys checks this
+    /// before its first write.
+    func refusalToReplaceKey(at index: Int) -> Reply.Status? {
+        guard mayOverwrite(arguments[index]) else { return .notOwner }
         guard store.usesConsensusForLogs, !store.isDrafting else { return nil }
-        let key = unsafe storeKey(words[place])
+        let key = unsafe makeStoreKey(arguments[index])
         return unsafe store.holdsStrongLog(key) ? .strongLog : nil
     }
 
     public func mayOverwrite(_ key: RawSpan) -> Bool {
         let access = store.writeAccess(to: context.table, for: context.caller)
         guard unsafe access.writableOwners(at: key) != .nothing else { return false }
-        guard let record = unsafe stored(key) else { return true }
+        guard let record = unsafe uncheckedRecord(key) else { return true }
         return unsafe access.permits(record)
     }
 }

@@ -6,140 +6,143 @@ import Wire
 /// Finds the function of each command.
 extension Call {
     /// Runs the whole command, and writes its reply.
-    public func run() {
+    public func execute() {
         invariant(context.step == .whole, "one step of a command was run as the whole command")
-        if facts.flags.contains(.readsFields), store.keyspace.hasExpiringFields { expireFields() }
-        switch facts.command {
+        if metadata.flags.contains(.readsFields), store.keyspace.hasExpiringFields {
+            removeExpiredFields()
+        }
+        switch metadata.command {
         // Strings.
-        case .get: get()
-        case .set: set()
+        case .get: getString()
+        case .set: setString()
         case .setnx: setIfAbsent()
-        case .setex: setExpiring(unitMs: 1000)
-        case .psetex: setExpiring(unitMs: 1)
-        case .getset: getSet()
-        case .getdel: getDelete()
-        case .getex: getExpiring()
-        case .mget: getMany()
-        case .mset: setMany(onlyNew: false)
-        case .msetnx: setMany(onlyNew: true)
-        case .append: append()
-        case .strlen: stringLength()
-        case .getrange, .substr: getRange()
-        case .setrange: setRange()
+        case .setex: setWithExpiry(unitMs: 1000)
+        case .psetex: setWithExpiry(unitMs: 1)
+        case .getset: getAndSet()
+        case .getdel: getAndDelete()
+        case .getex: getAndSetExpiry()
+        case .mget: getManyStrings()
+        case .mset: setManyStrings(onlyNew: false)
+        case .msetnx: setManyStrings(onlyNew: true)
+        case .append: appendToString()
+        case .strlen: replyWithStringLength()
+        case .getrange, .substr: getStringRange()
+        case .setrange: setStringRange()
         case .incr: increment(by: 1)
         case .decr: increment(by: -1)
-        case .incrby: incrementBy(isNegative: false)
-        case .decrby: incrementBy(isNegative: true)
+        case .incrby: incrementByArgument(isNegative: false)
+        case .decrby: incrementByArgument(isNegative: true)
         case .incrbyfloat: incrementByFloat()
-        case .lcs: longestCommonSubsequence()
+        case .lcs: replyWithLongestCommonSubsequence()
         // Bits and HyperLogLogs.
         case .setbit: setBit()
         case .getbit: getBit()
         case .bitcount: countBits()
         case .bitpos: findBit()
-        case .bitop: combineBits()
-        case .bitfield, .bitfieldRO: bitField()
-        case .pfadd: addToEstimate()
-        case .pfcount: words.count == 2 ? countEstimate() : countUnion()
-        case .pfmerge: mergeEstimates()
-        case .pfselftest: testEstimates()
-        case .pfdebug: debugEstimate()
+        case .bitop: applyBitOperation()
+        case .bitfield, .bitfieldRO: runBitFieldOperations()
+        case .pfadd: addToHyperLogLog()
+        case .pfcount: arguments.count == 2 ? countHyperLogLog() : countHyperLogLogUnion()
+        case .pfmerge: mergeHyperLogLogs()
+        case .pfselftest: runHyperLogLogSelfTest()
+        case .pfdebug: debugHyperLogLog()
         // Keys.
-        case .del, .unlink: delete()
-        case .exists, .touch: countKeys()
-        case .type: type()
-        case .move: move()
-        case .dump: dump()
-        case .restore: restore()
-        case .randomkey: randomKey()
-        case .scan: scan()
-        case .object: object()
-        case .sort, .sortRO: sort()
-        case .expire: expire(unitMs: 1000, isRelative: true)
-        case .pexpire: expire(unitMs: 1, isRelative: true)
-        case .expireat: expire(unitMs: 1000, isRelative: false)
-        case .pexpireat: expire(unitMs: 1, isRelative: false)
-        case .ttl: timeLeft(unitMs: 1000, isRelative: true)
-        case .pttl: timeLeft(unitMs: 1, isRelative: true)
-        case .expiretime: timeLeft(unitMs: 1000, isRelative: false)
-        case .pexpiretime: timeLeft(unitMs: 1, isRelative: false)
-        case .persist: persist()
+        case .del, .unlink: deleteKeys()
+        case .exists, .touch: countExistingKeys()
+        case .type: replyWithKeyType()
+        case .move: moveKeyToDatabase()
+        case .dump: dumpKey()
+        case .restore: restoreKey()
+        case .randomkey: replyWithRandomKey()
+        case .scan: scanKeys()
+        case .object: handleObjectCommand()
+        case .sort, .sortRO: sortElements()
+        case .expire: expireKey(unitMs: 1000, isRelative: true)
+        case .pexpire: expireKey(unitMs: 1, isRelative: true)
+        case .expireat: expireKey(unitMs: 1000, isRelative: false)
+        case .pexpireat: expireKey(unitMs: 1, isRelative: false)
+        case .ttl: replyWithTimeToLive(unitMs: 1000, isRelative: true)
+        case .pttl: replyWithTimeToLive(unitMs: 1, isRelative: true)
+        case .expiretime: replyWithTimeToLive(unitMs: 1000, isRelative: false)
+        case .pexpiretime: replyWithTimeToLive(unitMs: 1, isRelative: false)
+        case .persist: removeExpiry()
         case .dbsize:
             if mayReadTable() { out.writeInteger(store.keyspace.recordCount(of: context.table)) }
-        case .flushdb, .flushall: flush()
+        case .flushdb, .flushall: flushDatabases()
         // Lists.
-        case .lpush: push(atFront: true, onlyExisting: false)
-        case .rpush: push(atFront: false, onlyExisting: false)
-        case .lpushx: push(atFront: true, onlyExisting: true)
-        case .rpushx: push(atFront: false, onlyExisting: true)
-        case .lpop: pop(fromFront: true)
-        case .rpop: pop(fromFront: false)
-        case .llen: if let list = lookList() { out.writeInteger(list.count) }
-        case .lrange: listRange()
-        case .lmove, .rpoplpush, .blmove, .brpoplpush: moveElement()
-        case .lmpop: popElements(waitsMs: nil)
-        case .blpop, .brpop, .blmpop, .bzpopmin, .bzpopmax, .bzmpop: popOrWait()
+        case .lpush: pushListElements(atFront: true, onlyExisting: false)
+        case .rpush: pushListElements(atFront: false, onlyExisting: false)
+        case .lpushx: pushListElements(atFront: true, onlyExisting: true)
+        case .rpushx: pushListElements(atFront: false, onlyExisting: true)
+        case .lpop: popListElements(fromFront: true)
+        case .rpop: popListElements(fromFront: false)
+        case .llen: if let list = lookUpList() { out.writeInteger(list.count) }
+        case .lrange: replyWithListRange()
+        case .lmove, .rpoplpush, .blmove, .brpoplpush: moveListElement()
+        case .lmpop: popFromFirstList(waitsMs: nil)
+        case .blpop, .brpop, .blmpop, .bzpopmin, .bzpopmax, .bzmpop: popOrBlock()
         // Hashes.
-        case .hget, .hmget, .hexists, .hlen, .hstrlen: readHash()
-        case .hset, .hmset: setFields()
-        case .hsetnx: setNewField()
-        case .hdel: removeMembers(.hash, .hdel)
-        case .hincrby: increaseField()
-        case .hincrbyfloat: increaseFieldByFloat()
-        case .hrandfield: randomMembers(.hash)
+        case .hget, .hmget, .hexists, .hlen, .hstrlen: handleHashRead()
+        case .hset, .hmset: setHashFields()
+        case .hsetnx: setHashFieldIfAbsent()
+        case .hdel: removeMembers(kind: .hash, event: .hdel)
+        case .hincrby: incrementHashField()
+        case .hincrbyfloat: incrementHashFieldByFloat()
+        case .hrandfield: replyWithRandomMembers(.hash)
         case .hscan: scanMembers(.hash)
         case .hexpire, .hpexpire, .hexpireat, .hpexpireat: setFieldExpiry()
-        case .httl, .hpttl, .hexpiretime, .hpexpiretime: readFieldExpiry()
-        case .hpersist: persistFields()
+        case .httl, .hpttl, .hexpiretime, .hpexpiretime: replyWithFieldExpiry()
+        case .hpersist: removeFieldExpiry()
         // Sets.
-        case .scard, .sismember, .smismember: readSet()
-        case .sadd: addMembers()
-        case .srem: removeMembers(.set, .srem)
-        case .spop: popMembers()
-        case .smove: moveMember()
-        case .srandmember: randomMembers(.set)
+        case .scard, .sismember, .smismember: handleSetRead()
+        case .sadd: addSetMembers()
+        case .srem: removeMembers(kind: .set, event: .srem)
+        case .spop: popSetMembers()
+        case .smove: moveSetMember()
+        case .srandmember: replyWithRandomMembers(.set)
         case .sscan: scanMembers(.set)
         // Sorted sets and geo commands.
-        case .zcard, .zscore, .zmscore, .zrank, .zrevrank, .zcount, .zlexcount: readScores()
-        case .zadd: addScores()
-        case .zincrby: increaseScore()
-        case .zrem: removeMembers(.sortedSet, .zrem)
-        case .zpopmin, .zpopmax: popScores()
-        case .zmpop: popFromFirst(waitsMs: nil)
-        case .zrandmember: randomMembers(.sortedSet)
+        case .zcard, .zscore, .zmscore, .zrank, .zrevrank, .zcount, .zlexcount:
+            handleSortedSetRead()
+        case .zadd: addSortedSetMembers()
+        case .zincrby: incrementScore()
+        case .zrem: removeMembers(kind: .sortedSet, event: .zrem)
+        case .zpopmin, .zpopmax: popSortedSetMembers()
+        case .zmpop: popFromFirstSortedSet(waitsMs: nil)
+        case .zrandmember: replyWithRandomMembers(.sortedSet)
         case .zscan: scanMembers(.sortedSet)
-        case .geoadd: addPlaces()
-        case .geopos, .geohash: showPlaces()
-        case .geodist: placesDistance()
+        case .geoadd: addGeoMembers()
+        case .geopos, .geohash: replyWithGeoPositions()
+        case .geodist: replyWithGeoDistance()
         case .geosearch, .geosearchstore, .georadius, .georadiusRO, .georadiusbymember,
             .georadiusbymemberRO:
-            searchPlaces()
+            searchGeoMembers()
         // Streams.
-        case .xadd: addEntry()
-        case .xlen: streamLength()
+        case .xadd: addStreamEntry()
+        case .xlen: replyWithStreamLength()
         case .xread, .xreadgroup: readStreams()
         case .xtrim: trimStream()
-        case .xdel: deleteEntries()
-        case .xsetid: setStreamID()
-        case .xinfo: streamInfo()
-        case .xgroup: manageGroups()
-        case .xack: acknowledge()
-        case .xpending: listPending()
+        case .xdel: deleteStreamEntries()
+        case .xsetid: setLastStreamID()
+        case .xinfo: handleXInfoCommand()
+        case .xgroup: handleXGroupCommand()
+        case .xack: acknowledgeEntries()
+        case .xpending: listPendingEntries()
         case .xclaim: claimEntries()
         case .xautoclaim: claimIdleEntries()
         // The server.
-        case .ping where words.count > 2: out.wrongArity(.ping)
-        case .ping where words.count == 1: out.writeSimpleString("PONG")
-        case .ping, .echo: out.writeBulk(words[1])
-        case .command: commandCommand()
-        case .debug: debug()
-        default: runAllSlices()
+        case .ping where arguments.count > 2: out.writeWrongArityError(.ping)
+        case .ping where arguments.count == 1: out.writeSimpleString("PONG")
+        case .ping, .echo: out.writeBulk(arguments[1])
+        case .command: handleCommandCommand()
+        case .debug: handleDebugCommand()
+        default: runToCompletion()
         }
     }
 
-    /// Runs a command that could pause, without a pause. It stops early if its reply finds no room.
-    private func runAllSlices() {
-        switch facts.slices {
+    /// Runs a command that could pause, without a pause. It stops early if its reply does not fit.
+    private func runToCompletion() {
+        switch metadata.slices {
         case .none: invariant(false, "a command has no function")
         case .list:
             var walk = ListWalk()
@@ -149,7 +152,7 @@ extension Call {
             _ = continueWalk(&walk, steps: .max)
         case .members:
             var walk = MembersWalk()
-            walk.limitsBytes = !facts.flags.contains(.write)
+            walk.limitsBytes = !metadata.flags.contains(.write)
             while !continueWalk(&walk) {
                 guard walk.limitsBytes, !out.isFull else { return }
                 walk.steps = .max
@@ -159,14 +162,14 @@ extension Call {
 
     /// Continues a command for at most `steps` elements. True: the reply is complete.
     private func continueWalk(_ walk: inout ListWalk, steps: Int) -> Bool {
-        switch facts.command {
-        case .lindex: return listIndex(&walk, steps)
-        case .lset: return listSet(&walk, steps)
-        case .ltrim: return listTrim(&walk, steps)
-        case .linsert: return listInsert(&walk, steps)
-        case .lrem: return listRemove(&walk, steps)
-        case .lpos: return listPosition(&walk, steps)
-        case .lrange: return listRange(&walk, steps)
+        switch metadata.command {
+        case .lindex: return replyWithListElement(&walk, steps: steps)
+        case .lset: return setListElement(&walk, steps: steps)
+        case .ltrim: return trimList(&walk, steps: steps)
+        case .linsert: return insertListElement(&walk, steps: steps)
+        case .lrem: return removeListElements(&walk, steps: steps)
+        case .lpos: return findListPositions(&walk, steps: steps)
+        case .lrange: return continueListRangeReply(&walk, steps: steps)
         default:
             invariant(false, "not a command that looks for a place in a list")
             return true
@@ -176,25 +179,26 @@ extension Call {
     /// Continues a command for as many members as `walk.steps` allows. True: the reply is complete.
     private func continueWalk(_ walk: inout MembersWalk) -> Bool {
         // Gathering keeps the target locked, so check the client's permission first.
-        if !walk.hasBegun, facts.storesResult, !mayOverwrite(words[1]) {
+        if !walk.hasBegun, metadata.storesResult, !mayOverwrite(arguments[1]) {
             out.writeError(RedisError.noPermission)
             return true
         }
-        switch facts.command {
-        case .hgetall, .hkeys, .hvals, .smembers: return readAll(&walk)
+        switch metadata.command {
+        case .hgetall, .hkeys, .hvals, .smembers: return replyWithAllMembers(&walk)
         case .sinter, .sunion, .sdiff: return combineSets(&walk)
-        case .sinterstore, .sunionstore, .sdiffstore: return storeSets(&walk)
+        case .sinterstore, .sunionstore, .sdiffstore: return combineAndStoreSets(&walk)
         case .sintercard, .zintercard: return countIntersection(&walk)
         case .zunion, .zinter, .zdiff, .zunionstore, .zinterstore, .zdiffstore:
-            return combineScores(&walk)
-        case .zremrangebyrank, .zremrangebyscore, .zremrangebylex: return removeRange(&walk)
-        case .xrange, .xrevrange: return streamRange(&walk)
-        case .copy: return copy(&walk)
+            return combineSortedSets(&walk)
+        case .zremrangebyrank, .zremrangebyscore, .zremrangebylex:
+            return removeSortedSetRange(&walk)
+        case .xrange, .xrevrange: return replyWithStreamRange(&walk)
+        case .copy: return copyKey(&walk)
         case .rename, .renamenx:
-            return rename(&walk, onlyNew: facts.command == .renamenx)
+            return renameKey(&walk, onlyNew: metadata.command == .renamenx)
         case .zrange, .zrangestore, .zrevrange, .zrangebyscore, .zrevrangebyscore, .zrangebylex,
             .zrevrangebylex:
-            return scoreRange(&walk)
+            return readOrStoreSortedSetRange(&walk)
         default:
             invariant(false, "a command that goes through members has no function")
             return true
@@ -215,18 +219,18 @@ extension Call {
     private static var stepMembersMin: Int { 16 }
 
     /// Runs one slice of a long command. True: the reply is complete.
-    public func step(_ walk: inout ListWalk) -> Bool {
+    public func runSlice(_ walk: inout ListWalk) -> Bool {
         continueWalk(&walk, steps: Self.stepElements)
     }
 
-    public func step(_ walk: inout KeysWalk) -> Bool {
+    public func runSlice(_ walk: inout KeysWalk) -> Bool {
         // A long pattern may be compared at every position of a long key.
-        let length = max(8, words[1].count)
+        let length = max(8, arguments[1].count)
         return continueWalk(&walk, steps: max(1, Self.stepKeys * 64 / (length * length)))
     }
 
     /// Unless `mayStore` is set, the command pauses before it stores its result.
-    public func step(_ walk: inout MembersWalk, mayStore: Bool) -> Bool {
+    public func runSlice(_ walk: inout MembersWalk, mayStore: Bool) -> Bool {
         walk.isSliced = true
         walk.limitsBytes = true
         walk.mayStore = mayStore
@@ -237,11 +241,11 @@ extension Call {
     /// Each step looks up all sources again. So a step of a union visits at least as many members
     /// as there are sources. Otherwise a union of many keys would take quadratic time.
     private func membersPerStep(_ walk: MembersWalk) -> Int {
-        if facts.hasOneKey {
-            return facts.flags.contains(.write) ? Self.stepChanges : Self.stepMembers
+        if metadata.hasOneKey {
+            return metadata.flags.contains(.write) ? Self.stepChanges : Self.stepMembers
         }
         if walk.isChanging { return Self.stepGathered }
-        let sourceCount = max(1, walk.combination?.places.count ?? words.count)
+        let sourceCount = max(1, walk.combination?.keyIndices.count ?? arguments.count)
         if walk.isGathered || walk.combination?.searchesAllSources == false {
             return max(Self.stepGathered, sourceCount)
         }

@@ -29,83 +29,90 @@ extension Call {
     /// The most work for a command that cannot pause. All other clients of the shard wait for it.
     public static var commandEffortUsMax: Int { 70_000 }
 
-    /// Why a command of over 1024 words has too many. Each limit allows about `commandEffortUsMax` of work.
-    public static func wordsRefusal(_ facts: CommandMetadata, _ words: RESPArguments)
+    /// Why a command of over 1024 arguments has too many. Each limit allows about
+    /// `commandEffortUsMax` of work.
+    public static func argumentCountRefusal(_ metadata: CommandMetadata, _ arguments: RESPArguments)
         -> StaticString?
     {
-        switch facts.command {
+        switch metadata.command {
         case .lpush, .rpush, .lpushx, .rpushx, .mget, .mset, .msetnx, .exists, .touch, .del,
             .unlink:
-            return words.count > 1 << 17 ? "ERR this command takes at most 131072 arguments" : nil
+            return arguments.count > 1 << 17
+                ? "ERR this command takes at most 131072 arguments" : nil
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe: break
-        default: if !facts.hasKeys { return "ERR this command takes at most 1024 arguments" }
+        default: if !metadata.hasKeys { return "ERR this command takes at most 1024 arguments" }
         }
-        return words.count > 1 << 15 ? "ERR this command takes at most 32768 arguments" : nil
+        return arguments.count > 1 << 15 ? "ERR this command takes at most 32768 arguments" : nil
     }
 
     /// Estimates how many microseconds a command takes.
-    public func effortUs() -> Int {
-        switch facts.command {
+    public func estimateEffortUs() -> Int {
+        switch metadata.command {
         case .keys:
             // A pattern may be compared at every position of a key.
-            return store.keyspace.recordCount(of: context.table) * max(8, words[1].count) / 64
+            return store.keyspace.recordCount(of: context.table) * max(8, arguments[1].count) / 64
         // Assume the worst case: an earlier command of the transaction may still write the strings.
         case .lcs: return 10_000
         case .copy, .rename, .renamenx:
-            return unsafe (stored(words[1])?.valueCount ?? 0) / 4096 + 2
+            return unsafe (uncheckedRecord(arguments[1])?.valueCount ?? 0) / 4096 + 2
         case .strlen, .getrange, .substr, .object:
-            let name = words[facts.command == .object ? words.count - 1 : 1]
-            guard let record = unsafe stored(name), unsafe record.kind == .json else {
+            let name = arguments[metadata.command == .object ? arguments.count - 1 : 1]
+            guard let record = unsafe uncheckedRecord(name), unsafe record.kind == .json else {
                 return 1
             }
             // A JSON string is decoded as a whole.
             return unsafe record.valueCount / 256 + 1
-        case .hscan, .sscan, .zscan: return effortOfScan()
-        case .dump where unsafe peekStream(at: 1) != nil, .xrange, .xrevrange, .xread, .xreadgroup,
+        case .hscan, .sscan, .zscan: return scanEffortUs()
+        case .dump where unsafe uncheckedStream(at: 1) != nil, .xrange, .xrevrange, .xread,
+            .xreadgroup,
             .xtrim,
             .xdel, .xinfo, .xgroup, .xack, .xpending, .xclaim, .xautoclaim:
-            return effortOfStreams()
+            return streamEffortUs()
         case .hrandfield:
-            let fields = peekMembers(words[1], context.table)
+            let fields = uncheckedMembers(arguments[1], in: context.table)
             let expiringUs =
                 unsafe fields?.hasExpired(at: store.wallMs) == true ? fields?.count ?? 0 : 0
-            return expiringUs + facts.effort(words, on: size()) + 1
+            return expiringUs + metadata.effortUs(arguments, on: storedSourceSize()) + 1
         case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
             .srandmember, .zrandmember:
-            if facts.hasOneKey, words.count == 2 { return 1 }
-            return facts.effort(words, on: size()) + 1
+            if metadata.hasOneKey, arguments.count == 2 { return 1 }
+            return metadata.effortUs(arguments, on: storedSourceSize()) + 1
         case .lmove, .rpoplpush, .blmove, .brpoplpush:
-            guard let value = unsafe peek(words[1], context.table), value.kind == .list else {
+            guard let value = unsafe uncheckedValue(arguments[1], in: context.table),
+                value.kind == .list
+            else {
                 return 1
             }
             let list = unsafe ListEncoding(value.bytes)
             let last = unsafe list.used - list.offset(before: list.used)
             return unsafe max(list.element(at: 0).next, last) / 256 + 1
         case .setbit, .setrange, .bitfield, .bitfieldRO:
-            let bytes = touchedBytes() ?? 0..<0
-            let padding = bytes.lowerBound - size().bytes
-            return (bytes.count + (facts.flags.contains(.write) ? max(0, padding) : 0)) / 256 + 1
+            let bytes = touchedByteRange() ?? 0..<0
+            let padding = bytes.lowerBound - storedSourceSize().bytes
+            return (bytes.count + (metadata.flags.contains(.write) ? max(0, padding) : 0)) / 256 + 1
         case .pfadd, .pfcount, .pfmerge:
-            return facts.hasOneKey ? 25 + words.count / 4 : 50 * words.count
-        case .geoadd: return 2 * words.count
-        case .geopos, .geohash, .geodist: return 4 * words.count
+            return metadata.hasOneKey ? 25 + arguments.count / 4 : 50 * arguments.count
+        case .geoadd: return 2 * arguments.count
+        case .geopos, .geohash, .geodist: return 4 * arguments.count
         case .geosearch, .geosearchstore, .georadius, .georadiusRO, .georadiusbymember,
             .georadiusbymemberRO:
-            return effortOfSearch()
+            return geoSearchEffortUs()
         default:
-            if facts.slices == .list { return effortOfWalk() }
-            if facts.slices == .members { return effortOfMembers() }
-            guard facts.flags.contains(.costly) else { return words.count / 2 + 1 }
-            return facts.effort(words, on: size()) + 1
+            if metadata.slices == .list { return listWalkEffortUs() }
+            if metadata.slices == .members { return collectionEffortUs() }
+            guard metadata.flags.contains(.costly) else { return arguments.count / 2 + 1 }
+            return metadata.effortUs(arguments, on: storedSourceSize()) + 1
         }
     }
 
     /// The stored size of a command's keys on this shard, without the key that it only writes.
-    public func size() -> ValueSize {
+    public func storedSourceSize() -> ValueSize {
         var size = ValueSize()
-        let target = facts.targetPlace(words)
-        for place in facts.keyIndices(in: words) where place != target {
-            guard let value = unsafe peek(words[place], context.table) else { continue }
+        let target = metadata.targetKeyIndex(arguments)
+        for index in metadata.keyIndices(in: arguments) where index != target {
+            guard let value = unsafe uncheckedValue(arguments[index], in: context.table) else {
+                continue
+            }
             size.bytes += unsafe value.bytes.count
             if value.kind == .list { size.count += unsafe ListEncoding(value.bytes).count }
             if value.kind.hasMembers { size.count += unsafe Members(value.bytes).count }
@@ -114,18 +121,20 @@ extension Call {
     }
 
     /// A command may visit all members of its collections, or only those that it returns.
-    private func effortOfMembers() -> Int {
+    private func collectionEffortUs() -> Int {
         // The command is refused at once. It must not wait with its target locked.
-        if facts.storesResult, !mayOverwrite(words[1]) { return 1 }
+        if metadata.storesResult, !mayOverwrite(arguments[1]) { return 1 }
         // Members processed per microsecond.
-        let speed = facts.hasOneKey && !facts.flags.contains(.write) ? 32 : 4
+        let speed = metadata.hasOneKey && !metadata.flags.contains(.write) ? 32 : 4
         var effort = 0
-        for place in facts.keyIndices(in: words) {
-            guard let members = peekMembers(words[place], context.table) else { continue }
+        for index in metadata.keyIndices(in: arguments) {
+            guard let members = uncheckedMembers(arguments[index], in: context.table) else {
+                continue
+            }
             // A reply or a result copies about 4 KiB per microsecond.
             let copyUs = members.bytes / 4096
             let isMany = members.count / speed + copyUs > Self.longEffortUs
-            let count = unsafe isMany && facts.hasOneKey ? reach(in: members) : nil
+            let count = unsafe isMany && metadata.hasOneKey ? affectedMemberCount(in: members) : nil
             let visited = count ?? members.count
             effort += visited / speed + 1
             if copyUs > 0 { effort += copyUs * visited / max(1, members.count) }
@@ -134,27 +143,27 @@ extension Call {
         return max(1, effort)
     }
 
-    private func effortOfWalk() -> Int {
-        guard let record = unsafe stored(words[1]), unsafe record.kind == .list else {
+    private func listWalkEffortUs() -> Int {
+        guard let record = unsafe uncheckedRecord(arguments[1]), unsafe record.kind == .list else {
             return 1
         }
         let count = unsafe ListEncoding(record.value).count
         let used = unsafe ListEncoding(record.value).used
-        let hasRange = facts.command == .lrange || facts.command == .ltrim
-        if facts.command == .lindex || facts.command == .lset || hasRange,
-            let index = RESPNumber.parseInteger(words[2])
+        let hasRange = metadata.command == .lrange || metadata.command == .ltrim
+        if metadata.command == .lindex || metadata.command == .lset || hasRange,
+            let index = RESPNumber.parseInteger(arguments[2])
         {
             var fromStart = index < 0 ? Int64(count) + index : index
             guard fromStart < Int64(count) else { return 1 }
             if hasRange {
                 fromStart = max(0, fromStart)
-                guard let last = RESPNumber.parseInteger(words[3]) else { return 1 }
+                guard let last = RESPNumber.parseInteger(arguments[3]) else { return 1 }
                 let end = min(Int64(count) - 1, last < 0 ? Int64(count) + last : last) + 1
                 guard end > fromStart else { return 1 }
                 // Both ends of the range are searched from the nearer end of the list.
                 let walked =
                     min(fromStart, Int64(count) - fromStart) + min(end, Int64(count) - end)
-                let copies = facts.command == .lrange || fromStart > 0 && end < Int64(count)
+                let copies = metadata.command == .lrange || fromStart > 0 && end < Int64(count)
                 let copied = copies ? Int(end - fromStart) * used / count : 0
                 return Int(walked) / 128 + copied / 4096 + 1
             }
@@ -167,20 +176,20 @@ extension Call {
 
 extension CommandMetadata {
     /// The microseconds that the command takes if it goes through all of values of this size.
-    public func effort(_ words: RESPArguments, on size: ValueSize) -> Int {
+    public func effortUs(_ arguments: RESPArguments, on size: ValueSize) -> Int {
         let copyUs = size.bytes / 256
         switch command {
         case .sort, .sortRO:
             // A pattern may name keys of any size. `SortBudget` limits what is copied from them.
-            let patterns = (1..<words.count).count { words[$0].contains(UInt8(ascii: "*")) }
+            let patterns = (1..<arguments.count).count { arguments[$0].contains(UInt8(ascii: "*")) }
             return copyUs + size.count * (1 + 3 * patterns)
         case .dump: return 2 * copyUs + size.count / 4
-        // What these do depends on their words, or has a limit of its own.
+        // What these do depends on their arguments, or has a limit of its own.
         case .xread, .xreadgroup, .xtrim, .xdel, .xgroup, .xack, .xclaim, .xautoclaim: return 0
         case .bitcount: return size.bytes / 2048
         case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
             .hrandfield, .srandmember, .zrandmember:
-            return effortOfTaking(words, from: size)
+            return popEffortUs(arguments, from: size)
         // These use one element, or remove each element only once.
         case .lmove, .rpoplpush, .blmove, .brpoplpush, .ltrim, .zremrangebyrank, .zremrangebyscore,
             .zremrangebylex, .geoadd, .geopos, .geohash, .geodist, .pfadd, .pfcount, .strlen,
@@ -189,9 +198,9 @@ extension CommandMetadata {
         case .copy, .rename, .renamenx, .move, .lrem, .linsert: return copyUs + size.count / 64
         case .restore:
             // The first byte is the type: a string, a plain collection, or a compressed one.
-            let type = words[3].first ?? 0
-            if type == 0 { return words.packedBytes / 128 }
-            return words.packedBytes * (type <= 5 ? 40 : 256) / 128
+            let type = arguments[3].first ?? 0
+            if type == 0 { return arguments.packedBytes / 128 }
+            return arguments.packedBytes * (type <= 5 ? 40 : 256) / 128
         default:
             let isWalk =
                 isSliced && hasOneKey || command == .hscan || command == .sscan || command == .zscan
@@ -201,12 +210,13 @@ extension CommandMetadata {
 
     /// Pops and random draws cost as much as they take. A negative count draws with repetition,
     /// and one member that arrives later in a transaction is enough for that.
-    private func effortOfTaking(_ words: RESPArguments, from size: ValueSize) -> Int {
-        guard hasOneKey ? words.count > 2 : words[words.count - 2].equalsOption("count"),
-            let asked = RESPNumber.parseInteger(words[hasOneKey ? 2 : words.count - 1])
+    private func popEffortUs(_ arguments: RESPArguments, from size: ValueSize) -> Int {
+        guard
+            hasOneKey ? arguments.count > 2 : arguments[arguments.count - 2].equalsOption("count"),
+            let requested = RESPNumber.parseInteger(arguments[hasOneKey ? 2 : arguments.count - 1])
         else { return 0 }
-        let repeats = asked < 0 && !flags.contains(.write)
-        let count = Int(min(asked.magnitude, UInt64(repeats ? 1 << 26 : size.count)))
+        let repeats = requested < 0 && !flags.contains(.write)
+        let count = Int(min(requested.magnitude, UInt64(repeats ? 1 << 26 : size.count)))
         let copyUs = count * (size.bytes / max(1, size.count)) / 256
         switch command {
         case .lpop, .rpop, .lmpop, .blmpop: return count / 16 + copyUs
@@ -215,12 +225,12 @@ extension CommandMetadata {
     }
 
     /// The position of the key that the command fills from its other keys.
-    public func targetPlace(_ words: RESPArguments) -> Int? {
+    public func targetKeyIndex(_ arguments: RESPArguments) -> Int? {
         switch command {
         case .copy, .rename, .renamenx, .bitop: 2
         case .geosearchstore, .pfmerge: 1
         case .sort, .georadius, .georadiusbymember:
-            keyIndices(in: words).first.flatMap { $0 > 1 ? $0 : nil }
+            keyIndices(in: arguments).first.flatMap { $0 > 1 ? $0 : nil }
         default: storesResult ? 1 : nil
         }
     }

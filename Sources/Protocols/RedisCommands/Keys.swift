@@ -7,26 +7,28 @@ import Wire
 
 /// Commands for keys of any type: delete, count, rename, copy, expire, list.
 extension Call {
-    func delete() {
+    func deleteKeys() {
         // No key is deleted unless the client may delete all of them.
-        if words.count > 2 {
-            for place in 1..<words.count {
-                if let status = refusal(ofReplacing: place) { return refuse(status) }
+        if arguments.count > 2 {
+            for index in 1..<arguments.count {
+                if let status = refusalToReplaceKey(at: index) { return refuseWrite(status) }
             }
         }
         var deleted = 0
-        for place in 1..<words.count {
-            guard let reply = unsafe outcome(ofWriting: command(.delete, words[place]), event: .del)
+        for index in 1..<arguments.count {
+            guard
+                let reply = unsafe writeReturningOutcome(
+                    makeCommand(.delete, arguments[index]), event: .del)
             else { return }
             if reply.status == .deleted { deleted += 1 }
         }
         out.writeInteger(deleted)
     }
 
-    func countKeys() {
+    func countExistingKeys() {
         var found = 0
-        for place in 1..<words.count {
-            switch look(words[place]) {
+        for index in 1..<arguments.count {
+            switch lookUp(arguments[index]) {
             case .refused: return
             case .missing: break
             case .record: found += 1
@@ -35,8 +37,8 @@ extension Call {
         out.writeInteger(found)
     }
 
-    func type() {
-        switch look(words[1]) {
+    func replyWithKeyType() {
+        switch lookUp(arguments[1]) {
         case .refused: break
         case .missing: out.writeSimpleString("none")
         case .record(let record):
@@ -51,18 +53,18 @@ extension Call {
         }
     }
 
-    func object() {
-        let name = words[1]
-        if name.equalsOption("help"), words.count == 2 { return out.help(.object) }
+    func handleObjectCommand() {
+        let name = arguments[1]
+        if name.equalsOption("help"), arguments.count == 2 { return out.writeHelp(for: .object) }
         let isKnown =
             name.equalsOption("encoding") || name.equalsOption("refcount")
             || name.equalsOption("idletime")
             || name.equalsOption("freq")
-        guard isKnown else { return out.unknownSubcommand(.object, name) }
-        guard words.count == 3 else {
-            return out.wrongSubcommandArity(.object, name)
+        guard isKnown else { return out.writeUnknownSubcommandError(.object, name) }
+        guard arguments.count == 3 else {
+            return out.writeWrongSubcommandArityError(.object, name)
         }
-        let found = look(words[2])
+        let found = lookUp(arguments[2])
         if case .refused = found { return }
         guard case .record(let record) = found else { return out.writeNull() }
         if name.equalsOption("refcount") {
@@ -83,7 +85,7 @@ extension Call {
         if unsafe record.kind == .list { return "quicklist" }
         if unsafe record.kind == .log { return "stream" }
         if unsafe record.kind.hasMembers { return unsafe encoding(of: Members(record.value)) }
-        let text = unsafe text(record)
+        let text = unsafe stringValue(of: record)
         let embeddedMax = 44
         if RESPNumber.parseInteger(text) != nil { return "int" }
         return text.count <= embeddedMax ? "embstr" : "raw"
@@ -91,10 +93,11 @@ extension Call {
 
     @unsafe private func encoding(of members: Members) -> StaticString {
         let kind = members.kind == .hash ? "hash" : "zset"
-        let (packedMax, wordMax, numbersMax) = scratch.tunables.withLock {
+        let (packedMax, valueBytesMax, numbersMax) = scratch.tunables.withLock {
             (
-                $0.number("\(kind)-max-listpack-entries"), $0.number("\(kind)-max-listpack-value"),
-                $0.number("set-max-intset-entries")
+                $0.integerValue(of: "\(kind)-max-listpack-entries"),
+                $0.integerValue(of: "\(kind)-max-listpack-value"),
+                $0.integerValue(of: "set-max-intset-entries")
             )
         }
         let all = 0..<members.count
@@ -110,8 +113,8 @@ extension Call {
         if isPacked {
             unsafe members.forEach(all) {
                 isPacked =
-                    isPacked && Int64($0.name.count) <= wordMax
-                    && Int64($0.value.count) <= wordMax
+                    isPacked && Int64($0.name.count) <= valueBytesMax
+                    && Int64($0.value.count) <= valueBytesMax
             }
         }
         if isPacked, unsafe members.hasExpiries { return "listpackex" }
@@ -120,24 +123,24 @@ extension Call {
     }
 
     /// The kind of value for a type name that TYPE returns.
-    private static func kind(named word: RawSpan) -> ValueKind? {
-        if word.equalsOption("string") { return .bytes }
-        if word.equalsOption("list") { return .list }
-        if word.equalsOption("hash") { return .hash }
-        if word.equalsOption("set") { return .set }
-        if word.equalsOption("stream") { return .log }
-        return word.equalsOption("zset") ? .sortedSet : nil
+    private static func valueKind(named argument: RawSpan) -> ValueKind? {
+        if argument.equalsOption("string") { return .bytes }
+        if argument.equalsOption("list") { return .list }
+        if argument.equalsOption("hash") { return .hash }
+        if argument.equalsOption("set") { return .set }
+        if argument.equalsOption("stream") { return .log }
+        return argument.equalsOption("zset") ? .sortedSet : nil
     }
 
     // MARK: Renaming and copying
 
     /// RENAME and RENAMENX. False: a part of a large value is still to be copied.
-    func rename(_ walk: inout MembersWalk, onlyNew: Bool) -> Bool {
-        let source = words[1]
-        let target = words[2]
-        let found = look(source)
+    func renameKey(_ walk: inout MembersWalk, onlyNew: Bool) -> Bool {
+        let source = arguments[1]
+        let target = arguments[2]
+        let found = lookUp(source)
         guard case .record(let record) = found else {
-            guard endWithoutSource(walk, found, target) else {
+            guard endCopyWithoutSource(walk, lookup: found, target: target) else {
                 return true
             }
             guard walk.isChanging else {
@@ -148,27 +151,27 @@ extension Call {
             return true
         }
         if !walk.isChanging {
-            guard mayRename(source, target, onlyNew) else {
+            guard mayRename(source, to: target, onlyNew: onlyNew) else {
                 return true
             }
             // Both changes need journal space. With space for only one, the record would exist
             // under both keys.
             guard
-                unsafe copiesInSteps(walk, record)
+                unsafe shouldCopyInSteps(walk, record)
                     || store.hasJournalCapacity(changes: 2, valueBytes: record.valueCount)
             else {
-                refuse(.unwritable)
+                refuseWrite(.unwritable)
                 return true
             }
         }
-        switch unsafe copy(&walk, record, to: target, .renameTo) {
+        switch unsafe copyValue(&walk, of: record, to: target, event: .renameTo) {
         case .more: return false
         case .refused: return true
         case .done: break
         }
         if walk.isChanging {
-            deleteAfterParts(source)
-            note(.renameFrom, source)
+            deleteUsingReservedSpace(source)
+            emitEvent(.renameFrom, key: source)
         } else {
             guard delete(source, event: .renameFrom) else { return true }
         }
@@ -177,12 +180,12 @@ extension Call {
     }
 
     /// Checks whether a rename should go ahead. False: the reply has been written.
-    private func mayRename(_ source: RawSpan, _ target: RawSpan, _ onlyNew: Bool) -> Bool {
+    private func mayRename(_ source: RawSpan, to target: RawSpan, onlyNew: Bool) -> Bool {
         if source.equals(target) {
             if onlyNew { out.writeInteger(0) } else { out.writeOK() }
             return false
         }
-        if onlyNew, isThere(target) {
+        if onlyNew, writableKeyExists(target) {
             out.writeInteger(0)
             return false
         }
@@ -198,21 +201,23 @@ extension Call {
     ///
     /// A source that expires during the copy is not an error: the target would have expired at the
     /// same time.
-    private func endWithoutSource(_ walk: MembersWalk, _ found: Found, _ target: RawSpan) -> Bool {
-        if walk.isChanging { deleteAfterParts(target) }
+    private func endCopyWithoutSource(_ walk: MembersWalk, lookup found: Lookup, target: RawSpan)
+        -> Bool
+    {
+        if walk.isChanging { deleteUsingReservedSpace(target) }
         if case .refused = found { return false }
         let hasExpired = walk.sourceExpiresAt != 0 && walk.sourceExpiresAt <= store.wallMs
         guard walk.isChanging, store.limits.evicts, !hasExpired else { return true }
-        refuse(.outOfMemory)
+        refuseWrite(.outOfMemory)
         return false
     }
 
     /// The parts of a log lie in the slot of its key, and cannot follow it. False: the error has been
     /// written.
-    func mayLeaveKey(_ record: Record) -> Bool {
+    func mayCopyToOtherKey(_ record: Record) -> Bool {
         guard unsafe record.kind == .log else { return true }
         if unsafe store.hasStrongLogs(record.table) {
-            refuse(.strongLog)
+            refuseWrite(.strongLog)
             return false
         }
         guard unsafe Log(record).hasParts else { return true }
@@ -223,75 +228,77 @@ extension Call {
     }
 
     /// Only lists and collections can be written in parts.
-    private func copiesInSteps(_ walk: MembersWalk, _ record: Record) -> Bool {
+    private func shouldCopyInSteps(_ walk: MembersWalk, _ record: Record) -> Bool {
         guard unsafe record.kind == .list || record.kind.hasMembers else { return false }
-        return storesInSteps(walk, valueBytes: unsafe record.usedValue.count)
+        return shouldStoreInSteps(walk, valueBytes: unsafe record.usedValue.count)
     }
 
     /// Copies a record's value and expiry to another key, or the next part of them.
-    func copy(
-        _ walk: inout MembersWalk, _ record: Record, to key: RawSpan, _ event: KeyEvent
-    ) -> Storing {
-        guard unsafe mayLeaveKey(record) else { return .refused }
+    func copyValue(
+        _ walk: inout MembersWalk, of record: Record, to key: RawSpan, event: KeyEvent
+    ) -> StoreProgress {
+        guard unsafe mayCopyToOtherKey(record) else { return .refused }
         let expiry: Expiry = unsafe record.expiresAt == 0 ? .never : .at(record.expiresAt)
-        if unsafe copiesInSteps(walk, record) {
+        if unsafe shouldCopyInSteps(walk, record) {
             walk.sourceExpiresAt = unsafe record.expiresAt
             if unsafe record.kind == .list {
-                return unsafe storeNext(&walk, ListEncoding(record.value), as: key, expiry, event)
+                return unsafe storeNextPart(
+                    &walk, of: ListEncoding(record.value), as: key, expiry: expiry, event: event)
             }
-            return unsafe storeNext(&walk, Members(record.value), as: key, expiry, event)
+            return unsafe storeNextPart(
+                &walk, of: Members(record.value), as: key, expiry: expiry, event: event)
         }
         // Copy the value out first: the value to store must not be inside the arena.
-        let room: UnsafeMutableRawBufferPointer
+        let buffer: UnsafeMutableRawBufferPointer
         if unsafe record.kind == .list {
             // Leaves out the free space at the list's ends, which may be as large as the list
             // itself.
             let list = unsafe ListEncoding(record.value)
-            unsafe room = scratch.value.reserve(ListEncoding.headBytes + list.used)
+            unsafe buffer = scratch.value.reserve(ListEncoding.headBytes + list.used)
             unsafe ListEncoding.writeHead(
                 count: list.count, front: ListEncoding.headBytes, used: list.used,
-                to: room.baseAddress.unsafelyUnwrapped)
+                to: buffer.baseAddress.unsafelyUnwrapped)
             unsafe list.copy(
                 0..<list.used,
-                to: UnsafeMutableRawBufferPointer(rebasing: room[ListEncoding.headBytes...]))
+                to: UnsafeMutableRawBufferPointer(rebasing: buffer[ListEncoding.headBytes...]))
         } else {
             let value = unsafe record.usedValue
-            unsafe room = scratch.value.reserve(value.count)
-            unsafe room.copyMemory(from: value)
+            unsafe buffer = scratch.value.reserve(value.count)
+            unsafe buffer.copyMemory(from: value)
         }
         let value = unsafe Value(
-            record.kind, UnsafeRawBufferPointer(room), contentType: record.contentType)
-        return unsafe writeCopy(value, to: key, expiry, event) ? .done : .refused
+            record.kind, UnsafeRawBufferPointer(buffer), contentType: record.contentType)
+        return unsafe writeCopy(value, to: key, expiry: expiry, event: event) ? .done : .refused
     }
 
     /// Stores the whole value of another key. False: the error has been written.
-    func writeCopy(_ value: Value, to key: RawSpan, _ expiry: Expiry, _ event: KeyEvent) -> Bool {
+    func writeCopy(_ value: Value, to key: RawSpan, expiry: Expiry, event: KeyEvent) -> Bool {
         store.keyspace.setCopyingLog(value.kind == .log)
         defer { store.keyspace.setCopyingLog(false) }
-        return unsafe write(command(.put, key, value: value, expiry: expiry), event: event)
+        return unsafe write(makeCommand(.put, key, value: value, expiry: expiry), event: event)
     }
 
     /// COPY. False: a part of a large value is still to be copied.
-    func copy(_ walk: inout MembersWalk) -> Bool {
-        if walk.copyOptions == nil { walk.copyOptions = copyOptions() }
+    func copyKey(_ walk: inout MembersWalk) -> Bool {
+        if walk.copyOptions == nil { walk.copyOptions = parseCopyOptions() }
         guard let options = walk.copyOptions else { return true }
         let target = inTable(options.table)
-        if options.table == context.table, words[1].equals(words[2]) {
+        if options.table == context.table, arguments[1].equals(arguments[2]) {
             out.writeError(Self.sameObjects)
             return true
         }
-        let found = look(words[1])
+        let found = lookUp(arguments[1])
         guard case .record(let record) = found else {
-            if target.endWithoutSource(walk, found, words[2]) {
+            if target.endCopyWithoutSource(walk, lookup: found, target: arguments[2]) {
                 out.writeInteger(walk.isChanging ? 1 : 0)
             }
             return true
         }
-        if !walk.isChanging, !options.replaces, target.isThere(words[2]) {
+        if !walk.isChanging, !options.replaces, target.writableKeyExists(arguments[2]) {
             out.writeInteger(0)
             return true
         }
-        switch unsafe target.copy(&walk, record, to: words[2], .copyTo) {
+        switch unsafe target.copyValue(&walk, of: record, to: arguments[2], event: .copyTo) {
         case .more: return false
         case .refused: break
         case .done: out.writeInteger(1)
@@ -299,21 +306,21 @@ extension Call {
         return true
     }
 
-    func move() {
-        guard let options = copyOptions() else { return }
+    func moveKeyToDatabase() {
+        guard let options = parseCopyOptions() else { return }
         let target = inTable(options.table)
-        let key = words[1]
-        let found = look(key)
+        let key = arguments[1]
+        let found = lookUp(key)
         if case .refused = found { return }
-        guard case .record(let record) = found, !target.isThere(key) else {
+        guard case .record(let record) = found, !target.writableKeyExists(key) else {
             return out.writeInteger(0)
         }
         guard mayOverwrite(key) else { return out.writeError(RedisError.noPermission) }
         guard unsafe store.hasJournalCapacity(changes: 2, valueBytes: record.valueCount) else {
-            return refuse(.unwritable)
+            return refuseWrite(.unwritable)
         }
         var walk = MembersWalk()
-        guard case .done = unsafe target.copy(&walk, record, to: key, .moveTo),
+        guard case .done = unsafe target.copyValue(&walk, of: record, to: key, event: .moveTo),
             delete(key, event: .moveFrom)
         else { return }
         out.writeInteger(1)
@@ -321,30 +328,30 @@ extension Call {
 
     /// Where COPY, MOVE or RENAME writes, and whether it may replace a record there. nil: the error
     /// has been written.
-    public func copyOptions() -> CopyOptions? {
-        var options = CopyOptions(replaces: facts.command == .rename, table: context.table)
-        if facts.command == .move {
-            guard let table = database(words[2]) else { return nil }
+    public func parseCopyOptions() -> CopyOptions? {
+        var options = CopyOptions(replaces: metadata.command == .rename, table: context.table)
+        if metadata.command == .move {
+            guard let table = parseDatabase(arguments[2]) else { return nil }
             guard table != context.table else {
                 out.writeError(Self.sameObjects)
                 return nil
             }
             options.table = table
         }
-        var place = 3
-        while place < words.count {
-            let option = words[place]
+        var index = 3
+        while index < arguments.count {
+            let option = arguments[index]
             if option.equalsOption("replace") {
                 options.replaces = true
-            } else if option.equalsOption("db"), place + 1 < words.count {
-                guard let table = database(words[place + 1]) else { return nil }
+            } else if option.equalsOption("db"), index + 1 < arguments.count {
+                guard let table = parseDatabase(arguments[index + 1]) else { return nil }
                 options.table = table
-                place += 1
+                index += 1
             } else {
                 out.writeError(RedisError.syntax)
                 return nil
             }
-            place += 1
+            index += 1
         }
         return options
     }
@@ -354,8 +361,8 @@ extension Call {
     }
 
     /// The table of one of the client's databases, created if needed. nil: the error has been written.
-    private func database(_ word: RawSpan) -> TableNumber? {
-        guard let number = integer(word) else { return nil }
+    private func parseDatabase(_ argument: RawSpan) -> TableNumber? {
+        guard let number = parseInteger(argument) else { return nil }
         if let table = store.databaseTable(number, beside: context.table) { return table }
         out.writeError("ERR DB index is out of range")
         return nil
@@ -363,13 +370,13 @@ extension Call {
 
     // MARK: Expiry
 
-    func expire(unitMs: Int64, isRelative: Bool) {
+    func expireKey(unitMs: Int64, isRelative: Bool) {
         var onlyWithout = false
         var onlyWith = false
         var onlyLater = false
         var onlyEarlier = false
-        for place in 3..<max(3, words.count) {
-            let option = words[place]
+        for index in 3..<max(3, arguments.count) {
+            let option = arguments[index]
             if option.equalsOption("nx") {
                 onlyWithout = true
             } else if option.equalsOption("xx") {
@@ -379,7 +386,7 @@ extension Call {
             } else if option.equalsOption("lt") {
                 onlyEarlier = true
             } else {
-                return out.error("ERR Unsupported option ", word: option)
+                return out.writeError("ERR Unsupported option ", quoting: option)
             }
         }
         if onlyWithout, onlyWith || onlyLater || onlyEarlier {
@@ -389,14 +396,14 @@ extension Call {
         if onlyLater, onlyEarlier {
             return out.writeError("ERR GT and LT options at the same time are not compatible")
         }
-        guard let number = integer(words[2]) else { return }
+        guard let number = parseInteger(arguments[2]) else { return }
         guard number <= Int64.max / unitMs, number >= Int64.min / unitMs else {
-            return badExpiry()
+            return refuseInvalidExpiry()
         }
         let (time, overflows) = (number * unitMs).addingReportingOverflow(
             isRelative ? store.wallMs : 0)
-        if overflows { return badExpiry() }
-        let found = look(words[1])
+        if overflows { return refuseInvalidExpiry() }
+        let found = lookUp(arguments[1])
         if case .refused = found { return }
         guard case .record(let record) = found else { return out.writeInteger(0) }
         let current = unsafe record.expiresAt
@@ -406,20 +413,20 @@ extension Call {
         {
             return out.writeInteger(0)
         }
-        if expire(words[1], at: time) { out.writeInteger(1) }
+        if setExpiry(of: arguments[1], to: time) { out.writeInteger(1) }
     }
 
     /// Sets a key's expiry. A time in the past deletes the key. False: the write was refused.
     @discardableResult
-    func expire(_ key: RawSpan, at time: Int64) -> Bool {
+    func setExpiry(of key: RawSpan, to time: Int64) -> Bool {
         let isPast = time <= store.wallMs
         return unsafe write(
-            command(isPast ? .delete : .expire, key, expiry: .at(time)),
+            makeCommand(isPast ? .delete : .expire, key, expiry: .at(time)),
             event: isPast ? .del : .expire)
     }
 
-    func timeLeft(unitMs: Int64, isRelative: Bool) {
-        let found = look(words[1])
+    func replyWithTimeToLive(unitMs: Int64, isRelative: Bool) {
+        let found = lookUp(arguments[1])
         if case .refused = found { return }
         guard case .record(let record) = found else { return out.writeInteger(-2) }
         guard unsafe record.expiresAt != 0 else { return out.writeInteger(-1) }
@@ -428,13 +435,14 @@ extension Call {
         out.writeInteger(unitMs == 1 ? time : Int64((UInt64(time) + 500) / UInt64(unitMs)))
     }
 
-    func persist() {
-        let found = look(words[1])
+    func removeExpiry() {
+        let found = lookUp(arguments[1])
         if case .refused = found { return }
         guard case .record(let record) = found, unsafe record.expiresAt != 0 else {
             return out.writeInteger(0)
         }
-        let isDone = unsafe write(command(.expire, words[1], expiry: .never), event: .persist)
+        let isDone = unsafe write(
+            makeCommand(.expire, arguments[1], expiry: .never), event: .persist)
         if isDone { out.writeInteger(1) }
     }
 
@@ -447,7 +455,7 @@ extension Call {
         guard !walk.last.isEmpty || mayReadTable() else { return true }
         let access = store.readAccess(to: context.table, for: context.caller)
         let primaryGroups = store.primaryRecords(of: context.table)
-        let pattern = words[1]
+        let pattern = arguments[1]
         let now = store.wallMs
         // The number of keys is known only at the end, so the head of the array is inserted last.
         if walk.last.isEmpty { walk.replyStart = out.count }
@@ -479,7 +487,7 @@ extension Call {
     /// How many random keys RANDOMKEY tries. A key may have expired or be hidden from this client.
     private static var randomTries: Int { 64 }
 
-    func randomKey() {
+    func replyWithRandomKey() {
         guard mayReadTable() else { return }
         let access = store.readAccess(to: context.table, for: context.caller)
         let primaryGroups = store.primaryRecords(of: context.table)
@@ -513,32 +521,32 @@ extension Call {
     /// After this time, SCAN reads no further page.
     private static var scanNs: UInt64 { 2_000_000 }
 
-    func scan() {
-        guard var cursor = ScanCursor(words[1]) else {
+    func scanKeys() {
+        guard var cursor = ScanCursor(arguments[1]) else {
             return out.writeError("ERR invalid cursor")
         }
-        var patternPlace: Int? = nil
+        var patternIndex: Int? = nil
         var wanted: Int64 = 10
         var kind: ValueKind? = nil
         var hasUnknownKind = false
-        var place = 2
-        while place < words.count {
-            let option = words[place]
-            guard place + 1 < words.count else { return out.writeError(RedisError.syntax) }
-            let value = words[place + 1]
+        var index = 2
+        while index < arguments.count {
+            let option = arguments[index]
+            guard index + 1 < arguments.count else { return out.writeError(RedisError.syntax) }
+            let value = arguments[index + 1]
             if option.equalsOption("count") {
-                guard let number = integer(value) else { return }
+                guard let number = parseInteger(value) else { return }
                 guard number >= 1 else { return out.writeError(RedisError.syntax) }
                 wanted = number
             } else if option.equalsOption("match") {
-                patternPlace = place + 1
+                patternIndex = index + 1
             } else if option.equalsOption("type") {
-                kind = Self.kind(named: value)
+                kind = Self.valueKind(named: value)
                 hasUnknownKind = kind == nil
             } else {
                 return out.writeError(RedisError.syntax)
             }
-            place += 2
+            index += 2
         }
         guard mayReadTable() else { return }
         let access = store.readAccess(to: context.table, for: context.caller)
@@ -563,7 +571,7 @@ extension Call {
                 pages == 0 || Clock.monotonicNs() &- startNs < Self.scanNs
             {
                 pages += 1
-                isMore = unsafe store.keyspace.scanRecords(&cursor.place) { record in
+                isMore = unsafe store.keyspace.scanRecords(&cursor.position) { record in
                     guard unsafe record.table == table, unsafe !record.isTombstone,
                         unsafe record.expiresAt == 0 || record.expiresAt > now,
                         unsafe primaryGroups?.contains(record) != false
@@ -575,7 +583,8 @@ extension Call {
                         return
                     }
                     if hasUnknownKind { return }
-                    if let patternPlace, unsafe !Glob.matches(words[patternPlace], record.key.bytes)
+                    if let patternIndex,
+                        unsafe !Glob.matches(arguments[patternIndex], record.key.bytes)
                     {
                         return
                     }
@@ -588,17 +597,19 @@ extension Call {
                 cursor = store.shard + 1 < shards ? ScanCursor(shard: store.shard + 1) : .end
             }
         }
-        out.insertScanHead(cursor: cursor.text, count: found, at: start)
+        out.insertScanHead(cursor: cursor.encoded, count: found, at: start)
     }
 
     // MARK: Emptying
 
-    func flush() {
-        if words.count > 2 { return out.writeError(RedisError.syntax) }
-        if words.count == 2, !words[1].equalsOption("async"), !words[1].equalsOption("sync") {
+    func flushDatabases() {
+        if arguments.count > 2 { return out.writeError(RedisError.syntax) }
+        if arguments.count == 2, !arguments[1].equalsOption("async"),
+            !arguments[1].equalsOption("sync")
+        {
             return out.writeError(RedisError.syntax)
         }
-        if facts.command == .flushdb {
+        if metadata.command == .flushdb {
             store.clearTable(context.table)
         } else {
             store.recordFlush(of: nil)
@@ -630,35 +641,37 @@ public struct KeysWalk {
 /// which is 0 at the start and at the end.
 public struct ScanCursor: Equatable, Sendable {
     /// The lowest 38 bits of an index position are always 0.
-    private static let placeShift: UInt64 = 38
+    private static let positionShift: UInt64 = 38
     private static let shardBits: UInt64 = 8
 
     public var shard: Int
-    var place: UInt64 = 0
+    var position: UInt64 = 0
 
     public static let end = ScanCursor(shard: 0)
 
     public init(shard: Int) { self.shard = shard }
 
-    static func number(_ word: RawSpan) -> UInt64? {
-        guard word.count > 0, word.count <= 20 else { return nil }
+    static func parseUnsigned(_ argument: RawSpan) -> UInt64? {
+        guard argument.count > 0, argument.count <= 20 else { return nil }
         var number: UInt64 = 0
-        for place in 0..<word.count {
-            let digit = word[place] &- 0x30
+        for index in 0..<argument.count {
+            let digit = argument[index] &- 0x30
             guard digit < 10 else { return nil }
-            let (scaled, isOver) = number.multipliedReportingOverflow(by: 10)
+            let (scaled, overflows) = number.multipliedReportingOverflow(by: 10)
             let (sum, isFull) = scaled.addingReportingOverflow(UInt64(digit))
-            if isOver || isFull { return nil }
+            if overflows || isFull { return nil }
             number = sum
         }
         return number
     }
 
-    public init?(_ word: RawSpan) {
-        guard let number = Self.number(word) else { return nil }
+    public init?(_ argument: RawSpan) {
+        guard let number = Self.parseUnsigned(argument) else { return nil }
         shard = Int(number & (1 << Self.shardBits - 1))
-        place = (number >> Self.shardBits) << Self.placeShift
+        position = (number >> Self.shardBits) << Self.positionShift
     }
 
-    public var text: UInt64 { (place >> Self.placeShift) << Self.shardBits | UInt64(shard) }
+    public var encoded: UInt64 {
+        (position >> Self.positionShift) << Self.shardBits | UInt64(shard)
+    }
 }

@@ -2,7 +2,7 @@ import Safety
 public import Wire
 
 /// The copies of other shards' records that arrive with a command. It points into the message, whose
-/// words are: the command's word count, the command, and pairs of a key and its block.
+/// arguments are: the command's argument count, the command, and pairs of a key and its block.
 ///
 /// It is safe because it never reads through its pointers, and hands them out as pointers.
 @safe public struct LentRecords {
@@ -10,8 +10,8 @@ public import Wire
 
     public init(_ message: RESPArguments) {
         let first = 2 + Self.command(in: message).count
-        for place in stride(from: first, to: message.count, by: 2) {
-            unsafe blocks[Array(message[place])] = unsafe message[place + 1].unsafeBuffer
+        for index in stride(from: first, to: message.count, by: 2) {
+            unsafe blocks[Array(message[index])] = unsafe message[index + 1].unsafeBuffer
         }
     }
 
@@ -22,5 +22,5 @@ public import Wire
     }
 
     /// The key's `RecordBlock`; empty if the key does not exist. nil: the key was not lent.
-    func block(of key: RawSpan) -> UnsafeRawBufferPointer? { unsafe blocks[Array(key)] }
+    func recordBlock(of key: RawSpan) -> UnsafeRawBufferPointer? { unsafe blocks[Array(key)] }
 }

@@ -31,7 +31,7 @@ public struct ListWalk {
     struct PositionOptions {
         var rank: Int64 = 1
         var count: Int64? = nil
-        var lookedMax: Int64 = 0
+        var comparedMax: Int64 = 0
     }
 
     /// Adjacent elements, by their positions. A position in a list always fits into 32 bits.
@@ -43,7 +43,7 @@ public struct ListWalk {
     public init() {}
 
     /// Marks an element for removal.
-    mutating func take(_ element: Range<Int>) {
+    mutating func markForRemoval(_ element: Range<Int>) {
         removedCount += 1
         let run = Run(start: UInt32(element.lowerBound), end: UInt32(element.upperBound))
         guard let last = removed.last else { return removed.append(run) }
@@ -67,8 +67,8 @@ extension Call {
 
     /// Moves the cursor to an index, starting from the nearer end of the list. False: it is not
     /// there yet.
-    @unsafe private func reach(
-        _ index: Int, _ walk: inout ListWalk, _ list: ListEncoding, _ steps: Int
+    @unsafe private func seekListIndex(
+        _ index: Int, walk: inout ListWalk, in list: ListEncoding, steps: Int
     )
         -> Bool
     {
@@ -79,28 +79,32 @@ extension Call {
         return unsafe list.moveCursor(&walk.cursor, to: index, steps: steps)
     }
 
-    func listIndex(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        guard let list = lookList() else { return true }
+    func replyWithListElement(_ walk: inout ListWalk, steps: Int) -> Bool {
+        guard let list = lookUpList() else { return true }
         guard list.count > 0 else {
             out.writeNull()
             return true
         }
-        guard let number = integer(words[2]) else { return true }
+        guard let number = parseInteger(arguments[2]) else { return true }
         let index = number < 0 ? Int64(list.count) + number : number
         guard index >= 0, index < Int64(list.count) else {
             out.writeNull()
             return true
         }
-        guard unsafe reach(Int(index), &walk, list, steps) else { return false }
+        guard unsafe seekListIndex(Int(index), walk: &walk, in: list, steps: steps) else {
+            return false
+        }
         unsafe out.writeBulk(list.element(at: walk.cursor.offset).bytes)
         return true
     }
 
     /// Writes the next elements of a long LRANGE reply.
-    func listRange(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        guard let (list, range) = rangeOfList() else { return true }
+    func continueListRangeReply(_ walk: inout ListWalk, steps: Int) -> Bool {
+        guard let (list, range) = parseListRange() else { return true }
         if walk.first == nil {
-            guard unsafe reach(range.lowerBound, &walk, list, steps) else { return false }
+            guard unsafe seekListIndex(range.lowerBound, walk: &walk, in: list, steps: steps) else {
+                return false
+            }
             walk.first = walk.cursor.offset
             walk.replyStart = out.count
             out.beginArray(range.count)
@@ -114,35 +118,39 @@ extension Call {
                 &walk.cursor, to: range.upperBound, steps: min(left, 64))
             left -= 64
         }
-        let places = from..<walk.cursor.offset
-        return unsafe !longRange(list, places, from: walk.replyStart) || isDone
+        let offsets = from..<walk.cursor.offset
+        return unsafe !replyWithLongListRange(list, offsets: offsets, from: walk.replyStart)
+            || isDone
     }
 
-    func listSet(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        guard let list = lookList() else { return true }
+    func setListElement(_ walk: inout ListWalk, steps: Int) -> Bool {
+        guard let list = lookUpList() else { return true }
         guard list.count > 0 else {
             out.writeError("ERR no such key")
             return true
         }
-        guard let number = integer(words[2]) else { return true }
+        guard let number = parseInteger(arguments[2]) else { return true }
         let index = number < 0 ? Int64(list.count) + number : number
         guard index >= 0, index < Int64(list.count) else {
             out.writeError("ERR index out of range")
             return true
         }
-        guard unsafe reach(Int(index), &walk, list, steps) else { return false }
-        let place = walk.cursor.offset
-        let next = unsafe list.element(at: place).next
+        guard unsafe seekListIndex(Int(index), walk: &walk, in: list, steps: steps) else {
+            return false
+        }
+        let offset = walk.cursor.offset
+        let next = unsafe list.element(at: offset).next
         let change = unsafe ListSplice(
-            offset: place, removed: next - place, inserted: encoded(words[3]), countChange: 0)
-        if unsafe splice(words[1], change, .lset) { out.writeOK() }
+            offset: offset, removed: next - offset, inserted: encodeListElement(arguments[3]),
+            countChange: 0)
+        if unsafe spliceList(arguments[1], change, event: .lset) { out.writeOK() }
         return true
     }
 
-    func listTrim(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        guard let begin = integer(words[2]),
-            let end = integer(words[3]),
-            let list = lookList()
+    func trimList(_ walk: inout ListWalk, steps: Int) -> Bool {
+        guard let begin = parseInteger(arguments[2]),
+            let end = parseInteger(arguments[3]),
+            let list = lookUpList()
         else { return true }
         let count = Int64(list.count)
         let start = max(0, begin < 0 ? count + begin : begin)
@@ -152,22 +160,26 @@ extension Call {
             return true
         }
         guard start <= stop, start < count else {
-            let change = ListSplice(place: 0, removed: list.used, countChange: -list.count)
-            if unsafe splice(words[1], change, .ltrim, isLast: true) {
+            let change = ListSplice(offset: 0, removed: list.used, countChange: -list.count)
+            if unsafe spliceList(arguments[1], change, event: .ltrim, isLast: true) {
                 out.writeOK()
             }
             return true
         }
         if walk.first == nil {
-            guard unsafe reach(Int(start), &walk, list, steps) else { return false }
+            guard unsafe seekListIndex(Int(start), walk: &walk, in: list, steps: steps) else {
+                return false
+            }
             walk.first = walk.cursor.offset
             walk.hasBegun = false
         }
-        guard let from = walk.first, unsafe reach(Int(stop) + 1, &walk, list, steps) else {
+        guard let from = walk.first,
+            unsafe seekListIndex(Int(stop) + 1, walk: &walk, in: list, steps: steps)
+        else {
             return false
         }
         let kept = from..<walk.cursor.offset
-        if unsafe trim(words[1], list, to: kept, elements: Int(start)...Int(stop)) {
+        if unsafe trim(arguments[1], list: list, to: kept, elements: Int(start)...Int(stop)) {
             out.writeOK()
         }
         return true
@@ -175,47 +187,47 @@ extension Call {
 
     /// Removes everything before and after a part of a list.
     @unsafe private func trim(
-        _ key: RawSpan, _ list: ListEncoding, to kept: Range<Int>, elements: ClosedRange<Int>
+        _ key: RawSpan, list: ListEncoding, to kept: Range<Int>, elements: ClosedRange<Int>
     ) -> Bool {
         let headCount = elements.lowerBound
         let count = elements.count
         let from = kept.lowerBound
         let to = kept.upperBound
-        var change = ListSplice(place: 0, removed: from, countChange: count - list.count)
+        var change = ListSplice(offset: 0, removed: from, countChange: count - list.count)
         if from == 0 {
             change.offset = to
             change.removed = list.used - to
-        } else if to < list.used, cutsBothEnds(of: list, keeping: kept.count) {
+        } else if to < list.used, shouldTrimInPlace(of: list, keeping: kept.count) {
             let tail = list.count - headCount - count
             change.countChange = -headCount
-            let second = ListSplice(place: kept.count, removed: list.used - to, countChange: -tail)
-            return unsafe spliceTogether(key, change, second)
+            let second = ListSplice(offset: kept.count, removed: list.used - to, countChange: -tail)
+            return unsafe spliceAtomically(key, first: change, second: second)
         } else if to < list.used {
-            let room = unsafe scratch.value.reserve(kept.count)
-            unsafe list.copy(kept, to: room)
+            let buffer = unsafe scratch.value.reserve(kept.count)
+            unsafe list.copy(kept, to: buffer)
             change.removed = list.used
-            unsafe change.inserted = UnsafeRawBufferPointer(room)
+            unsafe change.inserted = UnsafeRawBufferPointer(buffer)
         }
-        return unsafe splice(key, change, .ltrim)
+        return unsafe spliceList(key, change, event: .ltrim)
     }
 
     /// Whether LTRIM cuts off each end, instead of copying and journaling the elements that stay.
-    /// The second cut must not fail, so the memory and the journal need room for both.
-    private func cutsBothEnds(of list: ListEncoding, keeping bytes: Int) -> Bool {
+    /// The second cut must not fail, so the memory and the journal need space for both.
+    private func shouldTrimInPlace(of list: ListEncoding, keeping bytes: Int) -> Bool {
         bytes > 64 << 10 && !store.isDrafting && store.keyspace.freeBytes > 2 * list.used
             && store.hasJournalCapacity(changes: 4, valueBytes: 0)
     }
 
     /// Makes both cuts of LTRIM in one transaction.
-    @unsafe private func spliceTogether(_ key: RawSpan, _ first: ListSplice, _ second: ListSplice)
+    @unsafe private func spliceAtomically(_ key: RawSpan, first: ListSplice, second: ListSplice)
         -> Bool
     {
         let isAlone = store.journalRange.transaction == 0
         if isAlone { store.beginAtomicWrites() }
-        var command = unsafe command(.splice, key)
+        var command = unsafe makeCommand(.splice, key)
         command.splice = first
         var isDone = unsafe write(command, event: nil)
-        if isDone { isDone = unsafe splice(key, second, .ltrim) }
+        if isDone { isDone = unsafe spliceList(key, second, event: .ltrim) }
         if isAlone { store.endAtomicWrites() }
         // A write to a strong table is durable only once the end record is synced.
         if isAlone, store.commitPoint.waitsForDisk { store.holdRepliesUntilSynced() }
@@ -224,13 +236,13 @@ extension Call {
 
     // MARK: By element
 
-    func listInsert(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        let isBefore = words[2].equalsOption("before")
-        guard isBefore || words[2].equalsOption("after") else {
+    func insertListElement(_ walk: inout ListWalk, steps: Int) -> Bool {
+        let isBefore = arguments[2].equalsOption("before")
+        guard isBefore || arguments[2].equalsOption("after") else {
             out.writeError(RedisError.syntax)
             return true
         }
-        guard let list = lookList() else { return true }
+        guard let list = lookUpList() else { return true }
         guard list.count > 0 else {
             out.writeInteger(0)
             return true
@@ -238,7 +250,7 @@ extension Call {
         var left = steps
         guard
             let pivot = unsafe list.findElement(
-                words[3].unsafeBuffer, from: &walk.cursor, isForward: true, steps: &left)
+                arguments[3].unsafeBuffer, from: &walk.cursor, isForward: true, steps: &left)
         else {
             guard walk.cursor.offset == list.used else { return false }
             out.writeInteger(-1)
@@ -247,48 +259,52 @@ extension Call {
         let count = list.count + 1
         let change = unsafe ListSplice(
             offset: isBefore ? pivot.lowerBound : pivot.upperBound, removed: 0,
-            inserted: encoded(words[4]), countChange: 1)
-        if unsafe splice(words[1], change, .linsert) { out.writeInteger(count) }
+            inserted: encodeListElement(arguments[4]), countChange: 1)
+        if unsafe spliceList(arguments[1], change, event: .linsert) { out.writeInteger(count) }
         return true
     }
 
-    func listRemove(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        guard let wanted = integer(words[2]), let list = lookList() else { return true }
+    func removeListElements(_ walk: inout ListWalk, steps: Int) -> Bool {
+        guard let wanted = parseInteger(arguments[2]), let list = lookUpList() else { return true }
         let isForward = wanted >= 0
-        let most = wanted == 0 ? UInt64.max : wanted.magnitude
+        let limit = wanted == 0 ? UInt64.max : wanted.magnitude
         if !walk.hasBegun {
             walk.hasBegun = true
             walk.cursor = isForward ? list.start : list.end
         }
         if walk.joined == 0 {
             var left = steps
-            while walk.removedCount < most,
+            while walk.removedCount < limit,
                 let match = unsafe list.findElement(
-                    words[3].unsafeBuffer, from: &walk.cursor, isForward: isForward, steps: &left)
-            { walk.take(match) }
+                    arguments[3].unsafeBuffer, from: &walk.cursor, isForward: isForward,
+                    steps: &left)
+            { walk.markForRemoval(match) }
             let isAtEnd = walk.cursor.offset == (isForward ? list.used : 0)
-            guard isAtEnd || walk.removedCount >= most else { return false }
+            guard isAtEnd || walk.removedCount >= limit else { return false }
         }
         guard let first = walk.removed.first, let last = walk.removed.last else {
             out.writeInteger(0)
             return true
         }
-        guard unsafe join(&walk, list, isForward, steps) else { return false }
-        let place = Int(min(first.start, last.start))
+        guard unsafe copyKeptElements(&walk, of: list, isForward: isForward, steps: steps) else {
+            return false
+        }
+        let offset = Int(min(first.start, last.start))
         let end = Int(max(first.end, last.end))
         let isDone = unsafe walk.kept.withUnsafeBytes { kept in
             let change = unsafe ListSplice(
-                offset: place, removed: end - place, inserted: kept, countChange: -walk.removedCount
-            )
-            return unsafe splice(words[1], change, .lrem, isLast: walk.removedCount == list.count)
+                offset: offset, removed: end - offset, inserted: kept,
+                countChange: -walk.removedCount)
+            return unsafe spliceList(
+                arguments[1], change, event: .lrem, isLast: walk.removedCount == list.count)
         }
         if isDone { out.writeInteger(walk.removedCount) }
         return true
     }
 
     /// Copies the elements that remain between the runs to remove. False: there are more to copy.
-    @unsafe private func join(
-        _ walk: inout ListWalk, _ list: ListEncoding, _ isForward: Bool, _ steps: Int
+    @unsafe private func copyKeptElements(
+        _ walk: inout ListWalk, of list: ListEncoding, isForward: Bool, steps: Int
     )
         -> Bool
     {
@@ -296,19 +312,19 @@ extension Call {
         walk.joined = max(1, walk.joined)
         let until = steps < runs - walk.joined ? walk.joined + steps : runs
         while walk.joined < until {
-            let number = isForward ? walk.joined : runs - walk.joined
-            let before = walk.removed[isForward ? number - 1 : number]
-            let behind = walk.removed[isForward ? number : number - 1]
+            let index = isForward ? walk.joined : runs - walk.joined
+            let before = walk.removed[isForward ? index - 1 : index]
+            let behind = walk.removed[isForward ? index : index - 1]
             unsafe list.append(Int(before.end)..<Int(behind.start), to: &walk.kept)
             walk.joined += 1
         }
         return walk.joined == runs
     }
 
-    func listPosition(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        if walk.options == nil { walk.options = listPositionOptions() }
+    func findListPositions(_ walk: inout ListWalk, steps: Int) -> Bool {
+        if walk.options == nil { walk.options = parseListPositionOptions() }
         guard let options = walk.options,
-            let list = lookList()
+            let list = lookUpList()
         else { return true }
         guard list.count > 0 else {
             if options.count != nil { out.beginArray(0) } else { out.writeNull() }
@@ -321,7 +337,7 @@ extension Call {
             // `Int64.min` has no positive counterpart: Redis 7.0 treats it as the first match from
             // the end.
             walk.toSkip = options.rank == .min ? 0 : Int64(clamping: options.rank.magnitude) - 1
-            if options.lookedMax > 0 { walk.elementsLeft = Int(options.lookedMax) }
+            if options.comparedMax > 0 { walk.elementsLeft = Int(options.comparedMax) }
             walk.replyStart = out.count
         }
         var isEnough = false
@@ -329,7 +345,7 @@ extension Call {
         while !isEnough {
             let before = left
             let match = unsafe list.findElement(
-                words[2].unsafeBuffer, from: &walk.cursor, isForward: isForward, steps: &left)
+                arguments[2].unsafeBuffer, from: &walk.cursor, isForward: isForward, steps: &left)
             walk.elementsLeft -= before - left
             guard match != nil else { break }
             if walk.toSkip > 0 {
@@ -352,16 +368,16 @@ extension Call {
     }
 
     /// Parses the options of LPOS. nil: the error has been written.
-    private func listPositionOptions() -> ListWalk.PositionOptions? {
+    private func parseListPositionOptions() -> ListWalk.PositionOptions? {
         var options = ListWalk.PositionOptions()
-        for place in stride(from: 3, to: words.count, by: 2) {
-            guard place + 1 < words.count else {
+        for index in stride(from: 3, to: arguments.count, by: 2) {
+            guard index + 1 < arguments.count else {
                 out.writeError(RedisError.syntax)
                 return nil
             }
-            let value = words[place + 1]
-            if words[place].equalsOption("rank") {
-                guard let number = integer(value) else { return nil }
+            let value = arguments[index + 1]
+            if arguments[index].equalsOption("rank") {
+                guard let number = parseInteger(value) else { return nil }
                 if number == 0 {
                     out.writeError(
                         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from the end of the list"
@@ -369,18 +385,18 @@ extension Call {
                     return nil
                 }
                 options.rank = number
-            } else if words[place].equalsOption("count") {
+            } else if arguments[index].equalsOption("count") {
                 guard let number = RESPNumber.parseInteger(value), number >= 0 else {
                     out.writeError("ERR COUNT can't be negative")
                     return nil
                 }
                 options.count = number
-            } else if words[place].equalsOption("maxlen") {
+            } else if arguments[index].equalsOption("maxlen") {
                 guard let number = RESPNumber.parseInteger(value), number >= 0 else {
                     out.writeError("ERR MAXLEN can't be negative")
                     return nil
                 }
-                options.lookedMax = number
+                options.comparedMax = number
             } else {
                 out.writeError(RedisError.syntax)
                 return nil

@@ -10,20 +10,22 @@ extension Call {
     /// Writes list elements to a reply whose head is written. They are copied in their stored form,
     /// and become text as the client reads them. False: client memory is full, and the reply is an
     /// error.
-    @unsafe func longRange(_ list: ListEncoding, _ places: Range<Int>, from start: Int) -> Bool {
-        store.replyMemory.dropUnusedTexts(for: places.count)
+    @unsafe func replyWithLongListRange(_ list: ListEncoding, offsets: Range<Int>, from start: Int)
+        -> Bool
+    {
+        store.replyMemory.dropUnusedTexts(for: offsets.count)
         let elements = SharedBytes.make(
-            places.count, form: .elements, countedIn: store.replyMemory.client,
+            offsets.count, form: .elements, countedIn: store.replyMemory.client,
             for: store.replyMemory.tenant
         ) {
             unsafe list.copy(
-                places,
+                offsets,
                 to: UnsafeMutableRawBufferPointer(
-                    start: $0.appendUninitialized(places.count), count: places.count))
+                    start: $0.appendUninitialized(offsets.count), count: offsets.count))
         }
         guard let elements else {
             store.replyMemory.signalMemoryPressure()
-            out.replaceReply(from: start, withError: RedisError.outOfRoom)
+            out.replaceReply(from: start, withError: RedisError.outOfClientMemory)
             return false
         }
         out.insertReference(to: elements, range: 0..<elements.count)
@@ -32,19 +34,19 @@ extension Call {
 
     /// Checks client memory before a command takes several members out of the store, or copies them
     /// outside its reply. One value of `--max-value` is always allowed. False: the reply is now an error.
-    func ensureRoomToCopy(_ bytes: Int) -> Bool {
+    func ensureMemoryToCopy(_ bytes: Int) -> Bool {
         guard bytes > store.limits.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
         if store.replyMemory.admits(bytes) { return true }
-        out.replaceReply(from: replyStart, withError: RedisError.outOfRoom)
+        out.replaceReply(from: replyStart, withError: RedisError.outOfClientMemory)
         return false
     }
 
     /// The same check for the names of the members in `ranks`.
-    @unsafe func ensureRoomToCopy(_ ranks: Range<Int>, of members: Members) -> Bool {
+    @unsafe func ensureMemoryToCopy(_ ranks: Range<Int>, of members: Members) -> Bool {
         guard ranks.count > 1, members.bytes > store.limits.valueBytesMax else { return true }
         var bytes = 0
         unsafe members.forEach(ranks) { bytes += $0.name.count }
-        return ensureRoomToCopy(bytes)
+        return ensureMemoryToCopy(bytes)
     }
 }
 
@@ -55,15 +57,17 @@ extension CommandScratch {
     /// Writes a long value as the reply. False: client memory is full, and the error has been
     /// written.
     @usableFromInline
-    mutating func writeLong(_ record: Record, of store: inout Store, to out: inout RESPWriter)
+    mutating func replyWithLongValue(
+        _ record: Record, of store: inout Store, to out: inout RESPWriter
+    )
         -> Bool
     {
         guard out.inserts.count < Self.insertsMax else {
             guard unsafe store.replyMemory.admits(record.valueCount) else {
-                out.writeError(RedisError.outOfRoom)
+                out.writeError(RedisError.outOfClientMemory)
                 return false
             }
-            unsafe out.writeBulk(text(record))
+            unsafe out.writeBulk(stringValue(of: record))
             return true
         }
         let name = unsafe SharedTexts.Name(
@@ -72,14 +76,14 @@ extension CommandScratch {
             stamp: record.stamp.rawValue)
         var value = store.replyMemory.texts.find(name)
         if value == nil {
-            let text = unsafe text(record)
+            let text = unsafe stringValue(of: record)
             value = store.replyMemory.sharedText(name, count: text.count + 2) { writer in
                 unsafe writer.write(text)
                 writer.writeLineEnd()
             }
         }
         guard let value else {
-            out.writeError(RedisError.outOfRoom)
+            out.writeError(RedisError.outOfClientMemory)
             return false
         }
         out.beginBulk(value.count - 2)

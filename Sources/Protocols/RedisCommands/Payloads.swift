@@ -6,8 +6,8 @@ import Wire
 
 /// DUMP and RESTORE: a value as bytes that redis-server reads and writes, too.
 extension Call {
-    func dump() {
-        switch look(words[1]) {
+    func dumpKey() {
+        switch lookUp(arguments[1]) {
         case .refused: break
         case .missing: out.writeNull()
         case .record(let record):
@@ -19,41 +19,41 @@ extension Call {
         }
     }
 
-    func restore() {
+    func restoreKey() {
         var replaces = false
         var isAbsolute = false
-        var place = 4
-        while place < words.count {
-            let option = words[place]
-            let hasNext = place + 1 < words.count
+        var index = 4
+        while index < arguments.count {
+            let option = arguments[index]
+            let hasNext = index + 1 < arguments.count
             if option.equalsOption("replace") {
                 replaces = true
             } else if option.equalsOption("absttl") {
                 isAbsolute = true
             } else if hasNext, option.equalsOption("idletime") || option.equalsOption("freq") {
                 // IDLETIME and FREQ are validated but ignored.
-                guard let number = integer(words[place + 1]) else { return }
+                guard let number = parseInteger(arguments[index + 1]) else { return }
                 guard number >= 0, option.equalsOption("idletime") || number <= 255 else {
                     return option.equalsOption("freq")
                         ? out.writeError("ERR Invalid FREQ value, must be >= 0 and <= 255")
                         : out.writeError("ERR Invalid IDLETIME value, must be >= 0")
                 }
-                place += 1
+                index += 1
             } else {
                 return out.writeError(RedisError.syntax)
             }
-            place += 1
+            index += 1
         }
-        if !replaces, isThere(words[1]) {
+        if !replaces, writableKeyExists(arguments[1]) {
             return out.writeError("BUSYKEY Target key name already exists.")
         }
-        guard let ttl = integer(words[2]) else { return }
+        guard let ttl = parseInteger(arguments[2]) else { return }
         guard ttl >= 0 else { return out.writeError("ERR Invalid TTL value, must be >= 0") }
         let (endMs, overflows) = ttl.addingReportingOverflow(isAbsolute ? 0 : store.wallMs)
-        if overflows { return badExpiry() }
+        if overflows { return refuseInvalidExpiry() }
         // Limit the size of a collection, because its members are sorted in one turn. The payload's
         // first byte is its type; 0 is a string.
-        if context.caller.isOrdinaryUser, words[3].count > 64 * 1024, words[3][0] != 0 {
+        if context.caller.isOrdinaryUser, arguments[3].count > 64 * 1024, arguments[3][0] != 0 {
             return out.writeError(
                 "ERR only the admin may restore a collection over 64 KiB: AUTH as admin")
         }
@@ -63,40 +63,42 @@ extension Call {
                 ? 128 << 10 : 8 * store.limits.valueBytesMax)
         let read: RDBValue
         do throws(RDBPayload.Refusal) {
-            read = try RDBPayload.decode(words[3], limits: limits)
+            read = try RDBPayload.decode(arguments[3], limits: limits)
         } catch {
             return error == .footer
                 ? out.writeError("ERR DUMP payload version or checksum are wrong")
                 : out.writeError("ERR Bad data format")
         }
         let expiry: Expiry = ttl == 0 ? .never : .at(endMs)
-        if case .stream(let stream) = read { return restore(stream, expiry) }
+        if case .stream(let stream) = read { return restoreStream(stream, expiry: expiry) }
         guard let (kind, bytes) = DumpImport.encodedValue(of: read) else { return }
-        if put(words[1], kind, bytes.bytes, expiry: expiry, event: .restore) { out.writeOK() }
+        if put(arguments[1], kind: kind, bytes: bytes.bytes, expiry: expiry, event: .restore) {
+            out.writeOK()
+        }
     }
 
     /// A stream takes several writes, and nothing brings back the value that it replaces.
-    private func restore(_ stream: RDBStream, _ expiry: Expiry) {
-        var creation = logWrite(at: 1, creates: true)
+    private func restoreStream(_ stream: RDBStream, expiry: Expiry) {
+        var creation = makeLogWrite(keyAt: 1, creates: true)
         creation.expiry = expiry
-        if isThere(words[1]),
+        if writableKeyExists(arguments[1]),
             let status = unsafe store.refusal(
                 ofRestoring: stream, write: creation, by: context.caller)
         {
-            return refuse(status)
+            return refuseWrite(status)
         }
         let hasBegun = store.beginLogTransaction()
         defer { store.endLogTransaction(hasBegun: hasBegun) }
-        let deletion = unsafe command(.delete, words[1])
+        let deletion = unsafe makeCommand(.delete, arguments[1])
         guard unsafe write(deletion, event: nil) else { return }
         if case .at(let endMs) = expiry, endMs <= store.wallMs { return out.writeOK() }
         let status = unsafe store.restoreStream(stream, write: creation)
         if status == .done {
-            note(.restore, words[1])
+            emitEvent(.restore, key: arguments[1])
             out.writeOK()
         } else {
             unsafe write(deletion, event: nil)
-            refuse(log: status)
+            refuseLogWrite(status)
         }
         store.revealedWrite = store.keyspace.position
     }

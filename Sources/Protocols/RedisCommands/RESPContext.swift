@@ -10,8 +10,8 @@ public struct RESPContext: BitwiseCopyable, Sendable {
     /// The step that a coordinator asks of a participant. `whole` is the command itself.
     public var step = PartStep.whole
     /// The command's MULTI was admitted with all its work known, so it must run whole.
-    public var isWeighed = false
-    /// The command is a PUBLISH that has found room in its topic.
+    public var isCostEstimated = false
+    /// The command is a PUBLISH that has found capacity in its topic.
     public var hasWaited = false
     /// The transaction that the command belongs to, which has already locked the keys; 0: none.
     public var transaction: UInt64 = 0
@@ -41,11 +41,11 @@ public enum PartStep: UInt8, BitwiseCopyable, Sendable {
     /// Runs the whole command, with the records that other shards have lent.
     case borrow
     /// For blocking commands: a client starts to wait, stops waiting, or is woken.
-    case wait, leave, call
+    case wait, leave, wake
     /// Writes a record from a block that `dump` returned.
     case restore
-    /// Returns the `Weight` of a command, and does not run it.
-    case weigh
+    /// Returns the `CommandCost` of a command, and does not run it.
+    case estimateCost
     /// Returns the stamp of a key's record; 0 if the key does not exist.
     case stamp
     /// Returns the shard's metrics for each database, in the text form of `DatabaseMetrics`.

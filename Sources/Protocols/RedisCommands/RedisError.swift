@@ -17,7 +17,7 @@ public enum RedisError {
     public static var longPattern: StaticString {
         "ERR a channel or a pattern must be at most 1024 bytes"
     }
-    public static var outOfRoom: StaticString {
+    public static var outOfClientMemory: StaticString {
         "OOM the node is out of client memory: read the pending replies, or try again"
     }
     public static var tooMuchWork: StaticString {
@@ -30,7 +30,7 @@ public enum RedisError {
 
     /// Why the store refused a write.
     @inline(never)
-    public static func refusal(_ status: Reply.Status, isInCluster: Bool) -> StaticString {
+    public static func message(for status: Reply.Status, isInCluster: Bool) -> StaticString {
         switch status {
         case .notOwner: noPermission
         case .outOfMemory: "OOM command not allowed when used memory > 'maxmemory'."
@@ -51,61 +51,64 @@ public enum RedisError {
 extension RESPWriter {
     /// Parses an integer. nil: the error has been written.
     @inline(__always)
-    public mutating func requireInteger(_ word: RawSpan) -> Int64? {
-        if let number = RESPNumber.parseInteger(word) { return number }
+    public mutating func requireInteger(_ argument: RawSpan) -> Int64? {
+        if let number = RESPNumber.parseInteger(argument) { return number }
         writeError(RedisError.notInteger)
         return nil
     }
 
     /// An error with a text of the node's own in it.
-    public mutating func error(_ head: StaticString, _ text: String, _ tail: StaticString = "") {
+    public mutating func writeError(_ head: StaticString, _ text: String, tail: StaticString = "") {
         beginError(head)
         writeRaw(text)
         writeRaw(tail)
         endLine()
     }
 
-    /// An error with a client's word in it, which must not end the line.
-    public mutating func error(_ head: StaticString, word: RawSpan, _ tail: StaticString = "") {
+    /// An error with a client's argument in it, which must not end the line.
+    public mutating func writeError(
+        _ head: StaticString, quoting argument: RawSpan, tail: StaticString = ""
+    ) {
         beginError(head)
-        writePrintable(word)
+        writePrintable(argument)
         writeRaw(tail)
         endLine()
     }
 
-    public mutating func wrongArity(_ command: RESPCommand) {
-        error("ERR wrong number of arguments for '", command.rawValue, "' command")
+    public mutating func writeWrongArityError(_ command: RESPCommand) {
+        writeError("ERR wrong number of arguments for '", command.rawValue, tail: "' command")
     }
 
-    public mutating func unknownCommand(_ words: RESPArguments) {
+    public mutating func writeUnknownCommandError(_ arguments: RESPArguments) {
         beginError("ERR unknown command '")
-        writePrintable(prefix(words[0], 128))
+        writePrintable(cStringPrefix(of: arguments[0], limit: 128))
         writeRaw("', with args beginning with: ")
         var count = 0
-        for place in 1..<max(1, words.count) where count < 128 {
+        for index in 1..<max(1, arguments.count) where count < 128 {
             writeRaw("'")
-            let word = prefix(words[place], 128 - count)
-            writePrintable(word)
+            let argument = cStringPrefix(of: arguments[index], limit: 128 - count)
+            writePrintable(argument)
             writeRaw("' ")
-            count += word.count + 3
+            count += argument.count + 3
         }
         endLine()
     }
 
-    /// The row of the subcommand that `words` name. If there is none, or it takes another number of
-    /// words, this writes the error and returns nil.
-    public mutating func subcommand(of command: RESPCommand, _ words: RESPArguments) -> CommandRow?
+    /// The row of the subcommand that `arguments` name. If there is none, or it takes another
+    /// number of arguments, this writes the error and returns nil.
+    public mutating func requireSubcommand(of command: RESPCommand, _ arguments: RESPArguments)
+        -> CommandRow?
     {
-        guard let row = command.subcommand(words[1]) else {
-            unknownSubcommand(command, words[1])
+        guard let row = command.subcommand(arguments[1]) else {
+            writeUnknownSubcommandError(command, arguments[1])
             return nil
         }
-        if row.acceptsArgumentCount(words.count) { return row }
-        wrongSubcommandArity(command, words[1])
+        if row.acceptsArgumentCount(arguments.count) { return row }
+        writeWrongSubcommandArityError(command, arguments[1])
         return nil
     }
 
-    public mutating func unknownSubcommand(_ command: RESPCommand, _ name: RawSpan) {
+    public mutating func writeUnknownSubcommandError(_ command: RESPCommand, _ name: RawSpan) {
         beginError("ERR unknown subcommand '")
         writePrintable(name.extracting(..<min(name.count, 128)))
         writeRaw("'. Try ")
@@ -114,7 +117,7 @@ extension RESPWriter {
         endLine()
     }
 
-    public mutating func wrongSubcommandArity(_ command: RESPCommand, _ name: RawSpan) {
+    public mutating func writeWrongSubcommandArityError(_ command: RESPCommand, _ name: RawSpan) {
         beginError("ERR wrong number of arguments for '")
         writeRaw(command.rawValue)
         writeRaw("|")
@@ -123,10 +126,10 @@ extension RESPWriter {
         endLine()
     }
 
-    @_lifetime(copy word)
-    private func prefix(_ word: RawSpan, _ count: Int) -> RawSpan {
-        // Redis prints the word as a C string, which ends at the first zero byte.
-        let end = word.firstIndex(of: 0) ?? word.count
-        return word.extracting(..<min(end, count))
+    @_lifetime(copy argument)
+    private func cStringPrefix(of argument: RawSpan, limit count: Int) -> RawSpan {
+        // Redis prints the argument as a C string, which ends at the first zero byte.
+        let end = argument.firstIndex(of: 0) ?? argument.count
+        return argument.extracting(..<min(end, count))
     }
 }

@@ -18,7 +18,7 @@ public struct ReplySplitter {
     }
 
     /// Keeps no more of the reply that has arrived in part. `reply` comes out in its place.
-    public mutating func dropPartial(for reply: [UInt8]) {
+    public mutating func dropPartialReply(replacingWith reply: [UInt8]) {
         let dropped = min(at, bytes.count)
         bytes = Array(bytes[dropped...])
         start = 0
@@ -27,24 +27,24 @@ public struct ReplySplitter {
     }
 
     public mutating func feed(_ more: [UInt8]) {
-        if let substitute { dropPartial(for: substitute) }
+        if let substitute { dropPartialReply(replacingWith: substitute) }
         bytes.removeFirst(start)
         at -= start
         start = 0
         bytes += more
     }
 
-    public mutating func next() -> [UInt8]? {
+    public mutating func nextReply() -> [UInt8]? {
         while valuesLeft > 0 {
             guard at < bytes.count, let end = bytes[at...].firstIndex(of: 0x0A) else { return nil }
             var next = end + 1
             switch bytes[at] {
             case UInt8(ascii: "$"), UInt8(ascii: "="), UInt8(ascii: "!"):
-                if let length = length(before: end) { next += length + 2 }
+                if let length = parseLength(before: end) { next += length + 2 }
             case UInt8(ascii: "*"), UInt8(ascii: "~"), UInt8(ascii: ">"):
-                valuesLeft += length(before: end) ?? 0
-            case UInt8(ascii: "%"): valuesLeft += 2 * (length(before: end) ?? 0)
-            case UInt8(ascii: "|"): valuesLeft += 2 * (length(before: end) ?? 0) + 1
+                valuesLeft += parseLength(before: end) ?? 0
+            case UInt8(ascii: "%"): valuesLeft += 2 * (parseLength(before: end) ?? 0)
+            case UInt8(ascii: "|"): valuesLeft += 2 * (parseLength(before: end) ?? 0) + 1
             default: break
             }
             at = next
@@ -64,7 +64,7 @@ public struct ReplySplitter {
     }
 
     /// The number in the current line; nil for a null.
-    private func length(before end: Int) -> Int? {
+    private func parseLength(before end: Int) -> Int? {
         var length = 0
         for digit in bytes[at..<end].dropFirst().dropLast() {
             guard digit &- 0x30 < 10, length < 1 << 40 else { return nil }

@@ -9,12 +9,12 @@ extension Call {
     // MARK: Reading
 
     @inlinable @inline(__always)
-    public func get() { _ = answerValue(words[1]) }
+    public func getString() { _ = replyWithValue(arguments[1]) }
 
     /// Writes the value as the reply. False: the reply is an error.
     @inlinable @inline(__always)
-    func answerValue(_ key: RawSpan) -> Bool {
-        switch look(key) {
+    func replyWithValue(_ key: RawSpan) -> Bool {
+        switch lookUp(key) {
         case .refused: return false
         case .missing: out.writeNull()
         case .record(let record):
@@ -23,17 +23,17 @@ extension Call {
                 return false
             }
             if unsafe record.valueCount > ReplyMemory.inlineBytesMax {
-                return unsafe scratch.writeLong(record, of: &store, to: &out)
+                return unsafe scratch.replyWithLongValue(record, of: &store, to: &out)
             }
-            unsafe out.writeBulk(text(record))
+            unsafe out.writeBulk(stringValue(of: record))
         }
         return true
     }
 
     /// The key's record, which must be a string; nil if the key does not exist. If `isRefused` is
     /// set, the error has been written.
-    func string(_ key: RawSpan, isRefused: inout Bool) -> Record? {
-        switch look(key) {
+    func lookUpString(_ key: RawSpan, isRefused: inout Bool) -> Record? {
+        switch lookUp(key) {
         case .refused:
             isRefused = true
             return nil
@@ -48,11 +48,11 @@ extension Call {
         }
     }
 
-    func getMany() {
-        out.beginArray(words.count - 1)
-        for place in 1..<words.count {
+    func getManyStrings() {
+        out.beginArray(arguments.count - 1)
+        for index in 1..<arguments.count {
             let before = out.count
-            switch look(words[place]) {
+            switch lookUp(arguments[index]) {
             case .refused:
                 out.rewind(to: before)
                 out.writeNull()
@@ -61,29 +61,32 @@ extension Call {
                 if unsafe !record.kind.isString {
                     out.writeNull()
                 } else if unsafe record.valueCount <= ReplyMemory.inlineBytesMax {
-                    unsafe out.writeBulk(text(record))
-                } else if unsafe !scratch.writeLong(record, of: &store, to: &out) {
-                    return out.replaceReply(from: replyStart, withError: RedisError.outOfRoom)
+                    unsafe out.writeBulk(stringValue(of: record))
+                } else if unsafe !scratch.replyWithLongValue(record, of: &store, to: &out) {
+                    return out.replaceReply(
+                        from: replyStart, withError: RedisError.outOfClientMemory)
                 }
             }
         }
     }
 
-    func stringLength() {
+    func replyWithStringLength() {
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
         guard let record = unsafe record else { return out.writeInteger(0) }
-        unsafe out.writeInteger(text(record).count)
+        unsafe out.writeInteger(stringValue(of: record).count)
     }
 
-    func getRange() {
-        guard var start = integer(words[2]), var end = integer(words[3]) else { return }
+    func getStringRange() {
+        guard var start = parseInteger(arguments[2]), var end = parseInteger(arguments[3]) else {
+            return
+        }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
         guard let record = unsafe record else { return out.writeBulk("") }
-        let text = unsafe text(record)
+        let text = unsafe stringValue(of: record)
         let count = Int64(text.count)
         if start < 0, end < 0, start > end { return out.writeBulk("") }
         if start < 0 { start = max(0, count + start) }
@@ -97,177 +100,184 @@ extension Call {
 
     /// A time to live, as the options specify it.
     struct Lifetime {
-        var word: Int
+        var argumentIndex: Int
         var unitMs: Int64
         var isRelative: Bool
     }
 
     /// SET without options.
     @inlinable @inline(always)
-    public func setPlain() {
-        if put(words[1], .bytes, words[2], event: .set) {
+    public func setStringWithoutOptions() {
+        if put(arguments[1], kind: .bytes, bytes: arguments[2], event: .set) {
             out.writeOK()
         }
     }
 
-    func set() {
-        var command = unsafe command(.put, words[1], value: Value(.bytes, words[2].unsafeBuffer))
+    func setString() {
+        var command = unsafe makeCommand(
+            .put, arguments[1], value: Value(.bytes, arguments[2].unsafeBuffer))
         var lifetime: Lifetime? = nil
-        var keeps = false
-        var answersOld = false
-        var place = 3
-        while place < words.count {
-            let option = words[place]
+        var keepsTTL = false
+        var returnsOldValue = false
+        var index = 3
+        while index < arguments.count {
+            let option = arguments[index]
             if option.equalsOption("nx"), command.condition != .present {
                 command.condition = .absent
             } else if option.equalsOption("xx"), command.condition != .absent {
                 command.condition = .present
             } else if option.equalsOption("get") {
-                answersOld = true
+                returnsOldValue = true
             } else if option.equalsOption("keepttl"), lifetime == nil {
-                keeps = true
-            } else if !keeps, place + 1 < words.count,
-                let next = Self.lifetime(option, at: place + 1, lifetime)
+                keepsTTL = true
+            } else if !keepsTTL, index + 1 < arguments.count,
+                let next = Self.parseLifetime(option, at: index + 1, previous: lifetime)
             {
                 lifetime = next
-                place += 1
+                index += 1
             } else {
                 return out.writeError(RedisError.syntax)
             }
-            place += 1
+            index += 1
         }
-        if keeps { command.expiry = .keep }
+        if keepsTTL { command.expiry = .keep }
         if let lifetime {
-            guard let time = time(lifetime, words[lifetime.word]) else { return }
+            guard let time = parseExpiryTime(lifetime, arguments[lifetime.argumentIndex]) else {
+                return
+            }
             command.expiry = .at(time)
         }
-        if answersOld, !answerValue(words[1]) { return }
-        guard let reply = unsafe outcome(ofWriting: command, event: .set) else { return }
+        if returnsOldValue, !replyWithValue(arguments[1]) { return }
+        guard let reply = unsafe writeReturningOutcome(command, event: .set) else { return }
         let isSet = reply.status != .conditionFailed
-        if isSet, lifetime != nil { note(.expire, words[1]) }
-        if answersOld { return }
+        if isSet, lifetime != nil { emitEvent(.expire, key: arguments[1]) }
+        if returnsOldValue { return }
         if isSet { out.writeOK() } else { out.writeNull() }
     }
 
     /// Reads EX, PX, EXAT or PXAT. nil: it is none of these, or it conflicts with an earlier one.
-    private static func lifetime(
-        _ option: RawSpan, at word: Int, _ former: Lifetime?
+    private static func parseLifetime(
+        _ option: RawSpan, at argumentIndex: Int, previous former: Lifetime?
     ) -> Lifetime? {
         var made: Lifetime
         if option.equalsOption("ex") {
-            made = Lifetime(word: word, unitMs: 1000, isRelative: true)
+            made = Lifetime(argumentIndex: argumentIndex, unitMs: 1000, isRelative: true)
         } else if option.equalsOption("px") {
-            made = Lifetime(word: word, unitMs: 1, isRelative: true)
+            made = Lifetime(argumentIndex: argumentIndex, unitMs: 1, isRelative: true)
         } else if option.equalsOption("exat") {
-            made = Lifetime(word: word, unitMs: 1000, isRelative: false)
+            made = Lifetime(argumentIndex: argumentIndex, unitMs: 1000, isRelative: false)
         } else if option.equalsOption("pxat") {
-            made = Lifetime(word: word, unitMs: 1, isRelative: false)
+            made = Lifetime(argumentIndex: argumentIndex, unitMs: 1, isRelative: false)
         } else {
             return nil
         }
         if let former, former.unitMs != made.unitMs || former.isRelative != made.isRelative {
             return nil
         }
-        made.word = word
+        made.argumentIndex = argumentIndex
         return made
     }
 
     /// When a time to live ends, in milliseconds since 1970. nil: the time is invalid, and the
     /// error has been written.
-    private func time(_ lifetime: Lifetime, _ word: RawSpan) -> Int64? {
-        guard let number = integer(word) else { return nil }
+    private func parseExpiryTime(_ lifetime: Lifetime, _ argument: RawSpan) -> Int64? {
+        guard let number = parseInteger(argument) else { return nil }
         guard number > 0, number <= Int64.max / lifetime.unitMs else {
-            badExpiry()
+            refuseInvalidExpiry()
             return nil
         }
         let milliseconds = number * lifetime.unitMs
         guard lifetime.isRelative else { return milliseconds }
         let (time, overflows) = milliseconds.addingReportingOverflow(store.wallMs)
         if overflows {
-            badExpiry()
+            refuseInvalidExpiry()
             return nil
         }
         return time
     }
 
-    func badExpiry() {
-        out.error("ERR invalid expire time in '", facts.command.rawValue, "' command")
+    func refuseInvalidExpiry() {
+        out.writeError("ERR invalid expire time in '", metadata.command.rawValue, tail: "' command")
     }
 
     func setIfAbsent() {
-        let command = unsafe command(
-            .put, words[1], value: Value(.bytes, words[2].unsafeBuffer), condition: .absent)
-        guard let reply = unsafe outcome(ofWriting: command, event: .set) else { return }
+        let command = unsafe makeCommand(
+            .put, arguments[1], value: Value(.bytes, arguments[2].unsafeBuffer), condition: .absent)
+        guard let reply = unsafe writeReturningOutcome(command, event: .set) else { return }
         out.writeBoolean(reply.status != .conditionFailed)
     }
 
-    func setExpiring(unitMs: Int64) {
-        let lifetime = Lifetime(word: 2, unitMs: unitMs, isRelative: true)
-        guard let time = time(lifetime, words[2]) else { return }
-        guard put(words[1], .bytes, words[3], expiry: .at(time), event: .set) else { return }
-        note(.expire, words[1])
+    func setWithExpiry(unitMs: Int64) {
+        let lifetime = Lifetime(argumentIndex: 2, unitMs: unitMs, isRelative: true)
+        guard let time = parseExpiryTime(lifetime, arguments[2]) else { return }
+        guard put(arguments[1], kind: .bytes, bytes: arguments[3], expiry: .at(time), event: .set)
+        else { return }
+        emitEvent(.expire, key: arguments[1])
         out.writeOK()
     }
 
-    func getSet() {
-        guard answerValue(words[1]) else { return }
-        put(words[1], .bytes, words[2], event: .set)
+    func getAndSet() {
+        guard replyWithValue(arguments[1]) else { return }
+        put(arguments[1], kind: .bytes, bytes: arguments[2], event: .set)
     }
 
-    func getDelete() {
-        guard answerValue(words[1]) else { return }
-        delete(words[1], event: .del)
+    func getAndDelete() {
+        guard replyWithValue(arguments[1]) else { return }
+        delete(arguments[1], event: .del)
     }
 
-    func getExpiring() {
+    func getAndSetExpiry() {
         var lifetime: Lifetime? = nil
         var persists = false
-        var place = 2
-        while place < words.count {
-            let option = words[place]
+        var index = 2
+        while index < arguments.count {
+            let option = arguments[index]
             if option.equalsOption("persist"), lifetime == nil {
                 persists = true
-            } else if !persists, place + 1 < words.count,
-                let next = Self.lifetime(option, at: place + 1, lifetime)
+            } else if !persists, index + 1 < arguments.count,
+                let next = Self.parseLifetime(option, at: index + 1, previous: lifetime)
             {
                 lifetime = next
-                place += 1
+                index += 1
             } else {
                 return out.writeError(RedisError.syntax)
             }
-            place += 1
+            index += 1
         }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
         guard let record = unsafe record else { return out.writeNull() }
         var expiry = Expiry.keep
         if let lifetime {
-            guard let time = time(lifetime, words[lifetime.word]) else { return }
+            guard let time = parseExpiryTime(lifetime, arguments[lifetime.argumentIndex]) else {
+                return
+            }
             expiry = .at(time)
         }
-        unsafe out.writeBulk(text(record))
+        unsafe out.writeBulk(stringValue(of: record))
         if case .at(let time) = expiry {
-            expire(words[1], at: time)
+            setExpiry(of: arguments[1], to: time)
         } else if persists, unsafe record.expiresAt != 0 {
-            unsafe write(command(.expire, words[1], expiry: .never), event: .persist)
+            unsafe write(makeCommand(.expire, arguments[1], expiry: .never), event: .persist)
         }
     }
 
     /// All or nothing: no record is overwritten unless the client may overwrite all of them.
-    func setMany(onlyNew: Bool) {
-        guard words.count % 2 == 1 else {
-            return out.wrongArity(onlyNew ? .msetnx : .mset)
+    func setManyStrings(onlyNew: Bool) {
+        guard arguments.count % 2 == 1 else {
+            return out.writeWrongArityError(onlyNew ? .msetnx : .mset)
         }
-        for place in stride(from: 1, to: words.count, by: 2) {
-            if onlyNew, isThere(words[place]) {
+        for index in stride(from: 1, to: arguments.count, by: 2) {
+            if onlyNew, writableKeyExists(arguments[index]) {
                 out.writeInteger(0)
                 return
             }
-            if let status = refusal(ofReplacing: place) { return refuse(status) }
+            if let status = refusalToReplaceKey(at: index) { return refuseWrite(status) }
         }
-        for place in stride(from: 1, to: words.count, by: 2) {
-            guard put(words[place], .bytes, words[place + 1], event: .set) else { return }
+        for index in stride(from: 1, to: arguments.count, by: 2) {
+            guard put(arguments[index], kind: .bytes, bytes: arguments[index + 1], event: .set)
+            else { return }
         }
         if onlyNew { out.writeInteger(1) } else { out.writeOK() }
     }
@@ -281,11 +291,11 @@ extension Call {
     /// Replaces a part of a key's text, and returns the new length; nil when the error has been
     /// written. If the value is stored as bytes, only the part is written, to memory and to the
     /// journal. Any other value is stored anew, as bytes.
-    func replace(
+    func replaceBytes(
         _ removed: Range<Int>, of record: Record?, with added: RawSpan,
-        _ key: RawSpan, _ event: KeyEvent
+        key: RawSpan, event: KeyEvent
     ) -> Int? {
-        let old = unsafe text(orNothing: record)
+        let old = unsafe stringValueOrEmpty(of: record)
         let count = old.count - removed.count + added.count
         guard count <= store.limits.valueBytesMax else {
             out.writeError(Self.tooLong)
@@ -293,90 +303,95 @@ extension Call {
         }
         let isStored: Bool
         if unsafe record?.kind == .bytes {
-            var command = unsafe command(.splice, key)
+            var command = unsafe makeCommand(.splice, key)
             unsafe command.value.kind = .bytes
             command.splice = unsafe ListSplice(
                 offset: removed.lowerBound, removed: removed.count, inserted: added.unsafeBuffer,
                 countChange: 0)
             isStored = unsafe write(command, event: event)
         } else {
-            let room = unsafe scratch.value.reserve(count)
-            var writer = unsafe ByteWriter(over: room)
+            let buffer = unsafe scratch.value.reserve(count)
+            var writer = unsafe ByteWriter(over: buffer)
             writer.write(old.extracting(..<removed.lowerBound))
             writer.write(added)
             writer.write(old.extracting(removed.upperBound...))
-            isStored = unsafe put(key, .bytes, room.bytes, expiry: .keep, event: event)
+            isStored = unsafe put(
+                key, kind: .bytes, bytes: buffer.bytes, expiry: .keep, event: event)
         }
         return isStored ? count : nil
     }
 
-    func append() {
+    func appendToString() {
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
-        let end = unsafe record.map { unsafe text($0).count } ?? 0
-        let count = unsafe replace(end..<end, of: record, with: words[2], words[1], .append)
+        let end = unsafe record.map { unsafe stringValue(of: $0).count } ?? 0
+        let count = unsafe replaceBytes(
+            end..<end, of: record, with: arguments[2], key: arguments[1], event: .append)
         if let count { out.writeInteger(count) }
     }
 
-    func setRange() {
-        guard let offset = integer(words[2]) else { return }
+    func setStringRange() {
+        guard let offset = parseInteger(arguments[2]) else { return }
         guard offset >= 0 else { return out.writeError("ERR offset is out of range") }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
-        let end = unsafe record.map { unsafe text($0).count } ?? 0
-        let added = words[3]
+        let end = unsafe record.map { unsafe stringValue(of: $0).count } ?? 0
+        let added = arguments[3]
         if added.count == 0 { return out.writeInteger(end) }
         guard offset <= Int64(store.limits.valueBytesMax - added.count) else {
             return out.writeError(Self.tooLong)
         }
-        let count = unsafe write(added, at: Int(offset), of: record, end: end, words[1], .setrange)
+        let count = unsafe overwriteBytes(
+            with: added, at: Int(offset), of: record, end: end, key: arguments[1], event: .setrange)
         if let count { out.writeInteger(count) }
     }
 
     /// Overwrites a part of a key's text, which ends at `end`. A gap after the old end is filled
     /// with zeros. Returns the new length; nil when the error has been written.
-    func write(
-        _ added: RawSpan, at start: Int, of record: Record?, end: Int,
-        _ key: RawSpan, _ event: KeyEvent
+    func overwriteBytes(
+        with added: RawSpan, at start: Int, of record: Record?, end: Int,
+        key: RawSpan, event: KeyEvent
     ) -> Int? {
         if start <= end {
-            return unsafe replace(
-                start..<max(start, min(end, start + added.count)), of: record, with: added, key,
-                event)
+            return unsafe replaceBytes(
+                start..<max(start, min(end, start + added.count)), of: record, with: added,
+                key: key,
+                event: event)
         }
         let zeros = [UInt8](repeating: 0, count: start - end)
         let padded = zeros + Array(added)
-        return unsafe replace(end..<end, of: record, with: padded.bytes, key, event)
+        return unsafe replaceBytes(
+            end..<end, of: record, with: padded.bytes, key: key, event: event)
     }
 
-    func incrementBy(isNegative: Bool) {
-        guard let step = integer(words[2]) else { return }
+    func incrementByArgument(isNegative: Bool) {
+        guard let step = parseInteger(arguments[2]) else { return }
         if isNegative, step == Int64.min { return out.writeError("ERR decrement would overflow") }
         increment(by: isNegative ? -step : step)
     }
 
     func increment(by step: Int64) {
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
         var value: Int64 = 0
         if let record = unsafe record {
-            guard let number = unsafe integer(text(record)) else { return }
+            guard let number = unsafe parseInteger(stringValue(of: record)) else { return }
             value = number
         }
         let (sum, overflows) = value.addingReportingOverflow(step)
         if overflows { return out.writeError("ERR increment or decrement would overflow") }
         let isStored = RESPNumber.withText(decimal: sum) {
-            unsafe storeNumber($0, record, words[1], .incrby)
+            unsafe storeNumber($0, replacing: record, key: arguments[1], event: .incrby)
         }
         if isStored { out.writeInteger(sum) }
     }
 
     /// Stores a number. A JSON number stays JSON, any other value becomes bytes.
     private func storeNumber(
-        _ digits: RawSpan, _ record: Record?, _ key: RawSpan, _ event: KeyEvent
+        _ digits: RawSpan, replacing record: Record?, key: RawSpan, event: KeyEvent
     ) -> Bool {
         var kind = ValueKind.bytes
         if let record = unsafe record, unsafe record.kind == .json,
@@ -384,21 +399,21 @@ extension Call {
         {
             kind = .json
         }
-        return put(key, kind, digits, expiry: .keep, event: event)
+        return put(key, kind: kind, bytes: digits, expiry: .keep, event: event)
     }
 
     func incrementByFloat() {
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
         var value: RESPNumber.Long = 0
         if let record = unsafe record {
-            guard let number = unsafe RESPNumber.parseLongDouble(text(record)) else {
+            guard let number = unsafe RESPNumber.parseLongDouble(stringValue(of: record)) else {
                 return out.writeError("ERR value is not a valid float")
             }
             value = number
         }
-        guard let step = RESPNumber.parseLongDouble(words[2]) else {
+        guard let step = RESPNumber.parseLongDouble(arguments[2]) else {
             return out.writeError("ERR value is not a valid float")
         }
         value += step
@@ -406,7 +421,8 @@ extension Call {
             return out.writeError("ERR increment would produce NaN or Infinity")
         }
         RESPNumber.withText(of: value) { digits in
-            if unsafe storeNumber(digits, record, words[1], .incrbyfloat) {
+            if unsafe storeNumber(digits, replacing: record, key: arguments[1], event: .incrbyfloat)
+            {
                 out.writeBulk(digits)
             }
         }

@@ -5,19 +5,20 @@ import Wire
 
 /// A command that arrives in several pieces. It is on the heap because only long commands need it.
 ///
-/// It is safe because it owns its buffer, checks each write, and lends it only by the unsafe `words`.
+/// It is safe because it owns its buffer, checks each write, and lends it only by the unsafe
+/// `arguments`.
 @safe final class ArrivingCommand {
     private var buffer: UnsafeMutableRawPointer
     private(set) var capacity: Int
     private var storedCount = 0
     private var skippedCount = 0
     private var parser = RESPRequestParser()
-    private var arguments = RESPArgumentRanges()
+    private var argumentRanges = RESPArgumentRanges()
     /// Set if there was no memory for the command. Its bytes are then only counted.
     private(set) var skipper: RESPSkipper?
     /// The value of `count` when the client's sending speed was last checked.
-    var countBefore = 0
-    var payer = Tenant.backend
+    var countAtLastCheck = 0
+    var tenant = Tenant.backend
 
     init(capacity: Int, skipper: RESPSkipper? = nil) {
         self.capacity = capacity
@@ -30,11 +31,11 @@ import Wire
     /// How many bytes have arrived.
     var count: Int { storedCount + skippedCount }
 
-    var wordCount: Int { arguments.count }
+    var argumentCount: Int { argumentRanges.count }
 
-    /// The words of a complete command. They are valid until it grows or is parsed again.
-    @unsafe var words: RESPArguments {
-        @_lifetime(borrow self) borrowing get { unsafe arguments.arguments(base: buffer) }
+    /// The arguments of a complete command. They are valid until it grows or is parsed again.
+    @unsafe var arguments: RESPArguments {
+        @_lifetime(borrow self) borrowing get { unsafe argumentRanges.arguments(base: buffer) }
     }
 
     func grow(to capacity: Int) {
@@ -45,14 +46,14 @@ import Wire
 
     func append(_ bytes: RawSpan) {
         invariant(bytes.count <= capacity - storedCount, "a command overflows its buffer")
-        let room = unsafe UnsafeMutableRawBufferPointer(
+        let buffer = unsafe UnsafeMutableRawBufferPointer(
             start: buffer + storedCount, count: bytes.count)
-        unsafe room.copyMemory(from: bytes.unsafeBuffer)
+        unsafe buffer.copyMemory(from: bytes.unsafeBuffer)
         storedCount += bytes.count
     }
 
     func parse(_ limits: RESPLimits) -> RESPRequestParser.Step {
-        unsafe parser.parse(stored.bytes, limits, into: &arguments)
+        unsafe parser.parse(stored.bytes, limits, into: &argumentRanges)
     }
 
     /// Keeps only the first bytes. The next `parse` starts at the beginning.
@@ -63,12 +64,12 @@ import Wire
     }
 
     /// Moves a skipper past the stored bytes.
-    func skipStored(with skipper: inout RESPSkipper) -> RESPSkipper.Step {
+    func skipStoredBytes(with skipper: inout RESPSkipper) -> RESPSkipper.Step {
         unsafe skipper.skip(stored)
     }
 
     /// Discards more bytes. nil: the command was not refused.
-    func skip(_ bytes: RawSpan) -> RESPSkipper.Step? {
+    func skipIfRefused(_ bytes: RawSpan) -> RESPSkipper.Step? {
         skippedCount += bytes.count
         return unsafe skipper?.skip(bytes.unsafeBuffer)
     }

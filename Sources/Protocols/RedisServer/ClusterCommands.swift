@@ -24,59 +24,65 @@ enum ClusterCommands {
     private static var waitMsMax: Int64 { 60_000 }
 
     /// Whether a command's writes depend on the data that it reads.
-    static func readsFirst(_ facts: CommandMetadata, _ words: RESPArguments) -> Bool {
-        switch facts.command {
+    static func isReadModifyWrite(_ metadata: CommandMetadata, _ arguments: RESPArguments) -> Bool {
+        switch metadata.command {
         case .set:
-            return (3..<words.count).contains {
-                let word = words[$0]
-                return word.equalsOption("nx") || word.equalsOption("xx")
-                    || word.equalsOption("get")
-                    || word.equalsOption("keepttl")
+            return (3..<arguments.count).contains {
+                let argument = arguments[$0]
+                return argument.equalsOption("nx") || argument.equalsOption("xx")
+                    || argument.equalsOption("get")
+                    || argument.equalsOption("keepttl")
             }
         // PFCOUNT stores the count in the value.
         case .pfcount: return true
         default:
-            return facts.flags.intersection([.write, .plainWrite]) == .write
-                || facts.command.mayWriteByScript
+            return metadata.flags.intersection([.write, .plainWrite]) == .write
+                || metadata.command.mayWriteByScript
         }
     }
 
     /// Called for each command of a node in a cluster, before it is queued or carried out.
-    static func takeInCluster(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func admitCommand(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        if shard.store.mapView != nil || shard[.sessions][session].isGuest,
-            let verdict = SpreadCommands.takeSpread(connection, session, facts, words, on: &shard)
+        if shard.store.mapView != nil || shard[.sessions][session].isProxied,
+            let verdict = SpreadCommands.routeCommand(
+                connection, session, metadata: metadata, arguments: arguments, on: &shard)
         {
             return verdict
         }
         let isQueued = shard[.sessions][session].queue != nil
-        let readsFirst =
+        let isReadModifyWrite =
             isQueued
-            ? facts.command == .exec && shard[.sessions][session].queue?.writes == true
-            : Self.readsFirst(facts, words)
-        let writes = readsFirst || (!isQueued && facts.flags.contains(.write))
+            ? metadata.command == .exec && shard[.sessions][session].queue?.writes == true
+            : Self.isReadModifyWrite(metadata, arguments)
+        let writes = isReadModifyWrite || (!isQueued && metadata.flags.contains(.write))
         if writes, let block = shard.peers.leaseWaiters.block, block.refusesAll {
             return refuseWrite(session, block, on: &shard)
         }
-        if readsFirst, shard.mustWaitForLogRulesChange(in: shard[.sessions][session].context.table)
+        if isReadModifyWrite,
+            shard.mustWaitForLogRulesChange(in: shard[.sessions][session].context.table)
         {
             shard.pauseForLogRulesChange(connection) { _, _ in }
             return .waits
         }
-        if let hooks = StrongCommands.takeStrong(connection, session, facts, words, on: &shard) {
-            return hooks
+        if let verdict = StrongCommands.admitCommand(
+            connection, session, metadata: metadata, arguments: arguments, on: &shard)
+        {
+            return verdict
         }
-        if facts.command == .wait, !isQueued, !shard[.sessions][session].isSubscribed {
-            return waitForReceipts(connection, session, facts, words, on: &shard)
+        if metadata.command == .wait, !isQueued, !shard[.sessions][session].isSubscribed {
+            return handleWait(
+                connection, session, metadata: metadata, arguments: arguments, on: &shard)
         }
         // After WATCH the client reads, and a stale value would only make its EXEC fail.
-        guard writes || (facts.command == .watch && !isQueued) else { return .proceed }
+        guard writes || (metadata.command == .watch && !isQueued) else { return .proceed }
         let leases =
             shard.store.mapView == nil
-            ? NeededLeases() : Self.leases(of: facts, words, sentBy: session, on: &shard)
-        switch shard.requestLeases(leases, isBlindWrite: !readsFirst) {
+            ? NeededLeases()
+            : Self.neededLeases(for: metadata, arguments: arguments, sentBy: session, on: &shard)
+        switch shard.requestLeases(leases, isBlindWrite: !isReadModifyWrite) {
         case (.granted, _):
             if writes {
                 if shard[.sessions][session].hasWaited {
@@ -86,7 +92,8 @@ enum ClusterCommands {
                 shard[.sessions][session].writtenGroups.formUnion(leases.groups)
             }
             if writes, shard[.sessions][session].leaderWrites != .overtaken {
-                let isOpen = readsFirst || shard[.sessions][session].leaderWrites == .unconfirmed
+                let isOpen =
+                    isReadModifyWrite || shard[.sessions][session].leaderWrites == .unconfirmed
                 shard[.sessions][session].leaderWrites = isOpen ? .unconfirmed : .none
             }
             return .proceed
@@ -98,16 +105,17 @@ enum ClusterCommands {
         }
     }
 
-    private static func leases(
-        of facts: CommandMetadata, _ words: RESPArguments, sentBy session: RESPSessionID,
+    private static func neededLeases(
+        for metadata: CommandMetadata, arguments: RESPArguments, sentBy session: RESPSessionID,
         on shard: inout Shard
     ) -> NeededLeases {
         guard var queue = shard[.sessions][session].queue else {
-            return Self.leases(
-                of: facts, words, in: shard[.sessions][session].context.table, on: &shard)
+            return Self.neededLeases(
+                for: metadata, arguments: arguments, in: shard[.sessions][session].context.table,
+                on: &shard)
         }
         Multi.assignContexts(&queue, session, on: &shard)
-        return Self.leases(of: queue, on: &shard)
+        return Self.neededLeases(for: queue, on: &shard)
     }
 
     private static func refuseWrite(
@@ -123,13 +131,13 @@ enum ClusterCommands {
             }
         let reply = block == .moved ? Shard.notHereReply : "-\(code) \(block.message)\r\n"
         shard[.redis].out.writeEncodedError(reply)
-        return .isAnswered
+        return .handled
     }
 
     /// See `WriteLease.Output.overtaken`. nil stands for the common lease.
-    static func withholdConfirmations(of groups: GroupSet?, on shard: inout Shard) {
-        for number in shard[.redis].sessionConnections {
-            guard let session = shard.transport.connection(number).resp,
+    static func markWritesOvertaken(of groups: GroupSet?, on shard: inout Shard) {
+        for connectionNumber in shard[.redis].sessionConnections {
+            guard let session = shard.transport.connection(connectionNumber).resp,
                 shard[.sessions][session].leaderWrites == .unconfirmed,
                 groups?.intersection(shard[.sessions][session].writtenGroups).isEmpty != true
             else { continue }
@@ -152,7 +160,7 @@ enum ClusterCommands {
     /// this node to stay the write leader.
     static func hasLongWrite(since timeMs: UInt64, on shard: inout Shard) -> Bool {
         shard[.redis].longCommands.contains {
-            $0.head.facts.flags.contains(.write) && $0.sinceMs <= timeMs
+            $0.head.metadata.flags.contains(.write) && $0.sinceMs <= timeMs
         }
     }
 
@@ -160,17 +168,17 @@ enum ClusterCommands {
     /// not bound them.
     private static var waitsMax: Int { 4096 }
 
-    private static func waitForReceipts(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    private static func handleWait(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         // The command itself reports bad arguments.
-        guard let count = RESPNumber.parseInteger(words[1]),
-            let timeoutMs = RESPNumber.parseInteger(words[2]), timeoutMs >= 0,
-            !shard[.redis].mutes, !shard[.redis].mustSend
+        guard let count = RESPNumber.parseInteger(arguments[1]),
+            let timeoutMs = RESPNumber.parseInteger(arguments[2]), timeoutMs >= 0,
+            !shard[.redis].isReplyMuted, !shard[.redis].mustSend
         else { return .proceed }
         Sessions.flushReplies(connection, on: &shard)
-        guard connection.state == .open else { return .isAnswered }
+        guard connection.state == .open else { return .handled }
         // The connection's earlier writes may still be on their way to other shards.
         guard connection.pendingCount == 0, shard.replySlots.hasFreeSlots(.request) else {
             return .waits
@@ -178,9 +186,9 @@ enum ClusterCommands {
         guard let slot = shard.replySlots.reserve(for: .clusterRequest),
             shard.receiptWaitCount < waitsMax
         else {
-            return StrongCommands.refuseCommand(TransactionJournal.busy, on: &shard)
+            return StrongCommands.refuseCommand(TransactionJournal.busyError, on: &shard)
         }
-        InfoCommand.countCommand(facts, on: &shard)
+        InfoCommand.countCommand(metadata, on: &shard)
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         let index = connection.number
         let id = shard[.sessions][session].id
@@ -188,15 +196,15 @@ enum ClusterCommands {
             count: Int(count), of: shard[.sessions][session].writtenGroups,
             timeoutMs: timeoutMs == 0 ? waitMsMax : min(timeoutMs, waitMsMax)
         ) { shard, receipts in
-            let confirmed = confirmedCount(
-                receipts, of: Int(count), connection: index, session: id, on: &shard)
-            Blocking.answerWaiting(ticket, ":\(confirmed)\r\n", on: &shard)
+            let confirmed = confirmedReplicaCount(
+                receipts, wanted: Int(count), connection: index, session: id, on: &shard)
+            Blocking.sendReply(ticket: ticket, ":\(confirmed)\r\n", on: &shard)
         }
-        return .isAnswered
+        return .handled
     }
 
-    private static func confirmedCount(
-        _ receipts: Receipts, of wanted: Int, connection: UInt32, session id: UInt64,
+    private static func confirmedReplicaCount(
+        _ receipts: Receipts, wanted: Int, connection: UInt32, session id: UInt64,
         on shard: inout Shard
     ) -> Int {
         guard
@@ -204,7 +212,7 @@ enum ClusterCommands {
                 of: shard.transport.connection(connection), withClientID: id, on: shard)
         else { return 0 }
         shard[.sessions][session].hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
-        let countMax = shard[.sessions][session].passing?.receiptsMax.take() ?? .max
+        let countMax = shard[.sessions][session].forwarding?.receiptsMax.take() ?? .max
         switch shard[.sessions][session].leaderWrites {
         case .overtaken, .reported:
             shard[.sessions][session].leaderWrites = .reported
@@ -216,27 +224,29 @@ enum ClusterCommands {
     }
 
     @inline(never)
-    static func leases(
-        of facts: CommandMetadata, _ words: RESPArguments, in table: TableNumber,
+    static func neededLeases(
+        for metadata: CommandMetadata, arguments: RESPArguments, in table: TableNumber,
         on shard: inout Shard
     ) -> NeededLeases {
         guard shard.store.isSpread(table) else { return NeededLeases() }
         var groups: GroupSet = []
-        for place in facts.keyIndices(in: words) {
-            groups.insert(group: shard.store.group(of: words[place], in: table))
+        for index in metadata.keyIndices(in: arguments) {
+            groups.insert(group: shard.store.group(of: arguments[index], in: table))
         }
         return NeededLeases(groups: groups, needsCommon: groups.isEmpty)
     }
 
     /// The entries must have their contexts.
-    static func leases(of queue: CommandQueue, on shard: inout Shard) -> NeededLeases {
+    static func neededLeases(for queue: CommandQueue, on shard: inout Shard) -> NeededLeases {
         guard shard.store.mapView != nil else { return NeededLeases() }
         var all = NeededLeases(needsCommon: false)
-        for (number, entry) in queue.entries.enumerated() {
-            let facts = entry.facts
-            guard facts.flags.contains(.write) || facts.command.mayWriteByScript else { continue }
-            let one = queue.withWords(number) {
-                leases(of: facts, $0, in: entry.context.table, on: &shard)
+        for (index, entry) in queue.entries.enumerated() {
+            let metadata = entry.metadata
+            guard metadata.flags.contains(.write) || metadata.command.mayWriteByScript else {
+                continue
+            }
+            let one = queue.withArguments(at: index) {
+                neededLeases(for: metadata, arguments: $0, in: entry.context.table, on: &shard)
             }
             all.groups.formUnion(one.groups)
             all.needsCommon = all.needsCommon || one.needsCommon

@@ -9,8 +9,8 @@ import Storage
 import Wire
 
 extension Message {
-    /// A RESP command, sent to the shard that owns its keys. The packed words follow in the same
-    /// message, or are in memory of their own if they are long.
+    /// A RESP command, sent to the shard that owns its keys. The packed arguments follow in the
+    /// same message, or are in memory of their own if they are long.
     ///
     /// It is safe because each use of its unmanaged reference needs an `unsafe` mark.
     @safe struct Command: MessageHead {
@@ -19,9 +19,9 @@ extension Message {
         /// 0: no reply is expected.
         var ticket: UInt64
         var context: RESPContext
-        var facts: CommandMetadata
+        var metadata: CommandMetadata
         var packedBytes: UInt32
-        /// The words of a long command, retained for the receiver.
+        /// The arguments of a long command, retained for the receiver.
         var memory: Unmanaged<OwnedBytes>?
     }
 
@@ -51,28 +51,28 @@ enum CommandMail {
     /// Like `enqueuePendingReply`. A command whose reply is discarded takes a slot too, which
     /// limits how many commands are in flight.
     @inline(__always)
-    static func awaitCommandReply(
-        _ connection: Connection, in slot: consuming SlotReservation, pauses: Bool = false,
+    static func reserveReplyTicket(
+        for connection: Connection, in slot: consuming SlotReservation, pauses: Bool = false,
         on shard: inout Shard
     ) -> UInt64 {
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: pauses)
         shard.mail.pending[connection.lastPending].command = ErrorCounting.lastCommand(
             of: connection, on: shard)
-        if shard[.redis].mutes {
+        if shard[.redis].isReplyMuted {
             shard.mail.pending[connection.lastPending].isMuted = true
         }
         return ticket
     }
 
-    /// Sends a command to the shard that owns its keys. The reply gets the next place in the
-    /// connection's order of replies. False: there is no room now, so the command must be tried
+    /// Sends a command to the shard that owns its keys. The reply gets the next position in the
+    /// connection's order of replies. False: there is no capacity now, so the command must be tried
     /// again next turn.
     static func sendCommand(
-        _ connection: Connection, _ facts: CommandMetadata, _ words: RESPArguments,
-        _ context: RESPContext,
+        for connection: Connection, metadata: CommandMetadata, arguments: RESPArguments,
+        context: RESPContext,
         to target: Int, on shard: inout Shard
     ) -> Bool {
-        let packed = words.packedBytes
+        let packed = arguments.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
         let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
         let mustSend = shard[.redis].mustSend
@@ -84,44 +84,45 @@ enum CommandMail {
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
             guard mustSend else { return false }
-            shard[.redis].out.writeError(TransactionJournal.busy)
+            shard[.redis].out.writeError(TransactionJournal.busyError)
             return true
         }
         if !isInline, !shard.replyMemory.admits(packed) {
-            shard[.redis].out.writeError(RedisError.outOfRoom)
+            shard[.redis].out.writeError(RedisError.outOfClientMemory)
             return true
         }
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return true }
-        let blocks = facts.flags.contains(.blocking)
-        let ticket = awaitCommandReply(connection, in: slot, pauses: blocks, on: &shard)
+        let blocks = metadata.flags.contains(.blocking)
+        let ticket = reserveReplyTicket(for: connection, in: slot, pauses: blocks, on: &shard)
         if blocks {
             shard.mail.pending[connection.lastPending].waitsOn = UInt8(target + 1)
             connection.flags.insert(.waiting)
         }
-        post(facts, words, context, to: target, ticket: ticket, on: &shard)
+        postCommand(metadata, arguments, context: context, to: target, ticket: ticket, on: &shard)
         return true
     }
 
     /// Puts a command into a shard's mailbox, or into the backlog if the mailbox is full. A command
     /// for this shard itself runs at once, or waits while its keys are locked.
-    static func post(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext, to target: Int,
+    static func postCommand(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
+        to target: Int,
         ticket: UInt64, on shard: inout Shard
     ) {
-        let packed = words.packedBytes
+        let packed = arguments.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
         var memory: Unmanaged<OwnedBytes>? = nil
         if !isInline {
             shard.clientMemory.forceAcquire(packed, for: Tenant(context.caller))
-            unsafe memory = .passRetained(OwnedBytes(packing: words))
+            unsafe memory = .passRetained(OwnedBytes(packing: arguments))
         }
         let head = unsafe Message.Command(
-            ticket: ticket, context: context, facts: facts, packedBytes: UInt32(packed),
+            ticket: ticket, context: context, metadata: metadata, packedBytes: UInt32(packed),
             memory: memory)
         let bodyCount = isInline ? packed : 0
         func writeBody(_ body: inout ByteWriter) {
-            if isInline { unsafe words.pack(to: body.appendUninitialized(packed)) }
+            if isInline { unsafe arguments.pack(to: body.appendUninitialized(packed)) }
         }
         if target == shard.shardIndex {
             head.withMessage(bodyCount: bodyCount, body: { writeBody(&$0) }) {
@@ -134,79 +135,91 @@ enum CommandMail {
 
     // MARK: Receiving
 
-    /// `isFollower`: the command has waited among its transaction's `Followers`, and is next.
+    /// `wasDeferred`: the command has waited among its transaction's `DeferredCommands`, and is
+    /// next.
     static func receiveCommand(
-        _ message: MessageView, from sender: Int, isFollower: Bool = false, on shard: inout Shard
+        _ message: MessageView, from sender: Int, wasDeferred: Bool = false, on shard: inout Shard
     ) {
         var head = message.head(as: Message.Command.self)
         shard.replyMemory.tenant = Tenant(head.context.caller)
         let packed =
             unsafe head.memory.map { unsafe UnsafeRawPointer($0.takeUnretainedValue().start) }
             ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
-        let words = unsafe RESPArguments(packed: packed)
+        let arguments = unsafe RESPArguments(packed: packed)
         if head.context.ownsLocks {
-            if head.context.step == .weigh {
+            if head.context.step == .estimateCost {
                 shard.turn.isClockDue = true
-                Weighing.replyWeight(head, words, to: sender, on: &shard)
-                return freeWords(head, on: &shard)
+                CostEstimate.replyWithEstimate(head, arguments, to: sender, on: &shard)
+                return freeArguments(head, on: &shard)
             }
             if !shard.transactions.unlockedKeys.isEmpty {
-                CommandLocks.restrictToLocked(&head, words, on: &shard)
+                CommandLocks.denyWritesIfKeysUnlocked(&head, arguments, on: &shard)
             }
-        } else if shard.hasLocks, CommandLocks.mustWait(head.facts, words, head.context, on: &shard)
+        } else if shard.hasLocks,
+            CommandLocks.mustWait(head.metadata, arguments, context: head.context, on: &shard)
         {
             guard
-                head.facts.hasOneKey
-                    || CommandLocks.mayLock(head.facts, words, head.context, on: &shard)
+                head.metadata.hasOneKey
+                    || CommandLocks.mayLock(
+                        head.metadata, arguments, context: head.context, on: &shard)
             else {
-                return refuseToWait(head, from: sender, RedisError.noPermission, on: &shard)
+                return refuseCommand(
+                    head, from: sender, reason: RedisError.noPermission, on: &shard)
             }
             if Scripting.hasOverdueScript(on: &shard) {
-                return refuseToWait(head, from: sender, Scripting.busyScript, on: &shard)
+                return refuseCommand(head, from: sender, reason: Scripting.busyScript, on: &shard)
             }
             guard shard.replyMemory.admits(message.count) else {
-                return refuseToWait(head, from: sender, RedisError.outOfRoom, on: &shard)
+                return refuseCommand(
+                    head, from: sender, reason: RedisError.outOfClientMemory, on: &shard)
             }
-            let lockSet = CommandLocks.lockSet(head.facts, words, head.context, on: &shard)
+            let lockSet = CommandLocks.lockSet(
+                head.metadata, arguments, context: head.context, on: &shard)
             return shard.queueBehindLock(message, lockSet: lockSet, from: sender)
         }
-        if head.context.ownsLocks, !isFollower, Followers.hasFollowers(on: &shard),
-            Followers.queueAsFollower(
+        if head.context.ownsLocks, !wasDeferred, DeferredCommands.hasAny(on: &shard),
+            DeferredCommands.enqueueIfBlocked(
                 message, of: head.context.transaction, from: sender, on: &shard)
         {
             return
         }
         if shard.store.usesConsensusForLogs,
-            StrongStreams.mustDivert(head.facts, words, head.context, on: &shard)
+            StrongStreams.mustDivertToStrongLog(
+                head.metadata, arguments, context: head.context, on: &shard)
         {
-            if let why = StrongStreams.refusalToDivert(head.facts, words, head.context, on: &shard)
+            if let reason = StrongStreams.refusalToDivert(
+                head.metadata, arguments, context: head.context, on: &shard)
             {
-                return refuseToWait(head, from: sender, why, on: &shard)
+                return refuseCommand(head, from: sender, reason: reason, on: &shard)
             }
-            StrongStreams.divert(
-                head.facts, words, head.context, ticket: head.ticket, from: sender, on: &shard)
-            return freeWords(head, on: &shard)
+            StrongStreams.divertToStrongLog(
+                head.metadata, arguments, context: head.context, ticket: head.ticket, from: sender,
+                on: &shard)
+            return freeArguments(head, on: &shard)
         }
         if head.context.step == .whole,
-            LongCommands.isLong(head.facts, words, head.context, on: &shard)
+            LongCommands.isLong(head.metadata, arguments, context: head.context, on: &shard)
         {
-            guard CommandLocks.mayLock(head.facts, words, head.context, on: &shard) else {
-                return refuseToWait(head, from: sender, RedisError.noPermission, on: &shard)
+            guard CommandLocks.mayLock(head.metadata, arguments, context: head.context, on: &shard)
+            else {
+                return refuseCommand(
+                    head, from: sender, reason: RedisError.noPermission, on: &shard)
             }
-            return LongCommands.beginLong(head, words, from: sender, on: &shard)
+            return LongCommands.startLongCommand(head, arguments, from: sender, on: &shard)
         }
         if head.context.step == .borrow,
-            RemoteKeys.isLongWithLent(head.facts, words, head.context, on: &shard)
+            RemoteKeys.isLongWithLentRecords(
+                head.metadata, arguments, context: head.context, on: &shard)
         {
-            return LongCommands.beginLong(head, words, from: sender, on: &shard)
+            return LongCommands.startLongCommand(head, arguments, from: sender, on: &shard)
         }
-        run(head, words, from: sender, on: &shard)
+        executeAndReply(head, arguments, from: sender, on: &shard)
     }
 
     /// Runs a command that need not wait and is not long, and sends its reply.
     @inline(always)
-    private static func run(
-        _ head: Message.Command, _ words: RESPArguments, from sender: Int, on shard: inout Shard
+    private static func executeAndReply(
+        _ head: Message.Command, _ arguments: RESPArguments, from sender: Int, on shard: inout Shard
     ) {
         let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
@@ -219,16 +232,16 @@ enum CommandMail {
         // can use it.
         if head.context.ownsLocks { shard.store.releaseJournalSpace(for: head.context.transaction) }
         shard[.redis].scratch.mayWait =
-            head.facts.flags.contains(.blocking) && !head.context.ownsLocks && head.ticket != 0
+            head.metadata.flags.contains(.blocking) && !head.context.ownsLocks && head.ticket != 0
         unsafe Execution.execute(
-            head.facts, words, head.context, into: &state.pointee.out, on: &shard)
+            head.metadata, arguments, context: head.context, into: &state.pointee.out, on: &shard)
         shard[.redis].scratch.mayWait = false
         if let wait = shard[.redis].scratch.waits {
             shard[.redis].scratch.waits = nil
-            Blocking.beginWaiting(head, words, wait, from: sender, on: &shard)
+            Blocking.blockClient(head, arguments: arguments, wait: wait, from: sender, on: &shard)
             shard.store.journalRange = range
             shard.store.revealedWrite = revealedBefore
-            return freeWords(head, on: &shard)
+            return freeArguments(head, on: &shard)
         }
         let last = shard.store.journalRange.last
         shard.store.markUncommitted(shard.store.journalRange)
@@ -236,8 +249,8 @@ enum CommandMail {
         let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
         if head.ticket != 0 {
             postReply(
-                reply, LongReplies.parts(shard[.redis].out, from: start),
-                telling: shard.store.revealedWrite, last: last, to: sender, ticket: head.ticket,
+                reply, parts: LongReplies.referencedParts(of: shard[.redis].out, from: start),
+                revealing: shard.store.revealedWrite, last: last, to: sender, ticket: head.ticket,
                 on: &shard)
         }
         shard.store.revealedWrite = revealedBefore
@@ -246,11 +259,11 @@ enum CommandMail {
         } else {
             shard[.redis].out.rewind(to: start)
         }
-        freeWords(head, on: &shard)
-        Blocking.serveWaiting(on: &shard)
+        freeArguments(head, on: &shard)
+        Blocking.serveBlockedClients(on: &shard)
     }
 
-    private static func freeWords(_ head: Message.Command, on shard: inout Shard) {
+    private static func freeArguments(_ head: Message.Command, on shard: inout Shard) {
         guard let memory = unsafe head.memory else { return }
         shard.turn.isClockDue = true
         unsafe memory.release()
@@ -258,31 +271,33 @@ enum CommandMail {
     }
 
     /// Refuses a command that would have to wait for a lock, or to take one.
-    private static func refuseToWait(
-        _ head: Message.Command, from sender: Int, _ why: StaticString, on shard: inout Shard
+    private static func refuseCommand(
+        _ head: Message.Command, from sender: Int, reason: StaticString, on shard: inout Shard
     ) {
         if head.ticket != 0 {
-            let refusal = RESPText.error(why)
-            postReply(refusal.bytes, telling: 0, to: sender, ticket: head.ticket, on: &shard)
+            let refusal = RESPText.error(reason)
+            postReply(refusal.bytes, revealing: 0, to: sender, ticket: head.ticket, on: &shard)
         }
-        freeWords(head, on: &shard)
+        freeArguments(head, on: &shard)
     }
 
     /// Sends a reply to the shard that waits for it: now, or once the write it reveals is durable.
     static func postReply(
-        _ bytes: RawSpan, _ parts: [LongText.Part] = [], telling position: CommitPosition,
+        _ bytes: RawSpan, parts: [LongText.Part] = [], revealing position: CommitPosition,
         last: CommitPosition = 0, to target: Int, ticket: UInt64, on shard: inout Shard
     ) {
         if shard.store.commitPoint.waitsForDisk,
             shard.store.commitPoint.mustDelayReply(revealing: position)
         {
-            return delayReply(
-                bytes, parts, telling: position, last: last, to: target, ticket: ticket, on: &shard)
+            return holdReplyUntilDurable(
+                bytes, parts: parts, revealing: position, last: last, to: target, ticket: ticket,
+                on: &shard)
         }
         if target == shard.shardIndex {
-            return deliverReply(ticket, bytes, parts, last, from: shard.shardIndex, on: &shard)
+            return deliverReply(
+                ticket: ticket, bytes, parts: parts, last: last, from: shard.shardIndex, on: &shard)
         }
-        let head = Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
+        let head = Self.makeHead(forReply: bytes, parts: parts, last: last, ticket: ticket)
         shard.postMessage(head, to: target, revealsWrite: position > 0, bodyCount: Int(head.count))
         {
             if head.count > 0 { $0.write(bytes) }
@@ -290,11 +305,11 @@ enum CommandMail {
     }
 
     /// Holds a reply back until the write that it reveals, at `position`, is durable.
-    static func delayReply(
-        _ bytes: RawSpan, _ parts: [LongText.Part] = [], telling position: CommitPosition,
+    static func holdReplyUntilDurable(
+        _ bytes: RawSpan, parts: [LongText.Part] = [], revealing position: CommitPosition,
         last: CommitPosition = 0, to target: Int, ticket: UInt64, on shard: inout Shard
     ) {
-        let head = Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
+        let head = Self.makeHead(forReply: bytes, parts: parts, last: last, ticket: ticket)
         let message = OwnedMessage(head, bodyCount: Int(head.count)) {
             if head.count > 0 { $0.write(bytes) }
         }
@@ -303,8 +318,8 @@ enum CommandMail {
 
     /// A long reply is copied, and its message has no body.
     @inline(always)
-    private static func head(
-        ofReply bytes: RawSpan, _ parts: [LongText.Part], last: CommitPosition, ticket: UInt64
+    private static func makeHead(
+        forReply bytes: RawSpan, parts: [LongText.Part], last: CommitPosition, ticket: UInt64
     ) -> Message.CommandReply {
         var head = unsafe Message.CommandReply(ticket: ticket, count: 0, last: last, long: nil)
         if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
@@ -320,36 +335,41 @@ enum CommandMail {
         let long = unsafe head.long?.takeRetainedValue()
         if head.isWithheld {
             let refusal: StaticString = "-MISCONF The node cannot write to its disk\r\n"
-            return deliverReply(head.ticket, refusal.bytes, [], head.last, from: sender, on: &shard)
+            return deliverReply(
+                ticket: head.ticket, refusal.bytes, parts: [], last: head.last, from: sender,
+                on: &shard)
         }
         if let long {
             let text = long.text.text
             return deliverReply(
-                head.ticket, text.bytes, long.text.parts, head.last, from: sender, on: &shard)
+                ticket: head.ticket, text.bytes, parts: long.text.parts, last: head.last,
+                from: sender, on: &shard)
         }
         var body = message.body(after: head)
         deliverReply(
-            head.ticket, body.read(count: head.count), [], head.last, from: sender, on: &shard)
+            ticket: head.ticket, body.read(count: head.count), parts: [], last: head.last,
+            from: sender, on: &shard)
     }
 
     private static func deliverReply(
-        _ ticket: UInt64, _ bytes: RawSpan, _ parts: [LongText.Part], _ last: CommitPosition,
+        ticket: UInt64, _ bytes: RawSpan, parts: [LongText.Part], last: CommitPosition,
         from sender: Int, on shard: inout Shard
     ) {
-        guard let place = shard.mail.pending.index(ofTicket: ticket) else { return }
-        if case .transaction(let id, let slot) = shard.mail.pending.recipient(at: place) {
-            shard.mail.pending.releaseSlot(at: place)
+        guard let index = shard.mail.pending.index(ofTicket: ticket) else { return }
+        if case .transaction(let id, let slot) = shard.mail.pending.recipient(at: index) {
+            shard.mail.pending.releaseSlot(at: index)
             return deliverToTransaction(
-                SlotID(rawValue: id), slot: Int(slot), bytes, parts, last, from: sender, on: &shard)
+                SlotID(rawValue: id), slot: Int(slot), bytes: bytes, parts: parts, last: last,
+                from: sender, on: &shard)
         }
         // Replies that have only waited for the disk name no command, and are counted already.
         if bytes.first == UInt8(ascii: "-"),
-            let command = shard.mail.pending[place].command,
+            let command = shard.mail.pending[index].command,
             let connection = shard.connection(ofTicket: ticket)
         {
-            ErrorCounting.countError(Array(bytes), of: command, connection, on: &shard)
+            ErrorCounting.countError(Array(bytes), of: command, for: connection, on: &shard)
         }
-        let isMuted = shard.mail.pending[place].isMuted
+        let isMuted = shard.mail.pending[index].isMuted
         if parts.isEmpty, !isMuted,
             shard.connection(ofTicket: ticket)?.flags.contains(.logsRefusals) == false
         {
@@ -357,7 +377,7 @@ enum CommandMail {
         }
         shard.deliverReplyInOrder(ticket) { shard, connection, _ in
             if connection.flags.contains(.logsRefusals) {
-                RefusedCommands.logRefusal(connection, ticket, reply: bytes, on: &shard)
+                RefusedCommands.logRefusal(connection, ticket: ticket, reply: bytes, on: &shard)
             }
             if isMuted { return }
             if !shard.appendOutput(connection, text: bytes, parts: parts) {
@@ -368,30 +388,31 @@ enum CommandMail {
 
     @inline(never)
     private static func deliverToTransaction(
-        _ id: SlotID<RESPTransaction>, slot: Int, _ bytes: RawSpan, _ parts: [LongText.Part],
-        _ last: CommitPosition, from sender: Int, on shard: inout Shard
+        _ id: SlotID<RESPTransaction>, slot: Int, bytes: RawSpan, parts: [LongText.Part],
+        last: CommitPosition, from sender: Int, on shard: inout Shard
     ) {
         let transaction = shard[.redis].coordinated[id]
-        if last > 0 { transaction.note(last, of: sender) }
+        if last > 0 { transaction.recordLastPosition(last, of: sender) }
         if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
-            let reply = Coordinator.keep(bytes, of: transaction, isNeeded: last > 0, on: &shard)
-            return Coordinator.transactionReplied(transaction, slot, reply, on: &shard)
+            let reply = Coordinator.retainReply(
+                bytes, of: transaction, isNeeded: last > 0, on: &shard)
+            return Coordinator.handleReply(transaction, slot: slot, reply: reply, on: &shard)
         }
-        if transaction.passesOn(slot) {
+        if transaction.relaysReplyUnchanged(slot: slot) {
             transaction.longReplies[slot] = LongText(Array(bytes), parts)
-            return Coordinator.transactionReplied(transaction, slot, [], on: &shard)
+            return Coordinator.handleReply(transaction, slot: slot, reply: [], on: &shard)
         }
         let all = LongText(Array(bytes), parts).flattened(
             heldBy: transaction.heldReplies, isNeeded: last > 0)
         if all == nil { shard.replyMemory.signalMemoryPressure() }
-        Coordinator.transactionReplied(
-            transaction, slot, all ?? RESPTransaction.outOfRoom, on: &shard)
+        Coordinator.handleReply(
+            transaction, slot: slot, reply: all ?? RESPTransaction.outOfClientMemory, on: &shard)
     }
 }
 
 extension OwnedBytes {
-    convenience init(packing words: RESPArguments) {
-        unsafe self.init(uninitializedCount: words.packedBytes)
-        unsafe words.pack(to: start)
+    convenience init(packing arguments: RESPArguments) {
+        unsafe self.init(uninitializedCount: arguments.packedBytes)
+        unsafe arguments.pack(to: start)
     }
 }

@@ -17,22 +17,22 @@ enum Databases {
     /// The table that SELECT's argument means. Selecting gives no rights: each command checks the
     /// table's rules. A missing table is created if a write over HTTP could create it.
     static func table(
-        selectedBy word: RawSpan, _ context: RESPContext, mayCreate: Bool = true,
+        selectedBy argument: RawSpan, context: RESPContext, mayCreate: Bool = true,
         on shard: inout Shard
     ) -> Selection {
-        guard RESPDatabases.isTableName(word) else {
-            guard let number = RESPNumber.parseInteger(word) else {
+        guard RESPDatabases.isTableName(argument) else {
+            guard let number = RESPNumber.parseInteger(argument) else {
                 return .refused(RedisError.notInteger)
             }
             return shard.store.databaseTable(number, beside: context.table).map { .table($0) }
                 ?? .refused("ERR DB index is out of range")
         }
-        guard TableName.validate(word) == .valid else {
+        guard TableName.validate(argument) == .valid else {
             return .refused(
                 "ERR a table name must be 1 to 128 of A-Za-z0-9._-, not begin with . or _, and not be reserved"
             )
         }
-        if let number = DumpNames.database(of: Array(word)),
+        if let number = DumpNames.database(of: Array(argument)),
             let table = shard.store.databaseTable(Int64(number), beside: context.table)
         {
             return .table(table)
@@ -40,7 +40,7 @@ enum Databases {
         guard shard.store.space(of: context.table) == .shared else {
             return .refused("ERR the space of an API key has only the databases 0 to 15")
         }
-        guard let table = shard.store.resolveTable(word, for: context.caller, writes: mayCreate)
+        guard let table = shard.store.resolveTable(argument, for: context.caller, writes: mayCreate)
         else {
             return .refused("NOPERM there is no such table, and this user may not create another")
         }

@@ -29,9 +29,9 @@ final class LongCommand {
     }
 
     let head: Message.Command
-    /// The command's words, packed, in memory of its own.
+    /// The command's arguments, packed, in memory of its own.
     private let memory: OwnedBytes
-    /// Set if the words also carry records of other shards.
+    /// Set if the arguments also carry records of other shards.
     let lent: LentRecords?
     let caller: Int
     /// The id under which the command holds its lock. 0: it needs no lock, or its transaction holds
@@ -41,9 +41,9 @@ final class LongCommand {
     /// The positions of the keys that existed when the command began, each key once.
     var presentKeys: [Int] = []
     /// The last changes of those keys at that time, as one number.
-    var seen: UInt64 = 0
+    var keysFingerprint: UInt64 = 0
     /// How often the command has begun, including the first time.
-    var beginnings = 0
+    var startCount = 0
     /// The members that the command has collected so far. During a step they are in
     /// `RESPState.members`.
     var gathered = MemberBuffer()
@@ -57,14 +57,14 @@ final class LongCommand {
     var out: RESPWriter
     let sinceMs: UInt64
     /// When the client's shard was last asked whether the client is still there.
-    var askedMs: UInt64 = 0
+    var lastQueryMs: UInt64 = 0
 
-    var payer: Tenant { Tenant(head.context.caller) }
+    var tenant: Tenant { Tenant(head.context.caller) }
 
-    /// `memory` must hold packed words.
+    /// `memory` must hold packed arguments.
     @unsafe init(
-        _ head: Message.Command, _ memory: OwnedBytes, caller: Int, lock: UInt64,
-        _ work: Work, nowMs: UInt64, countedIn clientMemory: ClientMemory
+        _ head: Message.Command, memory: OwnedBytes, caller: Int, lock: UInt64,
+        work: Work, nowMs: UInt64, countedIn clientMemory: ClientMemory
     ) {
         out = RESPWriter(capacity: 4096, countedIn: clientMemory)
         sinceMs = nowMs
@@ -80,7 +80,7 @@ final class LongCommand {
         self.work = work
     }
 
-    var words: RESPArguments {
+    var arguments: RESPArguments {
         @_lifetime(borrow self) borrowing get {
             let message = unsafe RESPArguments(packed: memory.start)
             return lent == nil ? message : LentRecords.command(in: message)
@@ -88,12 +88,12 @@ final class LongCommand {
     }
 
     /// The command's writes need a transaction of their own, and it has not begun.
-    var mustBeginWriting: Bool { head.facts.changesInSlices && lock != 0 && !isWriting }
+    var mustBeginWriting: Bool { head.metadata.changesInSlices && lock != 0 && !isWriting }
 
     /// Whether the next step may write. A command that stores a result only reads while it gathers.
     var isReadyToWrite: Bool {
         guard case .members(let walk) = work else { return false }
-        return !head.facts.storesResult || walk.isGathered
+        return !head.metadata.storesResult || walk.isGathered
     }
 }
 
@@ -112,8 +112,8 @@ enum LongCommands {
     private static var extraSlotsMax: Int { 4 }
     /// How often a union and its like may begin. Otherwise sources that expire one after
     /// another would keep all its keys locked.
-    private static var beginningsMax: Int { 4 }
-    private static var overtaken: StaticString {
+    private static var startsMax: Int { 4 }
+    private static var keysKeepChangingError: StaticString {
         "ERR the command's keys keep expiring or being evicted while it runs: try again"
     }
 
@@ -121,28 +121,34 @@ enum LongCommands {
 
     @inline(__always)
     static func isLong(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> Bool {
-        facts.flags.intersection([.costly, .blocking]) == .costly
-            && Execution.effort(facts, words, context, on: shard) > Call.longEffortUs
+        metadata.flags.intersection([.costly, .blocking]) == .costly
+            && Execution.estimateEffortUs(metadata, arguments, context: context, on: shard)
+                > Call.longEffortUs
     }
 
     /// Whether a transaction's commands together take too long for one turn.
     static func isLong(_ queue: CommandQueue, on shard: inout Shard) -> Bool {
         var effort = 0
-        for number in queue.entries.indices {
-            let entry = queue.entries[number]
-            let one = queue.withWords(number) {
-                Execution.effort(entry.facts, $0, entry.context, on: shard)
+        for index in queue.entries.indices {
+            let entry = queue.entries[index]
+            let one = queue.withArguments(at: index) {
+                Execution.estimateEffortUs(entry.metadata, $0, context: entry.context, on: shard)
             }
             effort += one
-            let isCostly = entry.facts.flags.contains(.costly)
+            let isCostly = entry.metadata.flags.contains(.costly)
             if entry.context.caller.isOrdinaryUser {
-                // Only a coordinated transaction is weighed, and reads the clock between commands.
-                if isCostly || !entry.facts.hasKeys || shard.store.isJournalBehind { return true }
-                let stored = queue.withWords(number) {
-                    Execution.inspect(entry.facts, $0, entry.context, on: shard).size()
+                // Only a coordinated transaction gets a cost estimate, and reads the clock between
+                // commands.
+                if isCostly || !entry.metadata.hasKeys || shard.store.isJournalBehind {
+                    return true
+                }
+                let stored = queue.withArguments(at: index) {
+                    Execution.makeInspectionCall(
+                        entry.metadata, $0, context: entry.context, on: shard
+                    ).storedSourceSize()
                 }
                 effort += (stored.bytes + queue.bytes) / 4096
             }
@@ -156,22 +162,23 @@ enum LongCommands {
     // MARK: Slices
 
     /// Starts a command that runs in slices. Takes ownership of the message's memory.
-    static func beginLong(
-        _ head: Message.Command, _ words: RESPArguments, from sender: Int, on shard: inout Shard
+    static func startLongCommand(
+        _ head: Message.Command, _ arguments: RESPArguments, from sender: Int, on shard: inout Shard
     ) {
-        let memory = unsafe head.memory?.takeRetainedValue() ?? OwnedBytes(packing: words)
+        let memory = unsafe head.memory?.takeRetainedValue() ?? OwnedBytes(packing: arguments)
         var lock: UInt64 = 0
         if head.context.ownsLocks {
-            Followers.blockFollowers(of: head.context.transaction, on: &shard)
+            DeferredCommands.blockQueue(of: head.context.transaction, on: &shard)
         } else {
-            let lockSet = CommandLocks.lockSet(head.facts, words, head.context, on: &shard)
+            let lockSet = CommandLocks.lockSet(
+                head.metadata, arguments, context: head.context, on: &shard)
             if !lockSet.isEmpty {
                 lock = shard.store.nextTransactionID()
                 shard.transactions.locks.lock(lockSet, for: lock)
             }
         }
         let long = unsafe LongCommand(
-            head, memory, caller: sender, lock: lock, head.facts.longWork,
+            head, memory: memory, caller: sender, lock: lock, work: head.metadata.longWork,
             nowMs: shard.turn.nowMs, countedIn: shard.clientMemory)
         shard[.redis].longCommands.append(long)
     }
@@ -185,65 +192,65 @@ enum LongCommands {
     static func hasReadyLongCommand(on shard: inout Shard) -> Bool {
         guard shard.scheduling.isActive else { return true }
         guard !shard.turn.isPaused else { return false }
-        admitOtherUsers(on: &shard)
+        admitCommandsOfOtherUsers(on: &shard)
         let scheduler = shard.scheduling.scheduler
         let running = shard[.redis].longCommands.prefix(shard[.redis].runningLongCount)
-        return running.contains { !scheduler.isCoolingDown($0.payer) }
+        return running.contains { !scheduler.isCoolingDown($0.tenant) }
     }
 
     /// Runs the slices of this turn.
     static func continueLongCommands(on shard: inout Shard) {
         guard hasLongCommands(on: &shard), !shard.turn.isPaused else { return }
         let startNs = Clock.monotonicNs()
-        admitOtherUsers(on: &shard)
-        var place = shard[.redis].nextLongPlace
-        var restingCount = 0
+        admitCommandsOfOtherUsers(on: &shard)
+        var index = shard[.redis].nextLongIndex
+        var throttledCount = 0
         repeat {
-            if place >= shard[.redis].runningLongCount { place = 0 }
-            let payer = shard[.redis].longCommands[place].payer
-            guard shard.mayRunStep(for: payer) else {
-                restingCount += 1
-                place += 1
+            if index >= shard[.redis].runningLongCount { index = 0 }
+            let tenant = shard[.redis].longCommands[index].tenant
+            guard shard.mayRunStep(for: tenant) else {
+                throttledCount += 1
+                index += 1
                 continue
             }
-            restingCount = 0
+            throttledCount = 0
             shard.beginTimedStep()
-            defer { shard.endTimedStep(of: payer) }
-            AbandonedCommands.endIfAbandoned(shard[.redis].longCommands[place], on: &shard)
+            defer { shard.endTimedStep(of: tenant) }
+            AbandonedCommands.endIfAbandoned(shard[.redis].longCommands[index], on: &shard)
             shard.metrics.counters.longSteps &+= 1
-            let isDone = continueCommand(shard[.redis].longCommands[place], on: &shard)
+            let isDone = continueCommand(shard[.redis].longCommands[index], on: &shard)
             if isDone {
-                endLongCommand(at: place, on: &shard)
-                admitInOrder(on: &shard)
+                endLongCommand(at: index, on: &shard)
+                admitOldestCommands(on: &shard)
             } else {
-                place += 1
+                index += 1
             }
-        } while restingCount < shard[.redis].runningLongCount
+        } while throttledCount < shard[.redis].runningLongCount
             && Clock.monotonicNs() &- startNs < slicesNs
-        shard[.redis].nextLongPlace = place
+        shard[.redis].nextLongIndex = index
     }
 
     /// Starts the oldest waiting commands, until `concurrentMax` are running.
-    private static func admitInOrder(on shard: inout Shard) {
-        let least = min(shard[.redis].longCommands.count, concurrentMax)
-        shard[.redis].runningLongCount = max(shard[.redis].runningLongCount, least)
+    private static func admitOldestCommands(on shard: inout Shard) {
+        let minimum = min(shard[.redis].longCommands.count, concurrentMax)
+        shard[.redis].runningLongCount = max(shard[.redis].runningLongCount, minimum)
     }
 
     /// Also starts the oldest waiting command of each user who has none running.
-    private static func admitOtherUsers(on shard: inout Shard) {
-        admitInOrder(on: &shard)
-        func user(_ place: Int) -> Principal {
-            shard[.redis].longCommands[place].head.context.caller.principal
+    private static func admitCommandsOfOtherUsers(on shard: inout Shard) {
+        admitOldestCommands(on: &shard)
+        func user(_ index: Int) -> Principal {
+            shard[.redis].longCommands[index].head.context.caller.principal
         }
-        for place in shard[.redis].runningLongCount..<shard[.redis].longCommands.count {
+        for index in shard[.redis].runningLongCount..<shard[.redis].longCommands.count {
             let running = shard[.redis].runningLongCount
             // A snapshot waits for transactions, while commands that wait for it may fill all slots.
             let isAwaited =
                 shard.transactions.blocksLongWriters
-                && shard[.redis].longCommands[place].head.context.ownsLocks
+                && shard[.redis].longCommands[index].head.context.ownsLocks
             if !isAwaited, running >= concurrentMax + extraSlotsMax { continue }
-            if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
-            let long = shard[.redis].longCommands.remove(at: place)
+            if !isAwaited, (0..<running).contains(where: { user($0) == user(index) }) { continue }
+            let long = shard[.redis].longCommands.remove(at: index)
             shard[.redis].longCommands.insert(long, at: running)
             shard[.redis].runningLongCount += 1
         }
@@ -251,10 +258,12 @@ enum LongCommands {
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
     private static func continueCommand(_ long: LongCommand, on shard: inout Shard) -> Bool {
-        shard.replyMemory.tenant = long.payer
+        shard.replyMemory.tenant = long.tenant
         let head = long.head
         let start = Clock.cycleCount()
-        defer { shard.chargeTime(to: head.context.caller, since: start, for: head.facts.command) }
+        defer {
+            shard.chargeTime(to: head.context.caller, since: start, for: head.metadata.command)
+        }
         guard prepareStep(long, on: &shard) else { return false }
         let revealedBefore = shard.store.revealedWrite
         shard.store.revealedWrite = 0
@@ -263,7 +272,7 @@ enum LongCommands {
         shard.store.journalRange = JournalRange(
             transaction: long.isWriting ? long.lock : head.context.transaction)
         long.out.version = head.context.version
-        if !head.facts.returnsRemovedValues { long.out.countMax = .max }
+        if !head.metadata.returnsRemovedValues { long.out.countMax = .max }
         let step = runStep(long, on: &shard)
         long.out.countMax = 0
         let isDone = step.isDone || long.out.isFull
@@ -272,18 +281,18 @@ enum LongCommands {
         // The reply may resume a transaction, whose next command must not overtake these events.
         shard.announceKeyChangesIfAny()
         if isDone {
-            if !step.isCounted { InfoCommand.countCommand(head.facts, on: &shard) }
+            if !step.isCounted { InfoCommand.countCommand(head.metadata, on: &shard) }
             let last = long.last
             if long.isWriting {
-                TransactionJournal.endWriting(long.lock, hasWritten: last > 0, on: &shard)
+                TransactionJournal.endLongWrite(long.lock, hasWritten: last > 0, on: &shard)
             }
             if long.out.count > ReplyMemory.copiedBytesMax || long.out.isFull {
-                LongReplies.settleReply(head.facts, from: 0, &long.out, on: &shard)
+                LongReplies.accountForLongReply(head.metadata, from: 0, in: &long.out, on: &shard)
             }
             if head.ticket != 0 {
                 unsafe CommandMail.postReply(
-                    long.out.written.bytes, LongReplies.parts(long.out),
-                    telling: shard.store.revealedWrite, last: last, to: long.caller,
+                    long.out.written.bytes, parts: LongReplies.referencedParts(of: long.out),
+                    revealing: shard.store.revealedWrite, last: last, to: long.caller,
                     ticket: head.ticket, on: &shard)
             }
         }
@@ -296,27 +305,31 @@ enum LongCommands {
     /// Does what must come before a step. False: the step has to wait for a later turn.
     private static func prepareStep(_ long: LongCommand, on shard: inout Shard) -> Bool {
         let head = long.head
-        let words = long.words
+        let arguments = long.arguments
         // Expired fields of a hash are removed first. None are removed while the command iterates
         // over it.
-        if long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
-            let record = unsafe Execution.inspect(head.facts, words, head.context, on: shard)
-                .hashWithExpired(),
+        if long.keysFingerprint == 0, head.metadata.hasOneKey, head.metadata.waitsForFieldExpiry,
+            let record = unsafe Execution.makeInspectionCall(
+                head.metadata, arguments, context: head.context, on: shard
+            )
+            .hashWithExpiredFields(),
             unsafe shard.store.expireFields(of: record) == .more
         {
             return false
         }
-        if case .members(let walk) = long.work, !walk.isChanging, hasChanged(long, on: &shard) {
-            long.beginnings += 1
-            let givesUp = walk.combination != nil && long.beginnings > beginningsMax
-            long.work = givesUp ? .refused(overtaken) : .members(MembersWalk())
+        if case .members(let walk) = long.work, !walk.isChanging, detectKeyChanges(long, on: &shard)
+        {
+            long.startCount += 1
+            let hasTooManyRestarts = walk.combination != nil && long.startCount > startsMax
+            long.work =
+                hasTooManyRestarts ? .refused(keysKeepChangingError) : .members(MembersWalk())
         }
         if long.mustBeginWriting, long.isReadyToWrite {
             if shard.store.isThrottled(head.context.caller) {
                 long.work = .refused(Store.throttledError)
             } else {
                 // The write may have to wait for a snapshot to end.
-                guard TransactionJournal.beginWriting(long.lock, on: &shard) else { return false }
+                guard TransactionJournal.beginLongWrite(long.lock, on: &shard) else { return false }
                 long.isWriting = true
             }
         }
@@ -328,7 +341,7 @@ enum LongCommands {
         isDone: Bool, isCounted: Bool
     ) {
         let head = long.head
-        let words = long.words
+        let arguments = long.arguments
         var isDone: Bool
         var isCounted = false
         switch long.work {
@@ -336,11 +349,11 @@ enum LongCommands {
             // Drops the second reference to the walk's arrays, so that changing them does not copy
             // them.
             long.work = .keys(KeysWalk())
-            if hasChanged(long, on: &shard) { walk = ListWalk() }
+            if detectKeyChanges(long, on: &shard) { walk = ListWalk() }
             isDone = Execution.withCall(
-                head.facts, words, head.context, into: &long.out, on: &shard
+                head.metadata, arguments, context: head.context, into: &long.out, on: &shard
             ) {
-                $0.step(&walk)
+                $0.runSlice(&walk)
             }
             long.work = .list(walk)
         case .members(var walk):
@@ -348,28 +361,29 @@ enum LongCommands {
             shard[.redis].scratch.lent = long.lent
             swap(&shard[.redis].scratch.members, &long.gathered)
             isDone = Execution.withCall(
-                head.facts, words, head.context, into: &long.out, on: &shard
+                head.metadata, arguments, context: head.context, into: &long.out, on: &shard
             ) {
-                $0.step(&walk, mayStore: mayStore)
+                $0.runSlice(&walk, mayStore: mayStore)
             }
             swap(&shard[.redis].scratch.members, &long.gathered)
             shard[.redis].scratch.lent = nil
             long.work = .members(walk)
-            if !isDone, !walk.isChanging, !countGathered(long, on: &shard) { isDone = true }
+            if !isDone, !walk.isChanging, !chargeGatheredMemory(long, on: &shard) { isDone = true }
         case .keys(var walk):
             long.work = .list(ListWalk())
             isDone = Execution.withCall(
-                head.facts, words, head.context, into: &long.out, on: &shard
+                head.metadata, arguments, context: head.context, into: &long.out, on: &shard
             ) {
-                $0.step(&walk)
+                $0.runSlice(&walk)
             }
             long.work = .keys(walk)
         case .whole:
-            Execution.execute(head.facts, words, head.context, into: &long.out, on: &shard)
+            Execution.execute(
+                head.metadata, arguments, context: head.context, into: &long.out, on: &shard)
             isDone = true
             isCounted = true
-        case .refused(let why):
-            long.out.writeError(why)
+        case .refused(let reason):
+            long.out.writeError(reason)
             isDone = true
         case .abandoned:
             long.out.removeAll()
@@ -382,40 +396,41 @@ enum LongCommands {
 
     /// Whether a key of the command has changed since its last step: it has expired or was evicted.
     /// Then the command starts again with the current data.
-    private static func hasChanged(_ long: LongCommand, on shard: inout Shard) -> Bool {
-        if long.seen == lastChanges(long, on: &shard) { return false }
+    private static func detectKeyChanges(_ long: LongCommand, on shard: inout Shard) -> Bool {
+        if long.keysFingerprint == keysFingerprint(of: long, on: &shard) { return false }
         let head = long.head
-        let words = long.words
+        let arguments = long.arguments
         var hashes = Set<UInt64>()
-        long.presentKeys = head.facts.keyIndices(in: words).filter { place in
+        long.presentKeys = head.metadata.keyIndices(in: arguments).filter { index in
             let key = unsafe Key(
-                head.context.table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
+                head.context.table, arguments[index].unsafeBuffer,
+                hasher: shard.store.keyspace.hasher)
             return unsafe shard.store.keyspace.keyState(of: key, at: shard.turn.wallMs)?.exists
                 == true
                 && hashes.insert(key.hash).inserted
         }
-        long.seen = lastChanges(long, on: &shard)
+        long.keysFingerprint = keysFingerprint(of: long, on: &shard)
         long.out.removeAll()
         return true
     }
 
-    private static func lastChanges(_ long: LongCommand, on shard: inout Shard) -> UInt64 {
+    private static func keysFingerprint(of long: LongCommand, on shard: inout Shard) -> UInt64 {
         let table = long.head.context.table
-        let words = long.words
+        let arguments = long.arguments
         var changes: UInt64 = 1
-        for place in long.presentKeys {
+        for index in long.presentKeys {
             let key = unsafe Key(
-                table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
-            let number =
+                table, arguments[index].unsafeBuffer, hasher: shard.store.keyspace.hasher)
+            let version =
                 unsafe shard.store.keyspace.keyState(of: key, at: shard.turn.wallMs)?.revision ?? 0
-            changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
+            changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ version
         }
         return changes
     }
 
     /// Counts the members that a command has collected as client memory. False: client memory is full,
     /// and the reply is now an error.
-    private static func countGathered(_ long: LongCommand, on shard: inout Shard) -> Bool {
+    private static func chargeGatheredMemory(_ long: LongCommand, on shard: inout Shard) -> Bool {
         let more = long.gathered.usedBytes - (long.held?.count ?? 0)
         guard more > uncountedBytesMax else { return true }
         let held = long.held ?? shard.makeMemoryReservation(for: long.head.context.caller)
@@ -424,26 +439,26 @@ enum LongCommands {
         if held.tryGrow(by: more) { return true }
         shard.replyMemory.signalMemoryPressure()
         long.out.removeAll()
-        long.out.writeError(RedisError.outOfRoom)
+        long.out.writeError(RedisError.outOfClientMemory)
         return false
     }
 
     /// Frees a command, releases its lock, and runs the requests that waited for it.
-    private static func endLongCommand(at place: Int, on shard: inout Shard) {
-        invariant(place < shard[.redis].runningLongCount, "a long command ends that has not begun")
-        let lock = shard[.redis].longCommands[place].lock
-        // The words of a long command are counted as client memory until here, because many such
-        // commands may wait.
-        let head = shard[.redis].longCommands[place].head
+    private static func endLongCommand(at index: Int, on shard: inout Shard) {
+        invariant(index < shard[.redis].runningLongCount, "a long command ends that has not begun")
+        let lock = shard[.redis].longCommands[index].lock
+        // The arguments of a long command are counted as client memory until here, because many
+        // such commands may wait.
+        let head = shard[.redis].longCommands[index].head
         if unsafe head.memory != nil {
             shard.clientMemory.release(Int(head.packedBytes), from: Tenant(head.context.caller))
         }
         // This is the last reference, so the memory is free before the waiting requests run.
-        shard[.redis].longCommands.remove(at: place)
+        shard[.redis].longCommands.remove(at: index)
         shard[.redis].runningLongCount -= 1
         if lock != 0 { shard.releaseLocks(lock) }
         if head.context.ownsLocks {
-            Followers.unblockFollowers(of: head.context.transaction, on: &shard)
+            DeferredCommands.unblockQueue(of: head.context.transaction, on: &shard)
         }
     }
 }

@@ -24,7 +24,7 @@ struct TransactionReplies {
     let held: HeldBytes
 }
 
-/// Counts long RESP replies as client memory, and drops those that have no room.
+/// Counts long RESP replies as client memory, and drops those that do not fit.
 enum LongReplies {
     private static var replyDropped: StaticString {
         "OOM the command was executed, but its reply does not fit in --client-memory"
@@ -35,17 +35,17 @@ enum LongReplies {
 
     /// Appends the reply to EXEC, piece by piece. Each command's reply is freed on the way, so that
     /// the node never holds two copies of all replies.
-    static func append(
-        _ connection: Connection, replies: inout TransactionReplies, on shard: inout Shard
+    static func appendExecReplies(
+        to connection: Connection, replies: inout TransactionReplies, on shard: inout Shard
     ) -> Bool {
         var piece = LongText(RESPText.arrayHead(count: replies.short.count))
-        for number in replies.short.indices {
-            if let long = replies.long[number] {
+        for index in replies.short.indices {
+            if let long = replies.long[index] {
                 piece.append(long)
             } else {
-                let reply = replies.short[number]
+                let reply = replies.short[index]
                 piece.append(reply.bytes)
-                replies.short[number] = []
+                replies.short[index] = []
             }
             guard piece.text.count >= TransactionReplies.pieceBytes else { continue }
             replies.held.shrink(by: piece.text.count)
@@ -70,9 +70,9 @@ enum LongReplies {
         if count > max(first, RESPWriter.keptBytesMax) {
             // The writer has counted the text already. A copy would need as much memory again.
             guard isNeeded || shard.replyMemory.admits(0) else { return false }
-            let taken = unsafe out.takeBuffer(keeping: first)
-            text = unsafe SharedBytes(taking: taken.0, countedIn: shard.clientMemory)
-            inserts = unsafe taken.1
+            let detached = unsafe out.takeBuffer(keeping: first)
+            text = unsafe SharedBytes(taking: detached.0, countedIn: shard.clientMemory)
+            inserts = unsafe detached.1
             from = first
         } else {
             let isHeld = shard.replyMemory.tryAcquire(count)
@@ -95,36 +95,40 @@ enum LongReplies {
     }
 
     /// Lets the writer refuse the reply of a command that runs in one step, until `countMax` is
-    /// 0 again. A full writer then needs `settleReply`.
+    /// 0 again. A full writer then needs `accountForLongReply`.
     @inline(__always)
-    static func limitReply(
-        _ facts: CommandMetadata, _ context: RESPContext, _ out: inout RESPWriter,
+    static func limitReplySize(
+        _ metadata: CommandMetadata, context: RESPContext, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        if facts.returnsRemovedValues { return }
+        if metadata.returnsRemovedValues { return }
         out.countMax = context.caller.isOrdinaryUser ? shard.store.limits.replyBytesMax : .max
     }
 
-    /// Moves a long reply to counted client memory. An error replaces a reply that has no room.
+    /// Moves a long reply to counted client memory. An error replaces a reply that does not fit.
     @inline(never)
-    static func settleReply(
-        _ facts: CommandMetadata, from start: Int, _ out: inout RESPWriter, on shard: inout Shard
+    static func accountForLongReply(
+        _ metadata: CommandMetadata, from start: Int, in out: inout RESPWriter,
+        on shard: inout Shard
     ) {
         if !out.isFull,
-            moveToClientMemory(&out, from: start, isNeeded: facts.returnsRemovedValues, on: &shard)
+            moveToClientMemory(
+                &out, from: start, isNeeded: metadata.returnsRemovedValues, on: &shard)
         {
             return
         }
         let isTooLong = out.isFull && out.isTooLong
         if !isTooLong { shard.replyMemory.signalMemoryPressure() }
         out.dropReply(from: start)
-        let mayHaveWritten = facts.flags.contains(.write) || facts.command.mayWriteByScript
+        let mayHaveWritten = metadata.flags.contains(.write) || metadata.command.mayWriteByScript
         if mayHaveWritten { return out.writeError(replyDropped) }
-        out.writeError(isTooLong ? replyTooLong : RedisError.outOfRoom)
+        out.writeError(isTooLong ? replyTooLong : RedisError.outOfClientMemory)
     }
 
     /// The values that the output refers to, from position `start` on.
-    static func parts(_ out: borrowing RESPWriter, from start: Int = 0) -> [LongText.Part] {
+    static func referencedParts(of out: borrowing RESPWriter, from start: Int = 0) -> [LongText
+        .Part]
+    {
         if out.inserts.isEmpty { return [] }
         return out.inserts.filter { start == 0 || $0.at > start }.map {
             LongText.Part(
@@ -156,13 +160,13 @@ extension LongText {
                 continue
             }
             let list = unsafe ListEncoding(elements: one.part.bytes.bytes)
-            var place = one.part.range.lowerBound
-            while place < one.part.range.upperBound {
-                let (bytes, next) = unsafe list.element(at: place)
+            var offset = one.part.range.lowerBound
+            while offset < one.part.range.upperBound {
+                let (bytes, next) = unsafe list.element(at: offset)
                 all += "$\(bytes.count)\r\n".utf8
                 unsafe all.append(contentsOf: bytes)
                 all += "\r\n".utf8
-                place = next
+                offset = next
             }
         }
         all += text[from...]

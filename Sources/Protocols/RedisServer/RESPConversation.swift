@@ -8,29 +8,30 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// RESP, the protocol of Redis. It takes the runtime's calls, and passes each to the type whose work it is.
+/// RESP, the protocol of Redis. It receives the runtime's calls, and delegates each to the
+/// responsible type.
 enum RESPConversation: CommandServer {
     @inline(always)
     static func consumeNextRequest(_ connection: Connection, bytes: RawSpan, on shard: inout Shard)
         -> Int
     {
         guard let session = connection.resp else { return 0 }
-        return Sessions.takeCommands(connection, session, bytes, on: &shard)
+        return Sessions.processCommands(connection, session, bytes: bytes, on: &shard)
     }
 
     static func updateDeadline(of connection: Connection, on shard: inout Shard) {
         guard let session = connection.resp else { return }
-        Sessions.settleSession(connection, session, on: &shard)
+        Sessions.updateDeadline(connection, session, on: &shard)
     }
 
     static func handleTimeout(of connection: Connection, on shard: inout Shard) {
         guard let session = connection.resp else { return }
-        Sessions.sessionIsDue(connection, session, on: &shard)
+        Sessions.handleTimeout(connection, session, on: &shard)
     }
 
     static func drain(_ connection: Connection, on shard: inout Shard) {
-        if let session = connection.resp, shard[.sessions][session].isGuest {
-            return Guests.dismissGuest(connection, on: &shard)
+        if let session = connection.resp, shard[.sessions][session].isProxied {
+            return ProxiedSessions.dismissSessionForShutdown(connection, on: &shard)
         }
         shard.closeIfIdle(connection)
     }
@@ -45,7 +46,7 @@ enum RESPConversation: CommandServer {
         -> Bool
     {
         guard connection.flags.isDisjoint(with: [.refused, .needsTLS]) else {
-            Sessions.refuse(connection, on: &shard)
+            Sessions.refuseConnection(connection, on: &shard)
             return false
         }
         let session = Sessions.makeSession(connection, allowsInline: allowsInline, on: &shard)
@@ -73,17 +74,17 @@ enum RESPConversation: CommandServer {
     static func loginDidComplete(
         _ reply: LoginReply, for connection: Connection, on shard: inout Shard
     ) {
-        SessionCommands.logInAnswered(connection, reply, on: &shard)
+        SessionCommands.handleLoginReply(for: connection, reply, on: &shard)
     }
 
     static func inputDidOverflow(of connection: Connection, on shard: inout Shard) {
-        _ = Blocking.unblock(connection, error: Blocking.sentTooMuch, on: &shard)
+        _ = Blocking.unblockClient(connection, error: Blocking.sentTooMuchError, on: &shard)
     }
 
     static func cancelBlockedCommand(
-        of connection: Connection, at place: UInt32, on shard: inout Shard
+        of connection: Connection, at index: UInt32, on shard: inout Shard
     ) {
-        Blocking.forgetWaiting(place, of: connection, on: &shard)
+        Blocking.cancelWait(at: index, of: connection, on: &shard)
     }
 
     // MARK: A turn
@@ -91,28 +92,30 @@ enum RESPConversation: CommandServer {
     static func continueCommands(on shard: inout Shard) {
         Coordinator.resumeTransactions(on: &shard)
         LongCommands.continueLongCommands(on: &shard)
-        if Followers.hasFollowers(on: &shard) { Followers.runFollowers(on: &shard) }
+        if DeferredCommands.hasAny(on: &shard) { DeferredCommands.runUnblockedCommands(on: &shard) }
         Blocking.pollBlockedClients(on: &shard)
-        TransactionJournal.endDecided(on: &shard)
+        TransactionJournal.finishCommittedTransactions(on: &shard)
     }
 
     static func didCommit(on shard: inout Shard) {
-        Tracking.sendInvalidations(on: &shard)
+        Tracking.flushInvalidations(on: &shard)
     }
 
     static func endTurn(on shard: inout Shard) {
-        PubSub.endSubscriptions(on: &shard)
+        PubSub.purgeClosedSubscriptions(on: &shard)
     }
 
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
-        let canGoOn =
+        let hasWork =
             LongCommands.hasLongCommands(on: &shard) && LongCommands.hasReadyLongCommand(on: &shard)
-            || shard.transactions.hasUnfinishedWork || Blocking.hasWaitingWork(on: &shard)
-            || TransactionJournal.hasDecided(on: &shard) || shard[.redis].channels.hasLeaving
-            || Followers.hasFollowers(on: &shard) && Followers.hasReadyFollowers(on: &shard)
-        if canGoOn { return 0 }
+            || shard.transactions.hasUnfinishedWork || Blocking.hasPendingWork(on: &shard)
+            || TransactionJournal.hasTransactionReadyToFinish(on: &shard)
+            || shard[.redis].channels.hasDetached
+            || DeferredCommands.hasAny(on: &shard)
+                && DeferredCommands.hasUnblockedCommands(on: &shard)
+        if hasWork { return 0 }
         if !shard[.redis].stalled.isEmpty { shard.requestRetryTurn() }
-        return Blocking.waitingDueMs(on: &shard) ?? .max
+        return Blocking.nextDeadlineMs(on: &shard) ?? .max
     }
 
     static func hasLongCommands(on shard: inout Shard) -> Bool {
@@ -120,33 +123,33 @@ enum RESPConversation: CommandServer {
     }
 
     static func secondDidBegin(_ second: Int64, afterS elapsedS: Int64, on shard: inout Shard) {
-        InfoCommand.rateCommands(overS: elapsedS, atS: second, on: &shard)
+        InfoCommand.updateCommandRate(overS: elapsedS, atS: second, on: &shard)
     }
 
     static func didWake(on shard: inout Shard) {
-        SaveCommands.answerSaves(on: &shard)
+        SaveCommands.replyToFinishedSaves(on: &shard)
     }
 
     // MARK: Keys and locks
 
     static func keyDidChange(_ changed: ChangedKey, on shard: inout Shard) {
         switch changed.reason {
-        case .event(let event): KeyEvents.notify(event, changed, on: &shard)
-        case .filled: Blocking.noteForWaiting(changed, on: &shard)
-        case .changed(let writer): Tracking.invalidate(changed, writer: writer, on: &shard)
+        case .event(let event): KeyEvents.publishKeyEvent(event, for: changed, on: &shard)
+        case .filled: Blocking.markKeyChanged(changed, on: &shard)
+        case .changed(let writer): Tracking.queueInvalidation(changed, writer: writer, on: &shard)
         case .hooked: break
         case .overflow:
-            shard[.redis].waiting.noteAll()
+            shard[.redis].waiting.markAllChanged()
             if shard.store.hasTrackers { shard[.redis].invalidated = .everything }
         }
     }
 
     static func rulesDidChange(on shard: inout Shard) {
-        Tracking.forgetTracked(on: &shard)
+        Tracking.invalidateAllKeys(on: &shard)
     }
 
     static func serveBlockedClients(on shard: inout Shard) {
-        Blocking.serveWaiting(on: &shard)
+        Blocking.serveBlockedClients(on: &shard)
     }
 
     static func locksWereGranted(
@@ -154,11 +157,11 @@ enum RESPConversation: CommandServer {
     ) {
         // The reply is empty, or one byte if the lock set is foreign.
         let reply: [UInt8] = locks.isForeign ? [1] : []
-        CommandMail.postReply(reply.bytes, telling: 0, to: caller, ticket: ticket, on: &shard)
+        CommandMail.postReply(reply.bytes, revealing: 0, to: caller, ticket: ticket, on: &shard)
     }
 
     static func unblockWriters(on shard: inout Shard) {
-        Weighing.unblockWriters(on: &shard)
+        CostEstimate.resumeWritersAfterSnapshot(on: &shard)
     }
 
     // MARK: Messages
@@ -167,8 +170,9 @@ enum RESPConversation: CommandServer {
         switch message.kind {
         case .command: CommandMail.receiveCommand(message, from: sender, on: &shard)
         case .commandReply: CommandMail.receiveReply(message, from: sender, on: &shard)
-        case .invalidated: Tracking.receiveInvalidated(message, on: &shard)
-        case .abandoned: AbandonedCommands.receiveAbandoned(message, from: sender, on: &shard)
+        case .invalidated: Tracking.receiveInvalidatedKeys(message, on: &shard)
+        case .abandoned:
+            AbandonedCommands.receiveAbandonmentNotice(message, from: sender, on: &shard)
         default: invariantBroken("a message has reached the wrong server")
         }
     }
@@ -198,15 +202,15 @@ enum RESPConversation: CommandServer {
     // MARK: The cluster
 
     static func membershipDidChange(on shard: inout Shard) {
-        shard[.redis].shared.set(.cluster, shard.store.isInCluster)
+        shard[.redis].shared.setHooks(.cluster, enabled: shard.store.isInCluster)
     }
 
     static func mapDidChange(from former: MapView?, on shard: inout Shard) {
-        Guests.adoptForRedis(replacing: former, on: &shard)
+        ProxiedSessions.handleMapChange(replacing: former, on: &shard)
     }
 
     static func retryBlockedCommands(_ tickets: [UInt64], on shard: inout Shard) {
-        shard[.redis].called += tickets
+        shard[.redis].woken += tickets
     }
 
     static func hasLongWrite(since sinceMs: UInt64, on shard: inout Shard) -> Bool {
@@ -214,18 +218,19 @@ enum RESPConversation: CommandServer {
     }
 
     static func leasesWereOvertaken(of groups: GroupSet?, on shard: inout Shard) {
-        ClusterCommands.withholdConfirmations(of: groups, on: &shard)
+        ClusterCommands.markWritesOvertaken(of: groups, on: &shard)
     }
 
     static func deliverRemoteMessage(
         _ message: RawSpan, to channel: RawSpan, isSharded: Bool, on shard: inout Shard
     ) {
-        PubSub.deliverPublished(channel, message, isSharded: isSharded, on: &shard)
+        PubSub.deliverFromOtherNode(
+            channel: channel, message: message, isSharded: isSharded, on: &shard)
     }
 
     static func loadFunctionLibraries(_ texts: [[UInt8]], on shard: inout Shard) {
-        FunctionLibraries.adopt(
-            texts, into: shard[.redis].shared.scripts, countedIn: shard.clientMemory, shard.log)
+        FunctionLibraries.activate(
+            texts, in: shard[.redis].shared.scripts, countedIn: shard.clientMemory, log: shard.log)
     }
 
     // MARK: Memory
@@ -244,7 +249,7 @@ enum RESPConversation: CommandServer {
         return [
             ("waiting_writers", shard[.redis].waitingWriters.count),
             ("long_commands", shard[.redis].longCommands.count),
-            ("followers", shard[.redis].followers.count),
+            ("followers", shard[.redis].deferredCommands.count),
             ("blocked_commands", shard[.redis].waiting.all.count { _ in true }),
             ("parked_commands", shard[.redis].parked.count),
         ]

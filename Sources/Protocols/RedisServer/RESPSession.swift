@@ -34,9 +34,9 @@ struct RESPSession: ~Copyable {
     var apiKey: UInt64 = 0
     var apiKeyEndsAtMs = Int64.max
     /// The user name of a login that is in progress.
-    var userAsked: [UInt8] = []
+    var pendingUser: [UInt8] = []
     /// The other options of a HELLO with AUTH. They are applied once the login succeeds.
-    var helloAsked: (version: UInt8, name: [UInt8]?)? = nil
+    var pendingHello: (version: UInt8, name: [UInt8]?)? = nil
 
     /// A long command of which only a part has arrived.
     var arriving: ArrivingCommand? = nil
@@ -45,9 +45,9 @@ struct RESPSession: ~Copyable {
     var watched: [WatchedKey] = []
     /// The client memory that the watched keys use.
     var watchedBytes: HeldBytes? = nil
-    var channels = Channels.Own()
-    var patterns = Channels.Own()
-    var shardedChannels = Channels.Own()
+    var channels = Channels.SessionSubscriptions()
+    var patterns = Channels.SessionSubscriptions()
+    var shardedChannels = Channels.SessionSubscriptions()
     /// The client memory of these three.
     var subscriptionMemory: HeldBytes? = nil
     var isMonitor = false
@@ -55,7 +55,7 @@ struct RESPSession: ~Copyable {
     var readsLocally = false
     /// The result of the next command's wait: for this node to catch up with the strong log, or for
     /// the check that FLUSHDB meets no strong log.
-    var agreement: Bool? = nil
+    var barrierResult: Bool? = nil
     var leaderWrites = LeaderWrites.none
     /// The groups whose replicas WAIT counts. The first write after a WAIT that succeeded starts
     /// anew.
@@ -63,22 +63,23 @@ struct RESPSession: ~Copyable {
     var hasWaited = false
     /// CLIENT PAUSE is delaying this connection's next command.
     var isPaused = false
-    /// Since when a PUBLISH waits for room in its topic.
+    /// Since when a PUBLISH waits for capacity in its topic.
     var publishWaitsSinceMs: UInt64? = nil
     /// The subcommand of `lastCommand`, if that has any.
     var lastSubcommand = ""
     /// CLIENT TRACKING; nil while it is off.
     var tracking: ClientTracking? = nil
     /// CLIENT REPLY: whether replies are sent.
-    var replies = Replies.on { didSet { updateIsUnusual() } }
-    var logsRefusals = false { didSet { updateIsUnusual() } }
+    var replies = Replies.on { didSet { updateNeedsSlowPath() } }
+    var logsRefusals = false { didSet { updateNeedsSlowPath() } }
     /// The next command had to wait, after MONITOR had shown it.
-    var isNextMonitored = false { didSet { updateIsUnusual() } }
+    var isNextMonitored = false { didSet { updateNeedsSlowPath() } }
     /// One of the three above needs attention. An ordinary command tests only this.
-    private(set) var isUnusual = false
+    private(set) var needsSlowPath = false
     /// Set once the client has used a spread table.
-    var passing: PassedCommands? = nil
-    /// Set for a guest: the groups whose commands it bounces. See `GuestTalk.elsewhere`.
+    var forwarding: ForwardedCommands? = nil
+    /// Set for a proxied session: the groups whose commands it bounces. See
+    /// `ProxyControl.notRunReply`.
     var refusedGroups: GroupSet? = nil
 
     enum Replies: UInt8 { case on, off, skipNext, skip }
@@ -110,11 +111,11 @@ struct RESPSession: ~Copyable {
     }
 
     /// Whether this client may run commands that need authentication.
-    var isServed: Bool { isTrusted || context.caller.isSignedIn }
+    var isAuthorized: Bool { isTrusted || context.caller.isSignedIn }
     /// The reply to CLIENT GETREDIR.
-    var shownRedirect: Int64 { tracking.map { Int64($0.options.redirect) } ?? -1 }
+    var redirectID: Int64 { tracking.map { Int64($0.options.redirect) } ?? -1 }
     /// The session runs the commands of a client of another node.
-    var isGuest: Bool { refusedGroups != nil }
+    var isProxied: Bool { refusedGroups != nil }
     var isSubscribed: Bool { subscriptionCount > 0 }
     var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
 
@@ -126,8 +127,8 @@ struct RESPSession: ~Copyable {
             tenants: (subscriptionMemory?.tenant, watchedBytes?.tenant))
     }
 
-    private mutating func updateIsUnusual() {
-        isUnusual = logsRefusals || replies != .on || isNextMonitored
+    private mutating func updateNeedsSlowPath() {
+        needsSlowPath = logsRefusals || replies != .on || isNextMonitored
     }
 }
 
@@ -135,14 +136,14 @@ struct RESPSession: ~Copyable {
 /// that it arrived in.
 struct CommandQueue {
     struct Entry {
-        var facts: CommandMetadata
+        var metadata: CommandMetadata
         var context: RESPContext
-        var place = Place.packed(block: 0, offset: 0)
+        var location = Location.packed(block: 0, offset: 0)
     }
 
-    /// Where the words of a command are.
-    enum Place {
-        /// `block` is an index in `fullBlocks`. One past the last index means `words`.
+    /// Where the arguments of a command are.
+    enum Location {
+        /// `block` is an index in `fullBlocks`. One past the last index means `currentBlock`.
         case packed(block: Int, offset: Int)
         case adopted(index: Int)
     }
@@ -161,7 +162,7 @@ struct CommandQueue {
     /// Counts the queue as client memory if the client controls its length; nil: not counted.
     let held: HeldBytes?
     /// The packed commands: the block that is being filled, and the earlier ones.
-    private var words: [UInt64] = []
+    private var currentBlock: [UInt64] = []
     private var fullBlocks: [[UInt64]] = []
     private var adopted: [ArrivingCommand] = []
 
@@ -171,7 +172,9 @@ struct CommandQueue {
 
     /// Whether any queued command may write.
     var writes: Bool {
-        entries.contains { $0.facts.flags.contains(.write) || $0.facts.command.mayWriteByScript }
+        entries.contains {
+            $0.metadata.flags.contains(.write) || $0.metadata.command.mayWriteByScript
+        }
     }
 
     /// Whether the work of any queued command may depend on stored values.
@@ -182,59 +185,61 @@ struct CommandQueue {
     /// False: client memory is full, and the command was not added.
     @discardableResult
     mutating func append(
-        _ facts: CommandMetadata, _ context: RESPContext, _ command: RESPArguments
+        _ metadata: CommandMetadata, context: RESPContext, arguments command: RESPArguments
     ) -> Bool {
         let size = command.packedBytes + MemoryLayout<Entry>.stride
         // Reserves twice the size, because the array grows by doubling.
         if let held, !held.tryGrow(by: 2 * size) { return false }
-        if !words.isEmpty, 8 * words.count + command.packedBytes > Self.blockBytesMax {
-            fullBlocks.append(words)
-            words = []
+        if !currentBlock.isEmpty, 8 * currentBlock.count + command.packedBytes > Self.blockBytesMax
+        {
+            fullBlocks.append(currentBlock)
+            currentBlock = []
         }
         bytes += command.packedBytes
-        let offset = words.count
-        words.append(contentsOf: repeatElement(0, count: command.packedBytes / 8))
-        unsafe words.withUnsafeMutableBytes { room in
-            unsafe command.pack(to: room.baseAddress.unsafelyUnwrapped + offset * 8)
+        let offset = currentBlock.count
+        currentBlock.append(contentsOf: repeatElement(0, count: command.packedBytes / 8))
+        unsafe currentBlock.withUnsafeMutableBytes { buffer in
+            unsafe command.pack(to: buffer.baseAddress.unsafelyUnwrapped + offset * 8)
         }
-        let place = Place.packed(block: fullBlocks.count, offset: offset * 8)
-        if facts.flags.contains(.costly) { isCostly = true }
-        if facts.command.runsScript { runsScripts = true }
-        entries.append(Entry(facts: facts, context: context, place: place))
+        let location = Location.packed(block: fullBlocks.count, offset: offset * 8)
+        if metadata.flags.contains(.costly) { isCostly = true }
+        if metadata.command.runsScript { runsScripts = true }
+        entries.append(Entry(metadata: metadata, context: context, location: location))
         return true
     }
 
     /// Adds a long command. It stays in its own buffer, because copying megabytes would block the
     /// shard. False: client memory is full.
-    /// The command must be complete, and must not change while its words are lent.
-    @unsafe mutating func adopt(
-        _ facts: CommandMetadata, _ context: RESPContext, _ command: ArrivingCommand
+    /// The command must be complete, and must not change while its arguments are lent.
+    @unsafe mutating func appendWithoutCopying(
+        _ metadata: CommandMetadata, context: RESPContext, command: ArrivingCommand
     ) -> Bool {
-        if let held, !held.tryGrow(by: Self.bytes(adopting: command)) { return false }
-        unsafe bytes += command.words.packedBytes
-        if facts.flags.contains(.costly) { isCostly = true }
-        if facts.command.runsScript { runsScripts = true }
-        entries.append(Entry(facts: facts, context: context, place: .adopted(index: adopted.count)))
+        if let held, !held.tryGrow(by: Self.memoryCost(of: command)) { return false }
+        unsafe bytes += command.arguments.packedBytes
+        if metadata.flags.contains(.costly) { isCostly = true }
+        if metadata.command.runsScript { runsScripts = true }
+        entries.append(
+            Entry(metadata: metadata, context: context, location: .adopted(index: adopted.count)))
         adopted.append(command)
         return true
     }
 
     /// The client memory for an adopted command: its bytes, plus a position and a lock hash for
-    /// each word.
-    static func bytes(adopting command: ArrivingCommand) -> Int {
-        command.capacity + 16 * command.wordCount
+    /// each argument.
+    static func memoryCost(of command: ArrivingCommand) -> Int {
+        command.capacity + 16 * command.argumentCount
     }
 
-    /// Passes the words of a queued command to `body`. They are valid only during the call.
-    func withWords<Result>(_ number: Int, _ body: (RESPArguments) -> Result) -> Result {
-        switch entries[number].place {
+    /// Passes the arguments of a queued command to `body`. They are valid only during the call.
+    func withArguments<Result>(at entryIndex: Int, _ body: (RESPArguments) -> Result) -> Result {
+        switch entries[entryIndex].location {
         case .adopted(let index):
             let command = adopted[index]
-            return withExtendedLifetime(command) { unsafe body(command.words) }
+            return withExtendedLifetime(command) { unsafe body(command.arguments) }
         case .packed(let index, let offset):
-            let block = index < fullBlocks.count ? fullBlocks[index] : words
-            return unsafe block.withUnsafeBytes { room in
-                body(unsafe RESPArguments(packed: room.baseAddress.unsafelyUnwrapped + offset))
+            let block = index < fullBlocks.count ? fullBlocks[index] : currentBlock
+            return unsafe block.withUnsafeBytes { buffer in
+                body(unsafe RESPArguments(packed: buffer.baseAddress.unsafelyUnwrapped + offset))
             }
         }
     }

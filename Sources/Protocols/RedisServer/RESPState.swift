@@ -18,26 +18,26 @@ import Wire
     let lookup: CommandLookup
     let scratchMemory = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
     var out: RESPWriter
-    var arguments = RESPArgumentRanges()
+    var argumentRanges = RESPArgumentRanges()
     /// Clients that wait for elements of this shard's keys.
     var waiting = WaitingClients()
     /// Blocked commands of this shard's clients that wait on several shards, by reply ticket; and
     /// the tickets of those that were woken.
     var parked: [UInt64: ParkedCommand] = [:]
-    var called: [UInt64] = []
+    var woken: [UInt64] = []
     var isServingWaiting = false
     /// Interpreters that are ready for a script.
     var machines = IdleMachines()
-    /// The script that was asked for last, and the value of `Scripts.forgotten` at that time.
+    /// The script that was asked for last, and the value of `Scripts.generation` at that time.
     var lastScript: (ScriptText, Int)? = nil
     /// How many commands this shard had executed when their rate was last computed.
-    var ratedCommands: UInt64 = 0
+    var commandsAtLastRate: UInt64 = 0
     /// Connections of this shard that have a session, for CLIENT LIST.
     var sessionConnections: [UInt32] = []
     var nextID: UInt64
     var channels: Channels
     /// A buffer to write a subscriber's message in.
-    var pushed = RESPWriter(capacity: 1024)
+    var pushBuffer = RESPWriter(capacity: 1024)
     /// The transactions that this shard coordinates, from their beginning to their end.
     var coordinated = Slab<RESPTransaction>(countMax: Int(Int32.max))
     /// The users, apart from the admin, whose long transaction is writing.
@@ -49,9 +49,9 @@ import Wire
     /// How many commands at the start of `longCommands` are running.
     var runningLongCount = 0
     /// Which of them takes the next step. One step may fill a turn, so the next turn goes on here.
-    var nextLongPlace = 0
+    var nextLongIndex = 0
     /// One queue for each transaction whose commands wait behind its long command.
-    var followers: [Followers] = []
+    var deferredCommands: [DeferredCommands] = []
     /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.
     var stalled: [RESPTransaction] = []
     /// Connections that wait for the reply to SAVE.
@@ -60,12 +60,12 @@ import Wire
     /// bytes are freed right after.
     var mustSend = false
     /// The client does not want a reply to the current command.
-    var mutes = false
+    var isReplyMuted = false
     /// Transactions that are complete, in the order of their end records in the journal. The client
     /// gets the reply once the end record is durable.
-    var decided: [RESPTransaction] = []
+    var committing: [RESPTransaction] = []
     /// The last output confirms a subscription, which CLIENT REPLY does not suppress.
-    var confirms = false
+    var wroteConfirmation = false
     /// Connections of this shard that sent CLIENT TRACKING ON.
     var trackers: Set<UInt32> = []
     /// Connections of this shard that sent MONITOR.
@@ -73,15 +73,15 @@ import Wire
     /// Connections of this shard whose next command is delayed by CLIENT PAUSE.
     var paused: [UInt32] = []
     /// The connection of the current command; nil: the connection is on another shard.
-    var served: UInt32? = nil
+    var currentConnection: UInt32? = nil
     /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
     var invalidated = InvalidatedKeys()
-    /// Guests that wait until this node has the writes of all others.
+    /// Proxied sessions that wait until this node has the writes of all others.
     var catchUps: [(inout Shard, Bool) -> Void] = []
     /// How many DBSIZE and FLUSHDB are going through spread tables.
     var tableWalks = 0
     /// The groups that have just got a new primary.
-    var settling: (groups: GroupSet, untilMs: UInt64) = ([], 0)
+    var recentlyMoved: (groups: GroupSet, untilMs: UInt64) = ([], 0)
 
     init(_ shared: Immortal<SharedRedisState>, for shard: borrowing Shard) {
         sharedState = shared
@@ -102,7 +102,7 @@ import Wire
         unsafeMutableAddress { unsafe scratchMemory }
     }
 
-    func facts(of command: RESPCommand) -> CommandMetadata? {
+    func metadata(of command: RESPCommand) -> CommandMetadata? {
         command.rawValue.withBytes { lookup.find($0) }
     }
 }

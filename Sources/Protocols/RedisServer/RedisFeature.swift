@@ -22,13 +22,13 @@ public struct RedisFeature: Feature, @unchecked Sendable {
         shard.installState(RESPState(shared, for: shard), as: .redis)
         shard.installState(Slab(countMax: Int(Int32.max)), as: .sessions)
         shard.commandServer = RESPConversation.self
-        shard.extensions.acceptFlows(of: .redis, with: Guests.acceptRedisGuest)
+        shard.extensions.acceptFlows(of: .redis, with: ProxiedSessions.acceptProxiedSession)
         shard.extensions.observe(.membersChanged, with: ServerCommands.publishTopology)
         RESPConversation.membershipDidChange(on: &shard)
     }
 
     public func didLoad(_ stored: StoredValues, memory: ClientMemory) {
-        FunctionLibraries.adopt(
-            stored.libraries, into: shared.value.scripts, countedIn: memory, log)
+        FunctionLibraries.activate(
+            stored.libraries, in: shared.value.scripts, countedIn: memory, log: log)
     }
 }

@@ -11,15 +11,16 @@ import Wire
 
 /// Commands about the connection itself: its user, its database, its protocol version.
 enum SessionCommands {
-    static func sessionCommand(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func handleSessionCommand(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) {
         let state = unsafe shard.stateAddress(of: .redis)
-        switch facts.command {
-        case .select: unsafe select(session, words, into: &state.pointee.out, on: &shard)
+        switch metadata.command {
+        case .select:
+            unsafe selectDatabase(session, arguments, into: &state.pointee.out, on: &shard)
         case .readonly, .readwrite:
-            shard[.sessions][session].readsLocally = facts.command == .readonly
+            shard[.sessions][session].readsLocally = metadata.command == .readonly
             shard[.redis].out.writeOK()
         case .quit:
             // The session exists until the client closes, but it must get no more redirected
@@ -28,35 +29,38 @@ enum SessionCommands {
             shard[.redis].shared.clients.withLock { $0[id] = nil }
             shard[.redis].out.writeOK()
             connection.flags.insert(.closeAfterReply)
-        case .reset: unsafe reset(connection, session, into: &state.pointee.out, on: &shard)
-        case .auth: auth(connection, session, words, on: &shard)
-        case .hello: hello(connection, session, words, on: &shard)
-        case .client: ClientCommand.client(connection, session, words, on: &shard)
+        case .reset: unsafe resetSession(connection, session, into: &state.pointee.out, on: &shard)
+        case .auth: handleAuth(connection, session, arguments: arguments, on: &shard)
+        case .hello: handleHello(connection, session, arguments: arguments, on: &shard)
+        case .client:
+            ClientCommand.handleClientCommand(connection, session, arguments: arguments, on: &shard)
         case .monitor:
-            unsafe Monitors.monitor(connection, session, into: &state.pointee.out, on: &shard)
+            unsafe Monitors.startMonitoring(
+                connection, session, into: &state.pointee.out, on: &shard)
         case .acl:
-            ACLCommand.run(
-                words, user: shard[.sessions][session].user,
+            ACLCommand.handleACLCommand(
+                arguments, user: shard[.sessions][session].user,
                 mayAdminister: Dispatch.mayAdminister(session, on: &shard),
                 lookup: shard[.redis].lookup, into: &shard[.redis].out)
         default: invariantBroken("not a command about the session")
         }
     }
 
-    private static func select(
-        _ session: RESPSessionID, _ words: RESPArguments, into out: inout RESPWriter,
+    private static func selectDatabase(
+        _ session: RESPSessionID, _ arguments: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        switch Databases.table(selectedBy: words[1], shard[.sessions][session].context, on: &shard)
+        switch Databases.table(
+            selectedBy: arguments[1], context: shard[.sessions][session].context, on: &shard)
         {
-        case .refused(let why): out.writeError(why)
+        case .refused(let reason): out.writeError(reason)
         case .table(let table):
             shard[.sessions][session].context.table = table
             out.writeOK()
         }
     }
 
-    private static func reset(
+    private static func resetSession(
         _ connection: Connection, _ session: RESPSessionID, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
@@ -83,24 +87,24 @@ enum SessionCommands {
 
     // MARK: Logging in
 
-    private static func auth(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
+    private static func handleAuth(
+        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) {
         let state = unsafe shard.stateAddress(of: .redis)
-        switch words.count {
-        case 2 where APIKey.digest(of: words[1]) != nil:
+        switch arguments.count {
+        case 2 where APIKey.digest(of: arguments[1]) != nil:
             unsafe logIn(
-                connection, session, apiKey: words[1], into: &state.pointee.out, on: &shard)
+                connection, session, apiKey: arguments[1], into: &state.pointee.out, on: &shard)
         // A client with the URL `redis://:PASSWORD@HOST` sends only a password.
         case 2 where shard.settings.hasAdmin:
-            logIn(connection, session, name: adminName.bytes, secret: words[1], on: &shard)
+            logIn(connection, session, name: adminName.bytes, secret: arguments[1], on: &shard)
         case 2:
             shard[.redis].out.writeError(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
             )
         case 3:
-            logIn(connection, session, name: words[1], secret: words[2], on: &shard)
+            logIn(connection, session, name: arguments[1], secret: arguments[2], on: &shard)
         default: shard[.redis].out.writeError(RedisError.syntax)
         }
     }
@@ -117,8 +121,8 @@ enum SessionCommands {
         else {
             return out.writeError(wrongPassword)
         }
-        if let met = shard.accounts.authenticator.takeNewOwner() {
-            shard.storeOwnerName(id: met.id, name: met.name)
+        if let newOwner = shard.accounts.authenticator.takeNewOwner() {
+            shard.storeOwnerName(id: newOwner.id, name: newOwner.name)
         }
         shard[.sessions][session].user = Array(shard.store.owners.name(of: principal.owner))
         shard[.sessions][session].context.caller = authentication.caller
@@ -147,22 +151,22 @@ enum SessionCommands {
         // No account has such a long name or secret, and it would not fit in the login message to
         // shard 0.
         guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Shard.secretBytesMax else {
-            shard[.sessions][session].helloAsked = nil
+            shard[.sessions][session].pendingHello = nil
             return shard[.redis].out.writeError(wrongPassword)
         }
         guard let slot = shard.replySlots.reserve(for: .request) else {
-            shard[.sessions][session].helloAsked = nil
-            return shard[.redis].out.writeError(TransactionJournal.busy)
+            shard[.sessions][session].pendingHello = nil
+            return shard[.redis].out.writeError(TransactionJournal.busyError)
         }
         Sessions.flushReplies(connection, on: &shard)
-        shard[.sessions][session].userAsked = Array(name)
+        shard[.sessions][session].pendingUser = Array(name)
         let address = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         if !shard.sendLogin(
             name: name, secret: secret, from: address, ticket: ticket, onlyKnown: true)
         {
             shard.deliverReplyInOrder(ticket) { shard, connection, _ in
-                logInEnded(connection, .busy, on: &shard)
+                finishLogin(connection, verdict: .busy, on: &shard)
             }
         }
     }
@@ -170,24 +174,27 @@ enum SessionCommands {
     /// The result of a RESP client's login.
     enum LoginVerdict { case accepted, refused, busy, throttled }
 
-    static func logInAnswered(_ connection: Connection, _ reply: LoginReply, on shard: inout Shard)
-    {
+    static func handleLoginReply(
+        for connection: Connection, _ reply: LoginReply, on shard: inout Shard
+    ) {
         switch reply.status {
         case .ok:
-            logInEnded(connection, .accepted, shard.authenticate(loginReply: reply), on: &shard)
-        case .serviceUnavailable: logInEnded(connection, .busy, on: &shard)
-        case .tooManyRequests: logInEnded(connection, .throttled, on: &shard)
-        default: logInEnded(connection, .refused, on: &shard)
+            finishLogin(
+                connection, verdict: .accepted,
+                authentication: shard.authenticate(loginReply: reply), on: &shard)
+        case .serviceUnavailable: finishLogin(connection, verdict: .busy, on: &shard)
+        case .tooManyRequests: finishLogin(connection, verdict: .throttled, on: &shard)
+        default: finishLogin(connection, verdict: .refused, on: &shard)
         }
     }
 
-    static func logInEnded(
-        _ connection: Connection, _ verdict: LoginVerdict,
-        _ authentication: Authentication = .invalid, on shard: inout Shard
+    static func finishLogin(
+        _ connection: Connection, verdict: LoginVerdict,
+        authentication: Authentication = .invalid, on shard: inout Shard
     ) {
         guard let session = connection.resp else { return }
-        let hello = shard[.sessions][session].helloAsked
-        shard[.sessions][session].helloAsked = nil
+        let hello = shard[.sessions][session].pendingHello
+        shard[.sessions][session].pendingHello = nil
         shard[.redis].out.version = shard[.sessions][session].context.version
         switch verdict {
         case .accepted:
@@ -195,7 +202,7 @@ enum SessionCommands {
                 shard[.redis].out.writeError(wrongPassword)
                 break
             }
-            shard[.sessions][session].user = shard[.sessions][session].userAsked
+            shard[.sessions][session].user = shard[.sessions][session].pendingUser
             shard[.sessions][session].apiKey = 0
             shard[.sessions][session].apiKeyEndsAtMs = .max
             // A login with a user's secret switches to the shared space, regardless of the previous
@@ -213,7 +220,7 @@ enum SessionCommands {
             shard[.sessions][session].context.caller = authentication.caller.adding(rights)
             Sessions.applyLogin(connection, session, on: &shard)
             if let hello {
-                greet(session, version: hello.version, name: hello.name, on: &shard)
+                completeHello(session, version: hello.version, name: hello.name, on: &shard)
             } else {
                 shard[.redis].out.writeOK()
             }
@@ -228,13 +235,13 @@ enum SessionCommands {
 
     // MARK: Protocol version
 
-    private static func hello(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
+    private static func handleHello(
+        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) {
         var version = shard[.sessions][session].context.version
-        if words.count > 1 {
-            guard let number = RESPNumber.parseInteger(words[1]) else {
+        if arguments.count > 1 {
+            guard let number = RESPNumber.parseInteger(arguments[1]) else {
                 return shard[.redis].out.writeError(
                     "ERR Protocol version is not an integer or out of range")
             }
@@ -245,37 +252,38 @@ enum SessionCommands {
         }
         var name: [UInt8]? = nil
         var login: Int? = nil
-        var place = 2
-        while place < words.count {
-            let left = words.count - 1 - place
-            if words[place].equalsOption("auth"), left >= 2 {
-                login = place + 1
-                place += 3
-            } else if words[place].equalsOption("setname"), left >= 1 {
-                guard isName(words[place + 1]) else {
+        var index = 2
+        while index < arguments.count {
+            let left = arguments.count - 1 - index
+            if arguments[index].equalsOption("auth"), left >= 2 {
+                login = index + 1
+                index += 3
+            } else if arguments[index].equalsOption("setname"), left >= 1 {
+                guard isValidClientName(arguments[index + 1]) else {
                     return shard[.redis].out.writeError(badName)
                 }
-                name = Array(words[place + 1])
-                place += 2
+                name = Array(arguments[index + 1])
+                index += 2
             } else {
-                return shard[.redis].out.error(
-                    "ERR Syntax error in HELLO option '", word: words[place], "'")
+                return shard[.redis].out.writeError(
+                    "ERR Syntax error in HELLO option '", quoting: arguments[index], tail: "'")
             }
         }
         if let login {
-            shard[.sessions][session].helloAsked = (version, name)
+            shard[.sessions][session].pendingHello = (version, name)
             return logIn(
-                connection, session, name: words[login], secret: words[login + 1], on: &shard)
+                connection, session, name: arguments[login], secret: arguments[login + 1],
+                on: &shard)
         }
-        guard shard[.sessions][session].isServed else {
+        guard shard[.sessions][session].isAuthorized else {
             return shard[.redis].out.writeError(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time"
             )
         }
-        greet(session, version: version, name: name, on: &shard)
+        completeHello(session, version: version, name: name, on: &shard)
     }
 
-    private static func greet(
+    private static func completeHello(
         _ session: RESPSessionID, version: UInt8, name: [UInt8]?, on shard: inout Shard
     ) {
         shard[.sessions][session].context.version = version
@@ -291,24 +299,24 @@ enum SessionCommands {
         shard[.redis].out.writeBulk("id")
         shard[.redis].out.writeInteger(Int64(shard[.sessions][session].id))
         shard[.redis].out.writeBulk("mode")
-        shard[.redis].out.writeBulk(mode(on: shard))
+        shard[.redis].out.writeBulk(serverMode(on: shard))
         shard[.redis].out.writeBulk("role")
         shard[.redis].out.writeBulk("master")
         shard[.redis].out.writeBulk("modules")
         shard[.redis].out.beginArray(0)
     }
 
-    static func mode(on shard: borrowing Shard) -> String {
-        Redirects.redirects(on: shard) ? "cluster" : "standalone"
+    static func serverMode(on shard: borrowing Shard) -> String {
+        Redirects.isEnabled(on: shard) ? "cluster" : "standalone"
     }
 
     static var badName: StaticString {
         "ERR Client names cannot contain spaces, newlines or special characters."
     }
 
-    static func isName(_ word: RawSpan) -> Bool {
+    static func isValidClientName(_ name: RawSpan) -> Bool {
         // The name is stored for as long as the connection exists.
-        word.count <= nameBytesMax && word.allSatisfy { (0x21...0x7E).contains($0) }
+        name.count <= nameBytesMax && name.allSatisfy { (0x21...0x7E).contains($0) }
     }
 }
 

@@ -13,14 +13,14 @@ import Wire
 /// output.
 ///
 /// A pipeline is processed in one pass. Replies made on this shard are collected and go to the
-/// connection's output together. Commands for other shards leave as messages, and each gets a place
-/// in the order of replies.
+/// connection's output together. Commands for other shards leave as messages, and each gets a
+/// position in the order of replies.
 enum Sessions {
     /// How many bytes of replies may be collected before they are handed to the connection.
     private static var gatheredBytesMax: Int { 32 * 1024 }
     /// A command gets its own buffer once this many of its bytes have arrived, or are known to be
     /// missing.
-    private static var gatherFrom: Int { 4096 }
+    private static var ownBufferBytesMin: Int { 4096 }
     /// How many commands get their records prefetched. At most `prefetchedKeysMax`, the size of the
     /// buffer for their hashes.
     private static var prefetchedMax: Int { 32 }
@@ -60,18 +60,18 @@ enum Sessions {
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
         let caller = shard[.sessions][session].context.caller
-        let isServed = shard[.sessions][session].isServed
+        let isAuthorized = shard[.sessions][session].isAuthorized
         let fd = shard.transport.fd(of: connection)
         shard.setTenant(
             Tenant(caller, network: PeerAddress.read(ofSocket: fd).network), of: connection)
         shard.replyMemory.tenant = shard.tenant(of: connection)
         let id = shard[.sessions][session].id
-        let place = ClientPlace(
+        let location = ClientLocation(
             shard: shard.shardIndex, connection: connection.number, user: caller.principal)
-        shard[.redis].shared.clients.withLock { $0[id] = isServed ? place : nil }
-        var limits = isServed ? RESPLimits() : RESPLimits.unauthenticated
+        shard[.redis].shared.clients.withLock { $0[id] = isAuthorized ? location : nil }
+        var limits = isAuthorized ? RESPLimits() : RESPLimits.unauthenticated
         limits.allowsInline = shard[.sessions][session].limits.allowsInline
-        if isServed { limits.bulkBytesMax = shard.store.limits.valueBytesMax }
+        if isAuthorized { limits.bulkBytesMax = shard.store.limits.valueBytesMax }
         shard[.sessions][session].limits = limits
     }
 
@@ -91,15 +91,15 @@ enum Sessions {
         Tracking.stopTracking(connection, session, on: &shard)
         Monitors.stopMonitoring(connection, session, on: &shard)
         PubSub.dropSubscriptions(session, on: &shard)
-        if let passing = shard[.sessions][session].passing {
-            GuestLinks.endPassing(passing, on: &shard)
+        if let forwarding = shard[.sessions][session].forwarding {
+            ProxyLinks.stopForwarding(forwarding, on: &shard)
         }
         connection.session = .unknown
         shard[.sessions].remove(session)
         shard.updateSpareSlotBytes()
-        if let place = shard[.redis].sessionConnections.firstIndex(of: connection.number) {
+        if let index = shard[.redis].sessionConnections.firstIndex(of: connection.number) {
             let last = shard[.redis].sessionConnections.count - 1
-            shard[.redis].sessionConnections.swapAt(place, last)
+            shard[.redis].sessionConnections.swapAt(index, last)
             shard[.redis].sessionConnections.removeLast()
         }
     }
@@ -108,24 +108,25 @@ enum Sessions {
 
     /// Executes the commands in the input. Returns how many bytes were used; 0 if the first command
     /// is incomplete.
-    static func takeCommands(
-        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan, on shard: inout Shard
+    static func processCommands(
+        _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         let count = bytes.count
         if shard[.sessions][session].arriving != nil {
-            return continueArriving(connection, session, bytes, on: &shard)
+            return receiveLongCommand(connection, session, bytes: bytes, on: &shard)
         }
         var used = 0
         working: while used < count {
             let rest = bytes.extracting(droppingFirst: used)
             var parser = RESPRequestParser()
             switch parser.parse(
-                rest, shard[.sessions][session].limits, into: &shard[.redis].arguments)
+                rest, shard[.sessions][session].limits, into: &shard[.redis].argumentRanges)
             {
             case .needMore(let missing):
-                guard max(rest.count, missing) >= gatherFrom else { break working }
-                shard[.sessions][session].arriving = ArrivingCommand(capacity: gatherFrom * 4)
-                used += continueArriving(connection, session, rest, on: &shard)
+                guard max(rest.count, missing) >= ownBufferBytesMin else { break working }
+                shard[.sessions][session].arriving = ArrivingCommand(
+                    capacity: ownBufferBytesMin * 4)
+                used += receiveLongCommand(connection, session, bytes: rest, on: &shard)
                 break working
             case .violation(let violation):
                 violation.write(into: &shard[.redis].out)
@@ -134,12 +135,14 @@ enum Sessions {
                 used = count
                 break working
             case .command(let size):
-                let words = unsafe shard[.redis].arguments.arguments(
+                let arguments = unsafe shard[.redis].argumentRanges.arguments(
                     base: rest.unsafeBuffer.baseAddress.unsafelyUnwrapped)
                 if used == 0, size < count, shard.shardCount == 1 {
                     prefetchRecords(rest, shard[.sessions][session].context.table, on: &shard)
                 }
-                if words.count > 0, !Dispatch.command(connection, session, words, on: &shard) {
+                if arguments.count > 0,
+                    !Dispatch.dispatchCommand(connection, session, arguments: arguments, on: &shard)
+                {
                     if !shard[.sessions][session].isPaused { shard.makeRunnable(connection) }
                     break working
                 }
@@ -150,11 +153,11 @@ enum Sessions {
             if left & (Shard.clockedRequests - 1) == 0 || shard.turn.isClockDue {
                 shard.endShareIfTimeIsUp(connection)
             }
-            guard connection.turnRequests > 0, mayContinue(connection, on: &shard) else {
+            guard connection.turnRequests > 0, mayContinuePipeline(connection, on: &shard) else {
                 break
             }
         }
-        if used > 0 { beginNextCommand(connection) }
+        if used > 0 { clearCommandDeadline(connection) }
         flushReplies(connection, on: &shard)
         return used
     }
@@ -175,12 +178,13 @@ enum Sessions {
             at = end
             count &+= 1
         }
-        for place in 0..<count { shard.store.keyspace.prefetchRecord(hashes[place]) }
+        for index in 0..<count { shard.store.keyspace.prefetchRecord(hashes[index]) }
     }
 
     /// Whether the pipeline's next command may be processed in this pass.
     @inline(__always)
-    private static func mayContinue(_ connection: Connection, on shard: inout Shard) -> Bool {
+    private static func mayContinuePipeline(_ connection: Connection, on shard: inout Shard) -> Bool
+    {
         if shard[.redis].out.count > gatheredBytesMax { return false }
         if !shard[.redis].out.isPlain {
             ErrorCounting.countWrittenError(
@@ -197,21 +201,25 @@ enum Sessions {
     /// Collects a command that arrives in several pieces. Its bytes count towards the memory limit
     /// of all request bodies.
     @inline(never)
-    private static func continueArriving(
-        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan, on shard: inout Shard
+    private static func receiveLongCommand(
+        _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         let count = bytes.count
         guard let arriving = shard[.sessions][session].arriving else {
             invariantBroken("no command is arriving")
         }
-        if arriving.skipper != nil { return skipArriving(connection, session, bytes, on: &shard) }
+        if arriving.skipper != nil {
+            return skipLongCommand(connection, session, bytes: bytes, on: &shard)
+        }
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
-            if arriving.capacity == gatherFrom * 4 { arriving.payer = shard.tenant(of: connection) }
-            guard shard.reserveBodyMemory(more, for: arriving.payer) else {
-                refuseArriving(connection, session, arriving, on: &shard)
-                return skipArriving(connection, session, bytes, on: &shard)
+            if arriving.capacity == ownBufferBytesMin * 4 {
+                arriving.tenant = shard.tenant(of: connection)
+            }
+            guard shard.reserveBodyMemory(more, for: arriving.tenant) else {
+                refuseLongCommand(connection, session, command: arriving, on: &shard)
+                return skipLongCommand(connection, session, bytes: bytes, on: &shard)
             }
             arriving.grow(to: capacity)
         }
@@ -228,12 +236,13 @@ enum Sessions {
             return count
         case .command(let size):
             connection.turnRequests &-= 1
-            let words = unsafe arriving.words
+            let arguments = unsafe arriving.arguments
             shard[.redis].mustSend = true
             let isDone =
-                words.count == 0 || Dispatch.command(connection, session, words, on: &shard)
+                arguments.count == 0
+                || Dispatch.dispatchCommand(connection, session, arguments: arguments, on: &shard)
             shard[.redis].mustSend = false
-            beginNextCommand(connection)
+            clearCommandDeadline(connection)
             flushReplies(connection, on: &shard)
             let left = arriving.count - size
             let awaitsTopic = !isDone && shard[.sessions][session].publishWaitsSinceMs != nil
@@ -249,13 +258,15 @@ enum Sessions {
     }
 
     /// An empty reservation in the share of the connection's user or address.
-    static func memory(forRedis connection: Connection, on shard: inout Shard) -> HeldBytes {
+    static func makeMemoryReservation(for connection: Connection, on shard: inout Shard)
+        -> HeldBytes
+    {
         HeldBytes(countedIn: shard.clientMemory, keptBy: shard.tenant(of: connection))
     }
 
     /// Refuses a command for lack of memory, and frees the bytes received so far.
-    private static func refuseArriving(
-        _ connection: Connection, _ session: RESPSessionID, _ arriving: ArrivingCommand,
+    private static func refuseLongCommand(
+        _ connection: Connection, _ session: RESPSessionID, command arriving: ArrivingCommand,
         on shard: inout Shard
     ) {
         let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
@@ -264,33 +275,33 @@ enum Sessions {
             RefusedCommands.logRefusal(connection, session, ofUnparsed: refusal, on: &shard)
         }
         if shard[.sessions][session].replies == .skip { shard[.sessions][session].replies = .on }
-        Dispatch.breakQueue(session, on: &shard)
+        Dispatch.failOpenTransaction(session, on: &shard)
         ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
         var skipper = RESPSkipper()
-        let step = arriving.skipStored(with: &skipper)
+        let step = arriving.skipStoredBytes(with: &skipper)
         if step != .needMore { connection.flags.insert(.closeAfterReply) }
         dropArrivingCommand(connection, on: &shard)
         shard[.sessions][session].arriving = ArrivingCommand(
-            capacity: gatherFrom * 4, skipper: skipper)
+            capacity: ownBufferBytesMin * 4, skipper: skipper)
         flushReplies(connection, on: &shard)
     }
 
     /// Discards the rest of a refused command. Returns how many bytes belonged to it.
-    private static func skipArriving(
-        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan, on shard: inout Shard
+    private static func skipLongCommand(
+        _ connection: Connection, _ session: RESPSessionID, bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         let count = bytes.count
         guard connection.state == .open, let arriving = shard[.sessions][session].arriving else {
             return count
         }
-        switch arriving.skip(bytes) {
+        switch arriving.skipIfRefused(bytes) {
         case .needMore:
             shard.exemptFromTurnShare(
                 connection, bytes: count, missing: arriving.skipper?.missingBytes ?? 0)
         case .malformed, nil: connection.flags.insert(.closeAfterReply)
         case .end(let used):
             dropArrivingCommand(connection, on: &shard)
-            beginNextCommand(connection)
+            clearCommandDeadline(connection)
             return used
         }
         return count
@@ -300,8 +311,8 @@ enum Sessions {
         guard let session = connection.resp,
             let arriving = shard[.sessions][session].arriving
         else { return }
-        let counted = arriving.capacity - gatherFrom * 4
-        shard.nodeState.releaseBodyMemory(counted, of: arriving.payer)
+        let counted = arriving.capacity - ownBufferBytesMin * 4
+        shard.nodeState.releaseBodyMemory(counted, of: arriving.tenant)
         shard[.sessions][session].arriving = nil
     }
 
@@ -310,7 +321,7 @@ enum Sessions {
     /// Ends the deadline of the command that has arrived. The next command gets a deadline of its
     /// own.
     @inline(__always)
-    private static func beginNextCommand(_ connection: Connection) {
+    private static func clearCommandDeadline(_ connection: Connection) {
         let meaning = connection.deadlineMeaning
         if meaning == .head || meaning == .body {
             connection.deadlineMeaning = .idle
@@ -319,7 +330,7 @@ enum Sessions {
 
     /// Sets the connection's deadline. An incomplete command gets as much time as an HTTP request:
     /// it occupies a connection, and perhaps a part of the memory for request bodies.
-    static func settleSession(
+    static func updateDeadline(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
         if shard[.sessions][session].arriving != nil {
@@ -337,19 +348,19 @@ enum Sessions {
         }
     }
 
-    static func sessionIsDue(
+    static func handleTimeout(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
         if connection.deadlineMeaning == .idle {
             // Clients keep idle connections for later use, as Redis allows. A client that is not
             // authenticated has no use for one.
-            guard shard[.sessions][session].isServed else { return shard.close(connection) }
+            guard shard[.sessions][session].isAuthorized else { return shard.close(connection) }
             return shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
         }
         if let arriving = shard[.sessions][session].arriving {
-            let arrived = arriving.count - arriving.countBefore
+            let arrived = arriving.count - arriving.countAtLastCheck
             if arrived >= shard.settings.bodyBytesDue {
-                arriving.countBefore = arriving.count
+                arriving.countAtLastCheck = arriving.count
                 return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
             }
         }
@@ -360,7 +371,7 @@ enum Sessions {
         shard.updateState(of: connection)
     }
 
-    static func refuse(_ connection: Connection, on shard: inout Shard) {
+    static func refuseConnection(_ connection: Connection, on shard: inout Shard) {
         connection.flags.insert(.closeAfterReply)
         if connection.flags.contains(.needsTLS) {
             shard[.redis].out.writeError("ERR this node answers over TLS only")
@@ -395,9 +406,10 @@ enum Sessions {
                 return shard[.redis].out.removeAll()
             }
             let ticket = shard.enqueuePendingReply(connection, format: [], in: slot)
-            unsafe CommandMail.delayReply(
-                shard[.redis].out.written.bytes, LongReplies.parts(shard[.redis].out),
-                telling: revealed, to: shard.shardIndex, ticket: ticket, on: &shard)
+            unsafe CommandMail.holdReplyUntilDurable(
+                shard[.redis].out.written.bytes,
+                parts: LongReplies.referencedParts(of: shard[.redis].out),
+                revealing: revealed, to: shard.shardIndex, ticket: ticket, on: &shard)
         } else {
             if revealed > 0 {
                 connection.revealedTurn = shard.turn.number
@@ -407,7 +419,7 @@ enum Sessions {
                 ? shard.appendOutput(connection, shard[.redis].out.written.bytes, isNeeded: true)
                 : shard.appendOutput(
                     connection, text: shard[.redis].out.written.bytes,
-                    parts: LongReplies.parts(shard[.redis].out))
+                    parts: LongReplies.referencedParts(of: shard[.redis].out))
             if !isSent { shard.close(connection) }
         }
         shard.store.revealedWrite = 0

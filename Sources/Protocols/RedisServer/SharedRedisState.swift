@@ -13,7 +13,7 @@ struct CommandHooks: OptionSet {
     /// CLIENT PAUSE.
     static let paused = CommandHooks(rawValue: 2)
     /// `CONFIG SET maxmemory` is below the node's own limit.
-    static let narrowMemory = CommandHooks(rawValue: 4)
+    static let lowerMemoryLimit = CommandHooks(rawValue: 4)
     /// The SLOWLOG threshold is so low that even fast commands must be timed.
     static let timesAll = CommandHooks(rawValue: 8)
     /// A client has sent CLIENT TRACKING ON.
@@ -24,7 +24,7 @@ struct CommandHooks: OptionSet {
 
 /// What the shards of a node share about Redis' commands.
 struct SharedRedisState: ~Copyable {
-    private let cares = Atomic<UInt32>(0)
+    private let hookBits = Atomic<UInt32>(0)
     let monitors = Atomic<Int>(0)
     /// CLIENT PAUSE: its end time on the turn clock, and whether reads are paused, too.
     let pausedUntilMs = Atomic<UInt64>(0)
@@ -37,7 +37,7 @@ struct SharedRedisState: ~Copyable {
     /// `busy-reply-threshold`: a script is overdue after this many milliseconds; 0: never.
     let busyMs = Atomic<Int>(5000)
     /// The connections that CLIENT TRACKING may redirect to, by id.
-    let clients = Guarded([UInt64: ClientPlace]())
+    let clients = Guarded([UInt64: ClientLocation]())
     let subscribedNames = SubscribedNames()
     /// A client has selected a table by name. See `Databases.mayBeCached`.
     let hasSelectedByName = Atomic<Bool>(false)
@@ -52,13 +52,13 @@ struct SharedRedisState: ~Copyable {
     let countedBefore = Guarded(RedisInfo.Counts([]))
 
     @inline(__always)
-    var hooks: CommandHooks { CommandHooks(rawValue: cares.load(ordering: .relaxed)) }
+    var hooks: CommandHooks { CommandHooks(rawValue: hookBits.load(ordering: .relaxed)) }
 
-    func set(_ hooks: CommandHooks, _ isOn: Bool) {
+    func setHooks(_ hooks: CommandHooks, enabled isOn: Bool) {
         if isOn {
-            cares.bitwiseOr(hooks.rawValue, ordering: .sequentiallyConsistent)
+            hookBits.bitwiseOr(hooks.rawValue, ordering: .sequentiallyConsistent)
         } else {
-            cares.bitwiseAnd(~hooks.rawValue, ordering: .sequentiallyConsistent)
+            hookBits.bitwiseAnd(~hooks.rawValue, ordering: .sequentiallyConsistent)
         }
     }
 
@@ -66,19 +66,21 @@ struct SharedRedisState: ~Copyable {
     /// two clock reads.
     private static let measuredUsMin = 5000
 
-    func tune(_ name: String, to value: String) {
+    func setTunable(_ name: String, to value: String) {
         tunables.withLock { $0.set(name, to: value) }
         let (slow, latency, count) = tunables.withLock {
             (
-                Int($0.number("slowlog-log-slower-than")),
-                Int($0.number("latency-monitor-threshold")), Int($0.number("slowlog-max-len"))
+                Int($0.integerValue(of: "slowlog-log-slower-than")),
+                Int($0.integerValue(of: "latency-monitor-threshold")),
+                Int($0.integerValue(of: "slowlog-max-len"))
             )
         }
         busyMs.store(
-            Int(tunables.withLock { $0.number("busy-reply-threshold") }), ordering: .relaxed)
+            Int(tunables.withLock { $0.integerValue(of: "busy-reply-threshold") }),
+            ordering: .relaxed)
         slowUs.store(slow, ordering: .relaxed)
         latencyMs.store(latency, ordering: .relaxed)
-        set(.timesAll, slow >= 0 && slow < Self.measuredUsMin)
-        slowLog.withLock { $0.shorten(to: count) }
+        setHooks(.timesAll, enabled: slow >= 0 && slow < Self.measuredUsMin)
+        slowLog.withLock { $0.setCapacity(count) }
     }
 }

@@ -14,7 +14,7 @@ enum StrongCommands {
         /// The command names all its keys, so it can run in a draft (see `Draft`).
         case keys
         /// The command runs as usual once this node has caught up with the strong log.
-        case look
+        case readBarrier
         case unsupported
     }
 
@@ -22,11 +22,11 @@ enum StrongCommands {
         "ERR strong tables do not support this: blocking, flushing, SORT patterns and moves between databases need eventual tables"
     }
 
-    static func strongUse(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+    static func consensusRequirement(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> StrongUse {
-        switch facts.command {
+        switch metadata.command {
         case .flushall:
             for database in 0..<Int64(RESPDatabases.count) {
                 guard let table = shard.store.tables.number(ofDatabase: database) else { continue }
@@ -34,7 +34,7 @@ enum StrongCommands {
             }
             return .none
         case .move, .copy:
-            if let target = Execution.targetTable(facts, words, context, on: shard),
+            if let target = Execution.targetTable(metadata, arguments, context: context, on: shard),
                 target != context.table
             {
                 return shard.store.isStrong(target) || shard.store.isStrong(context.table)
@@ -42,83 +42,93 @@ enum StrongCommands {
             }
         default: break
         }
-        return shard.store.isStrong(context.table) ? useOnStrongTable(facts, words) : .none
+        return shard.store.isStrong(context.table)
+            ? consensusRequirementOnStrongTable(metadata, arguments) : .none
     }
 
-    static func useOnStrongTable(_ facts: CommandMetadata, _ words: RESPArguments) -> StrongUse {
-        switch facts.command {
+    static func consensusRequirementOnStrongTable(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments
+    ) -> StrongUse {
+        switch metadata.command {
         case .flushdb: .unsupported
-        case .debug: words[1].equalsOption("populate") ? .unsupported : .none
-        case .sort, .sortRO: SortingAcross.sortsByOtherKeys(words) ? .unsupported : .keys
-        case .keys, .scan, .dbsize, .randomkey, .object, .watch: .look
+        case .debug: arguments[1].equalsOption("populate") ? .unsupported : .none
+        case .sort, .sortRO: CrossShardSort.sortsByOtherKeys(arguments) ? .unsupported : .keys
+        case .keys, .scan, .dbsize, .randomkey, .object, .watch: .readBarrier
         // A reader changes nothing, so it can wait for the writes that this node merges.
-        case .xread where facts.mayBlock(words): .look
+        case .xread where metadata.mayBlock(arguments): .readBarrier
         // A script without keys runs as usual, and its commands are checked one by one.
         case let command where command.runsScript:
-            facts.keyIndices(in: words).first == nil ? .none : .keys
-        default: facts.hasKeys && !facts.flags.contains(.pubsub) ? .keys : .none
+            metadata.keyIndices(in: arguments).first == nil ? .none : .keys
+        default: metadata.hasKeys && !metadata.flags.contains(.pubsub) ? .keys : .none
         }
     }
 
     /// PFCOUNT stores the count in the value.
-    static func writes(_ facts: CommandMetadata) -> Bool {
-        facts.flags.contains(.write) || facts.command == .pfcount || facts.command == .debug
-            || facts.command.mayWriteByScript
+    static func mayWrite(_ metadata: CommandMetadata) -> Bool {
+        metadata.flags.contains(.write) || metadata.command == .pfcount
+            || metadata.command == .debug
+            || metadata.command.mayWriteByScript
     }
 
     /// Handles a command that may use a strong table. nil: the command runs as usual, without
-    /// waiting for the cluster's agreement.
-    static func takeStrong(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    /// waiting for consensus.
+    static func admitCommand(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let context = shard[.sessions][session].context
-        let agreement = shard[.sessions][session].agreement.take()
+        let barrierResult = shard[.sessions][session].barrierResult.take()
         if shard[.sessions][session].isSubscribed, context.version == 2 { return nil }
         if shard[.sessions][session].queue != nil {
-            guard facts.command == .exec else { return nil }
-            return takeStrongExec(connection, session, facts, on: &shard)
+            guard metadata.command == .exec else { return nil }
+            return admitExec(connection, session, metadata: metadata, on: &shard)
                 ?? StrongStreams.awaitLogWrites(connection, on: &shard)
         }
-        if let verdict = StrongStreams.takeForStrongLogs(
-            connection, facts, words, context, isChecked: agreement, on: &shard)
+        if let verdict = StrongStreams.admitCommand(
+            connection, metadata: metadata, arguments: arguments, context: context,
+            isFlushAllowed: barrierResult, on: &shard)
         {
             return verdict
         }
-        if shard[.sessions][session].readsLocally, !writes(facts), !facts.command.runsScript {
+        if shard[.sessions][session].readsLocally, !mayWrite(metadata), !metadata.command.runsScript
+        {
             return nil
         }
-        switch strongUse(facts, words, context, on: &shard) {
+        switch consensusRequirement(metadata, arguments, context: context, on: &shard) {
         case .none: return nil
         case .unsupported: return refuseCommand(notOnStrongTables, on: &shard)
-        case .look:
-            guard let agreement else { return awaitAgreement(connection, session, on: &shard) }
-            return agreement ? .proceed : refuseCommand(.noMajority, on: &shard)
+        case .readBarrier:
+            guard let barrierResult else {
+                return awaitReadBarrier(connection, session, on: &shard)
+            }
+            return barrierResult ? .proceed : refuseCommand(.noMajority, on: &shard)
         case .keys:
-            if facts.mayBlock(words) { return refuseCommand(notOnStrongTables, on: &shard) }
-            return propose(facts, words, connection, context, on: &shard)
+            if metadata.mayBlock(arguments) { return refuseCommand(notOnStrongTables, on: &shard) }
+            return proposeCommand(
+                metadata, arguments, for: connection, context: context, on: &shard)
         }
     }
 
-    static func propose(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ connection: Connection,
-        _ context: RESPContext,
+    static func proposeCommand(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, for connection: Connection,
+        context: RESPContext,
         on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        guard shard.replySlots.hasFreeSlots(.request) else { return waitForSlot(on: &shard) }
+        guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(on: &shard) }
         let state = unsafe shard.stateAddress(of: .redis)
-        if facts.command.runsScript,
-            unsafe !Scripting.hasScript(facts, words, into: &state.pointee.out, on: &shard)
+        if metadata.command.runsScript,
+            unsafe !Scripting.validateScriptCommand(
+                metadata, arguments, into: &state.pointee.out, on: &shard)
         {
-            return .isAnswered
+            return .handled
         }
         var queue = CommandQueue()
-        queue.append(facts, context, words)
-        return propose(queue, watched: nil, connection, context, on: &shard)
+        queue.append(metadata, context: context, arguments: arguments)
+        return propose(queue, watched: nil, for: connection, context: context, on: &shard)
     }
 
-    private static func takeStrongExec(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
+    private static func admitExec(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
         on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         guard var queue = shard[.sessions][session].queue, !queue.isBroken else { return nil }
@@ -126,18 +136,20 @@ enum StrongCommands {
         let watched = shard[.sessions][session].watched
         var hasStrong = watched.contains { shard.store.isStrong($0.table) }
         var hasOthers = watched.contains { !shard.store.isStrong($0.table) }
-        for (number, entry) in queue.entries.enumerated() {
-            let use = queue.withWords(number) {
-                strongUse(entry.facts, $0, entry.context, on: &shard)
+        for (index, entry) in queue.entries.enumerated() {
+            let use = queue.withArguments(at: index) {
+                consensusRequirement(entry.metadata, $0, context: entry.context, on: &shard)
             }
             if use != .none { hasStrong = true }
-            if use != .keys, entry.facts.command != .ping { hasOthers = true }
+            if use != .keys, entry.metadata.command != .ping { hasOthers = true }
         }
-        let logUse = hasStrong ? .none : StrongStreams.strongLogUse(of: queue, watched, on: &shard)
+        let logUse =
+            hasStrong
+            ? .none : StrongStreams.consensusRequirement(of: queue, watched: watched, on: &shard)
         guard hasStrong || logUse != .none else { return nil }
-        guard shard.replySlots.hasFreeSlots(.request) else { return waitForSlot(on: &shard) }
+        guard shard.replySlots.hasFreeSlots(.request) else { return waitForReplySlot(on: &shard) }
         shard[.sessions][session].discardTransaction()
-        InfoCommand.countCommand(facts, on: &shard)
+        InfoCommand.countCommand(metadata, on: &shard)
         if logUse == .unsupported {
             return refuseCommand(StrongStreams.notInLogTransaction, on: &shard)
         }
@@ -147,48 +159,49 @@ enum StrongCommands {
                 on: &shard)
         }
         return propose(
-            queue, watched: watched, connection, shard[.sessions][session].context, on: &shard)
+            queue, watched: watched, for: connection, context: shard[.sessions][session].context,
+            on: &shard)
     }
 
     /// Waits until this node has caught up with the strong log. The command stays in the input, and
     /// is parsed again when the result is known.
-    private static func awaitAgreement(
+    private static func awaitReadBarrier(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         let index = connection.number
         let wait = ClusterWait.readBarrier(session: shard[.sessions][session].id)
-        let isWaiting = shard.afterReadBarrier { shard, isAgreed in
+        let isWaiting = shard.afterReadBarrier { shard, isCaughtUp in
             guard let connection = shard.endClusterWait(ofConnection: index, wait: wait),
                 let session = connection.resp
             else { return }
             // If the connection's earlier writes are still in flight, leave the result unset. The
             // command then waits for another round.
-            if !isAgreed || connection.pendingCount == 0 {
-                shard[.sessions][session].agreement = isAgreed
+            if !isCaughtUp || connection.pendingCount == 0 {
+                shard[.sessions][session].barrierResult = isCaughtUp
             }
         }
-        guard isWaiting else { return refuseCommand(TransactionJournal.busy, on: &shard) }
+        guard isWaiting else { return refuseCommand(TransactionJournal.busyError, on: &shard) }
         shard.pauseForCluster(connection, until: wait)
         return .waits
     }
 
     /// Proposes a command or a transaction to the cluster. `watched` is nil for a single command.
     private static func propose(
-        _ queue: CommandQueue, watched: [WatchedKey]?, _ connection: Connection,
-        _ context: RESPContext, on shard: inout Shard
+        _ queue: CommandQueue, watched: [WatchedKey]?, for connection: Connection,
+        context: RESPContext, on shard: inout Shard
     ) -> Monitors.HookVerdict {
         guard let reservation = shard.replySlots.reserve(for: .clusterRequest) else {
-            return refuseCommand(TransactionJournal.busy, on: &shard)
+            return refuseCommand(TransactionJournal.busyError, on: &shard)
         }
         guard shard.hasMemoryToCopy(bytes: queue.bytes) else {
-            return refuseCommand(RedisError.outOfRoom, on: &shard)
+            return refuseCommand(RedisError.outOfClientMemory, on: &shard)
         }
         var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
-        for (number, entry) in queue.entries.enumerated() {
-            queue.withWords(number) { words in
-                for place in entry.facts.keyIndices(in: words)
-                where words[place].count <= Key.bytesMax && names.count <= strongKeysMax {
-                    names.append(.init(table: context.table, key: Array(words[place])))
+        for (index, entry) in queue.entries.enumerated() {
+            queue.withArguments(at: index) { arguments in
+                for index in entry.metadata.keyIndices(in: arguments)
+                where arguments[index].count <= Key.bytesMax && names.count <= strongKeysMax {
+                    names.append(.init(table: context.table, key: Array(arguments[index])))
                 }
             }
         }
@@ -203,42 +216,46 @@ enum StrongCommands {
                 isOfLogs ? StrongStreams.logsCrossSlots : SpreadKeys.crossSlot, on: &shard)
         }
         Sessions.flushReplies(connection, on: &shard)
-        guard connection.state == .open else { return .isAnswered }
-        for entry in queue.entries { InfoCommand.countCommand(entry.facts, on: &shard) }
-        let ticket = CommandMail.awaitCommandReply(connection, in: reservation, on: &shard)
-        let request = strongRequest(
-            queue, watched, names, context, for: shard.shardIndex, ticket: ticket, on: &shard)
+        guard connection.state == .open else { return .handled }
+        for entry in queue.entries { InfoCommand.countCommand(entry.metadata, on: &shard) }
+        let ticket = CommandMail.reserveReplyTicket(for: connection, in: reservation, on: &shard)
+        let request = makeStrongRequest(
+            queue, watched: watched, names: names, context: context, for: shard.shardIndex,
+            ticket: ticket, on: &shard)
         if isOfLogs {
             request.role = .logWrite
             connection.flags.insert(.writesStrongLog)
         }
         let target = Slot.shard(ofGroup: Slot.group(of: slots.first ?? 0), shards: shard.shardCount)
         // A diverted command has this tenant too, so the two keep their order.
-        let payer = isOfLogs ? Tenant(context.caller) : shard.tenant(of: connection)
-        shard.proposeStrongRequest(request, bytes: queue.bytes, for: payer, on: target)
-        return .isAnswered
+        let tenant = isOfLogs ? Tenant(context.caller) : shard.tenant(of: connection)
+        shard.proposeStrongRequest(request, bytes: queue.bytes, for: tenant, on: target)
+        return .handled
     }
 
     /// `caller` is the shard that has the ticket.
-    static func strongRequest(
-        _ queue: CommandQueue, _ watched: [WatchedKey]?, _ names: [RecordName],
-        _ context: RESPContext, for caller: Int, ticket: UInt64, on shard: inout Shard
+    static func makeStrongRequest(
+        _ queue: CommandQueue, watched: [WatchedKey]?, names: [RecordName],
+        context: RESPContext, for caller: Int, ticket: UInt64, on shard: inout Shard
     ) -> StrongRequest {
         StrongRequest(
-            names, writes: queue.entries.contains { writes($0.facts) },
+            names, writes: queue.entries.contains { mayWrite($0.metadata) },
             growthBytes: queue.entries.contains {
-                $0.facts.flags.contains(.denyoom) && !$0.facts.command.runsScript
+                $0.metadata.flags.contains(.denyoom) && !$0.metadata.command.runsScript
             } ? queue.bytes + shard.store.keyspace.bytesWithheld(from: context.caller) : 0,
             run: { shard in
                 var messages: [StrongScripts.DraftedMessage] = []
-                let reply = draft(queue, watched, context, &messages, on: &shard)
+                let reply = runInDraft(
+                    queue, watched: watched, context: context, messages: &messages, on: &shard)
                 return { [messages] in
-                    for message in messages { PubSub.publishEverywhere(message, on: &$0) }
-                    post(reply, to: caller, ticket: ticket, on: &$0)
+                    for message in messages { PubSub.publishToCluster(message, on: &$0) }
+                    postReply(reply, to: caller, ticket: ticket, on: &$0)
                 }
             },
             fail: {
-                post(LongText(Array(Self.reply(to: $1).utf8)), to: caller, ticket: ticket, on: &$0)
+                postReply(
+                    LongText(Array(Self.errorReply(for: $1).utf8)), to: caller, ticket: ticket,
+                    on: &$0)
             })
     }
 
@@ -248,22 +265,23 @@ enum StrongCommands {
 
     private static func fitsOneTurn(_ queue: CommandQueue, on shard: inout Shard) -> Bool {
         var sum = 0
-        for (number, entry) in queue.entries.enumerated() where sum <= strongEffortUsMax {
-            sum += queue.withWords(number) {
-                Execution.effort(entry.facts, $0, entry.context, on: shard)
+        for (index, entry) in queue.entries.enumerated() where sum <= strongEffortUsMax {
+            sum += queue.withArguments(at: index) {
+                Execution.estimateEffortUs(entry.metadata, $0, context: entry.context, on: shard)
             }
         }
         return sum <= strongEffortUsMax
     }
 
-    private static func draft(
-        _ queue: CommandQueue, _ watched: [WatchedKey]?, _ context: RESPContext,
-        _ messages: inout [StrongScripts.DraftedMessage], on shard: inout Shard
+    private static func runInDraft(
+        _ queue: CommandQueue, watched: [WatchedKey]?, context: RESPContext,
+        messages: inout [StrongScripts.DraftedMessage], on shard: inout Shard
     ) -> LongText {
         var out = RESPWriter(capacity: 256, countedIn: shard.clientMemory)
         out.version = context.version
         for one in watched ?? [] {
-            let stamp = shard.store.stamp(one.key.bytes, one.table, for: context.caller)
+            let stamp = shard.store.watchStamp(
+                of: one.key.bytes, in: one.table, for: context.caller)
             if stamp == one.stamp { continue }
             out.writeNullArray()
             return LongText(unsafe Array(out.written))
@@ -277,47 +295,51 @@ enum StrongCommands {
         // The reply waits until the engines have stored the write, not for this shard's journal.
         let revealed = shard.store.revealedWrite
         var steps = 0
-        for (number, entry) in queue.entries.enumerated() {
+        for (index, entry) in queue.entries.enumerated() {
             let start = out.count
-            queue.withWords(number) { words in
-                guard entry.facts.command.runsScript else {
-                    return executeInDraft(entry.facts, words, context, into: &out, on: &shard)
+            queue.withArguments(at: index) { arguments in
+                guard entry.metadata.command.runsScript else {
+                    return executeInDraft(
+                        entry.metadata, arguments, context: context, into: &out, on: &shard)
                 }
-                let reply = StrongScripts.draftScript(
-                    entry, words, &messages, steps: &steps, on: &shard)
+                let reply = StrongScripts.runScriptInDraft(
+                    entry, arguments: arguments, messages: &messages, steps: &steps, on: &shard)
                 out.writeRaw(reply)
             }
             if out.count - start > ReplyMemory.inlineBytesMax {
-                LongReplies.settleReply(entry.facts, from: start, &out, on: &shard)
+                LongReplies.accountForLongReply(entry.metadata, from: start, in: &out, on: &shard)
             }
         }
         shard.store.revealedWrite = revealed
-        return LongText(unsafe Array(out.written), LongReplies.parts(out))
+        return LongText(unsafe Array(out.written), LongReplies.referencedParts(of: out))
     }
 
-    /// Keeps `executeWhole` from being inlined twice, for commands and for scripts.
+    /// Keeps `executeWholeCommand` from being inlined twice, for commands and for scripts.
     @inline(never)
     static func executeInDraft(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         let start = out.count
-        LongReplies.limitReply(facts, context, &out, on: &shard)
-        Execution.executeWhole(facts, words, context, into: &out, on: &shard)
+        LongReplies.limitReplySize(metadata, context: context, into: &out, on: &shard)
+        Execution.executeWholeCommand(metadata, arguments, context: context, into: &out, on: &shard)
         out.countMax = 0
-        if out.isFull { LongReplies.settleReply(facts, from: start, &out, on: &shard) }
+        if out.isFull {
+            LongReplies.accountForLongReply(metadata, from: start, in: &out, on: &shard)
+        }
     }
 
-    private static func post(
+    private static func postReply(
         _ reply: LongText, to caller: Int, ticket: UInt64, on shard: inout Shard
     ) {
         CommandMail.postReply(
-            reply.text.bytes, reply.parts, telling: 0, to: caller, ticket: ticket, on: &shard)
+            reply.text.bytes, parts: reply.parts, revealing: 0, to: caller, ticket: ticket,
+            on: &shard)
     }
 
     // MARK: Errors
 
-    private static func reply(to failure: StrongRequest.Failure) -> String {
+    private static func errorReply(for failure: StrongRequest.Failure) -> String {
         switch failure {
         case .noMajority: "-CLUSTERDOWN \(Shard.noMajority)\r\n"
         // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
@@ -335,19 +357,19 @@ enum StrongCommands {
     private static func refuseCommand(_ failure: StrongRequest.Failure, on shard: inout Shard)
         -> Monitors.HookVerdict
     {
-        shard[.redis].out.writeEncodedError(reply(to: failure))
-        return .isAnswered
+        shard[.redis].out.writeEncodedError(errorReply(for: failure))
+        return .handled
     }
 
     static func refuseCommand(_ error: StaticString, on shard: inout Shard) -> Monitors.HookVerdict
     {
         shard[.redis].out.writeError(error)
-        return .isAnswered
+        return .handled
     }
 
     /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
     /// so it is refused.
-    private static func waitForSlot(on shard: inout Shard) -> Monitors.HookVerdict {
-        shard[.redis].mustSend ? refuseCommand(TransactionJournal.busy, on: &shard) : .waits
+    private static func waitForReplySlot(on shard: inout Shard) -> Monitors.HookVerdict {
+        shard[.redis].mustSend ? refuseCommand(TransactionJournal.busyError, on: &shard) : .waits
     }
 }

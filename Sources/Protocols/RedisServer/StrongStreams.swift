@@ -18,14 +18,14 @@ enum StrongStreams {
 
     /// What a command needs because of strong logs, whatever its keys hold.
     @inline(never)
-    static func strongLogUse(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+    static func consensusRequirement(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> StrongCommands.StrongUse {
-        switch facts.command {
+        switch metadata.command {
         case .xadd, .xtrim, .xdel, .xsetid, .xgroup, .xreadgroup, .xack, .xclaim, .xautoclaim:
             return shard.store.hasStrongLogs(context.table)
-                && facts.keyIndices(in: words).first != nil
+                && metadata.keyIndices(in: arguments).first != nil
                 ? .keys : .none
         case .flushdb: return shard.store.hasStrongLogs(context.table) ? .unsupported : .none
         case .flushall:
@@ -38,25 +38,34 @@ enum StrongStreams {
         }
     }
 
-    /// The same for a transaction. It can't be agreed on together with an eventual key, because the
+    /// The same for a transaction. It can't be committed together with an eventual key, because the
     /// write leader decides about those.
-    static func strongLogUse(of queue: CommandQueue, _ watched: [WatchedKey], on shard: inout Shard)
+    static func consensusRequirement(
+        of queue: CommandQueue, watched: [WatchedKey], on shard: inout Shard
+    )
         -> StrongCommands.StrongUse
     {
         guard shard.store.usesConsensusForLogs else { return .none }
-        let uses = queue.entries.enumerated().map { number, entry in
-            queue.withWords(number) { strongLogUse(entry.facts, $0, entry.context, on: &shard) }
+        let uses = queue.entries.enumerated().map { entryIndex, entry in
+            queue.withArguments(at: entryIndex) {
+                consensusRequirement(entry.metadata, $0, context: entry.context, on: &shard)
+            }
         }
         if uses.contains(.unsupported) { return .unsupported }
         guard uses.contains(.keys) else { return .none }
         var streams: Set<RecordName> = []
         var others = Set(watched.map { RecordName(table: $0.table, key: $0.key) })
-        for (number, entry) in queue.entries.enumerated() where entry.facts.command != .ping {
-            let fits = queue.withWords(number) { words in
-                guard runsOnItsKeys(entry.facts, words) else { return false }
-                for place in entry.facts.keyIndices(in: words) {
-                    let name = RecordName(table: entry.context.table, key: Array(words[place]))
-                    if uses[number] == .keys { streams.insert(name) } else { others.insert(name) }
+        for (entryIndex, entry) in queue.entries.enumerated() where entry.metadata.command != .ping
+        {
+            let fits = queue.withArguments(at: entryIndex) { arguments in
+                guard needsOnlyItsKeys(entry.metadata, arguments) else { return false }
+                for index in entry.metadata.keyIndices(in: arguments) {
+                    let name = RecordName(table: entry.context.table, key: Array(arguments[index]))
+                    if uses[entryIndex] == .keys {
+                        streams.insert(name)
+                    } else {
+                        others.insert(name)
+                    }
                 }
                 return true
             }
@@ -66,34 +75,41 @@ enum StrongStreams {
     }
 
     /// Whether a command needs nothing but its keys in the connection's table.
-    private static func runsOnItsKeys(_ facts: CommandMetadata, _ words: RESPArguments) -> Bool {
-        facts.command != .move && facts.command != .copy && !facts.command.runsScript
-            && StrongCommands.useOnStrongTable(facts, words) == .keys
+    private static func needsOnlyItsKeys(_ metadata: CommandMetadata, _ arguments: RESPArguments)
+        -> Bool
+    {
+        metadata.command != .move && metadata.command != .copy && !metadata.command.runsScript
+            && StrongCommands.consensusRequirementOnStrongTable(metadata, arguments) == .keys
     }
 
-    /// Handles a command outside a transaction. nil: strong logs don't concern it. `isChecked` is the
-    /// result of `checkFlush`.
-    static func takeForStrongLogs(
-        _ connection: Connection, _ facts: CommandMetadata, _ words: RESPArguments,
-        _ context: RESPContext,
-        isChecked: Bool?, on shard: inout Shard
+    /// Handles a command outside a transaction. nil: strong logs don't concern it. `isFlushAllowed`
+    /// is the result of `checkFlushAllowed`.
+    static func admitCommand(
+        _ connection: Connection, metadata: CommandMetadata, arguments: RESPArguments,
+        context: RESPContext,
+        isFlushAllowed: Bool?, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        let use = strongLogUse(facts, words, context, on: &shard)
-        if use == .keys, !facts.mayBlock(words) {
-            return StrongCommands.propose(facts, words, connection, context, on: &shard)
+        let use = consensusRequirement(metadata, arguments, context: context, on: &shard)
+        if use == .keys, !metadata.mayBlock(arguments) {
+            return StrongCommands.proposeCommand(
+                metadata, arguments, for: connection, context: context, on: &shard)
         }
         if let verdict = awaitLogWrites(connection, on: &shard) { return verdict }
         guard use != .none else {
-            guard mustDivert(facts, words, context, on: &shard) else { return nil }
-            if let why = refusalToDivert(facts, words, context, on: &shard) {
-                return StrongCommands.refuseCommand(why, on: &shard)
+            guard mustDivertToStrongLog(metadata, arguments, context: context, on: &shard) else {
+                return nil
             }
-            return StrongCommands.propose(facts, words, connection, context, on: &shard)
+            if let reason = refusalToDivert(metadata, arguments, context: context, on: &shard) {
+                return StrongCommands.refuseCommand(reason, on: &shard)
+            }
+            return StrongCommands.proposeCommand(
+                metadata, arguments, for: connection, context: context, on: &shard)
         }
-        guard facts.command == .flushdb, isChecked != false else {
+        guard metadata.command == .flushdb, isFlushAllowed != false else {
             return StrongCommands.refuseCommand(RedisError.strongLog, on: &shard)
         }
-        return isChecked == nil ? checkFlush(of: context.table, connection, on: &shard) : nil
+        return isFlushAllowed == nil
+            ? checkFlushAllowed(of: context.table, for: connection, on: &shard) : nil
     }
 
     /// Keeps a command behind the connection's writes to strong logs.
@@ -108,10 +124,10 @@ enum StrongStreams {
 
     /// FLUSHDB needs no majority, so it may run only if the table has no log. The command stays in
     /// the input meanwhile.
-    private static func checkFlush(
-        of table: TableNumber, _ connection: Connection, on shard: inout Shard
+    private static func checkFlushAllowed(
+        of table: TableNumber, for connection: Connection, on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        guard let session = connection.resp else { return .isAnswered }
+        guard let session = connection.resp else { return .handled }
         let index = connection.number
         let wait = ClusterWait.readBarrier(session: shard[.sessions][session].id)
         shard.pauseForCluster(connection, until: wait)
@@ -119,7 +135,7 @@ enum StrongStreams {
             shard.runOnAllShards(LogSearch(walk: PrefixWalk(table))) { shard, found in
                 guard let session = shard.endClusterWait(ofConnection: index, wait: wait)?.resp
                 else { return }
-                shard[.sessions][session].agreement = !found.contains(true)
+                shard[.sessions][session].barrierResult = !found.contains(true)
             }
         }
         return .waits
@@ -127,60 +143,63 @@ enum StrongStreams {
 
     /// Whether a command on one key of this shard has to go through the strong log.
     @inline(never)
-    static func mustDivert(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+    static func mustDivertToStrongLog(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> Bool {
         guard shard.store.hasStrongLogs(context.table), context.step == .whole, !context.ownsLocks,
-            let place = facts.keyIndices(in: words).first,
-            facts.keyIndices(in: words).allSatisfy({ $0 == place }),
-            words[place].count <= Key.bytesMax,
-            shard.store.shard(of: words[place], in: context.table) == shard.shardIndex,
-            runsOnItsKeys(facts, words), !facts.mayBlock(words)
+            let index = metadata.keyIndices(in: arguments).first,
+            metadata.keyIndices(in: arguments).allSatisfy({ $0 == index }),
+            arguments[index].count <= Key.bytesMax,
+            shard.store.shard(of: arguments[index], in: context.table) == shard.shardIndex,
+            needsOnlyItsKeys(metadata, arguments), !metadata.mayBlock(arguments)
         else { return false }
         let key = unsafe Key(
-            context.table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
-        let writes = StrongCommands.writes(facts)
+            context.table, arguments[index].unsafeBuffer, hasher: shard.store.keyspace.hasher)
+        let writes = StrongCommands.mayWrite(metadata)
         guard
             unsafe shard.mustDivertToStrongLog(key, writes: writes)
-                || strongLogUse(facts, words, context, on: &shard) == .keys
+                || consensusRequirement(metadata, arguments, context: context, on: &shard) == .keys
         else {
             return false
         }
         return !writes
-            || Execution.inspect(facts, words, context, on: shard).mayOverwrite(words[place])
+            || Execution.makeInspectionCall(metadata, arguments, context: context, on: shard)
+                .mayOverwrite(arguments[index])
     }
 
     /// Only the write leader may run a read-modify-write of a plain value.
     static func refusalToDivert(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> StaticString? {
-        guard shard.mayDivert else { return TransactionJournal.busy }
-        guard ClusterCommands.readsFirst(facts, words), facts.command != .del,
-            facts.command != .unlink,
-            strongLogUse(facts, words, context, on: &shard) == .none,
-            let place = facts.keyIndices(in: words).first
+        guard shard.mayDivert else { return TransactionJournal.busyError }
+        guard ClusterCommands.isReadModifyWrite(metadata, arguments), metadata.command != .del,
+            metadata.command != .unlink,
+            consensusRequirement(metadata, arguments, context: context, on: &shard) == .none,
+            let index = metadata.keyIndices(in: arguments).first
         else { return nil }
         let key = unsafe Key(
-            context.table, words[place].unsafeBuffer, hasher: shard.store.keyspace.hasher)
+            context.table, arguments[index].unsafeBuffer, hasher: shard.store.keyspace.hasher)
         return unsafe shard.store.holdsStrongLog(key)
             ? nil : "TRYAGAIN The key's stream is being replaced"
     }
 
     @inline(never)
-    static func divert(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext, ticket: UInt64,
+    static func divertToStrongLog(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
+        ticket: UInt64,
         from sender: Int, on shard: inout Shard
     ) {
-        InfoCommand.countCommand(facts, on: &shard)
+        InfoCommand.countCommand(metadata, on: &shard)
         var queue = CommandQueue()
-        queue.append(facts, context, words)
-        let names = facts.keyIndices(in: words).map {
-            RecordName(table: context.table, key: Array(words[$0]))
+        queue.append(metadata, context: context, arguments: arguments)
+        let names = metadata.keyIndices(in: arguments).map {
+            RecordName(table: context.table, key: Array(arguments[$0]))
         }
-        let request = StrongCommands.strongRequest(
-            queue, nil, names, context, for: sender, ticket: ticket, on: &shard)
+        let request = StrongCommands.makeStrongRequest(
+            queue, watched: nil, names: names, context: context, for: sender, ticket: ticket,
+            on: &shard)
         request.role = .diverted
         shard.proposeStrongRequest(
             request, bytes: queue.bytes, for: Tenant(context.caller), on: shard.shardIndex)

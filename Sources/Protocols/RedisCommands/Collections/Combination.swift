@@ -4,8 +4,8 @@ import Wire
 
 /// The sources and options of a union, an intersection or a difference.
 ///
-/// The command's first step reads them from its words, and later steps use them again. Otherwise
-/// every step would cost as much as the request is long.
+/// The command's first step reads them from its arguments, and later steps use them again.
+/// Otherwise every step would cost as much as the request is long.
 public final class Combination {
     enum Operation {
         case union, intersection, difference
@@ -34,8 +34,8 @@ public final class Combination {
     static let searchedSetsMax = 8
 
     let operation: Operation
-    /// The positions of the sources' keys among the command's words.
-    let places: [Int]
+    /// The positions of the sources' keys among the command's arguments.
+    let keyIndices: [Int]
     let options: Options
     /// For a difference with many small collections: one bit for each rank of the first source. A
     /// bit is set if another source has that member. Any other combination has no bits.
@@ -45,7 +45,7 @@ public final class Combination {
 
     /// Removes the empty sources that cannot change the result.
     init(
-        _ operation: Operation, of sources: inout [Members], at places: [Int],
+        _ operation: Operation, of sources: inout [Members], at keyIndices: [Int],
         _ options: Options = Options()
     ) {
         let kept = sources.indices.filter {
@@ -56,7 +56,7 @@ public final class Combination {
         if !options.weights.isEmpty { options.weights = kept.map { options.weights[$0] } }
         sources = kept.map { sources[$0] }
         self.operation = operation
-        self.places = kept.map { places[$0] }
+        self.keyIndices = kept.map { keyIndices[$0] }
         self.options = options
         guard operation == .difference, sources.count - 1 > Self.searchedSetsMax else { return }
         let lookups = Self.lookupCost(of: sources[0]) * (sources.count - 1)
@@ -76,7 +76,9 @@ public final class Combination {
 
     /// Passes the members of the first source that are in no other source to `body`. False: there
     /// are more.
-    @unsafe func subtract(_ walk: inout MembersWalk, _ sources: [Members], _ body: (Member) -> Void)
+    @unsafe func visitNextOfDifference(
+        _ walk: inout MembersWalk, sources: [Members], _ body: (Member) -> Void
+    )
         -> Bool
     {
         let first = sources[0]
@@ -84,7 +86,7 @@ public final class Combination {
         if excluded.isEmpty {
             // Every lookup hashes the name again, so a step with many sources takes fewer bytes.
             let bytesMax = MembersWalk.stepBytesMax / max(1, others.count / Self.searchedSetsMax)
-            return unsafe walk.next(0..<first.count, of: first, toBytes: bytesMax) { member in
+            return unsafe walk.visitNext(0..<first.count, of: first, toBytes: bytesMax) { member in
                 for other in others
                 where unsafe member.name.count <= other.bytes && other.contains(member.name) {
                     return
@@ -93,13 +95,13 @@ public final class Combination {
             }
         }
         if !hasMarkedAll {
-            hasMarkedAll = unsafe walk.next(of: others) { _, member in
+            hasMarkedAll = unsafe walk.visitNext(of: others) { _, member in
                 guard let rank = unsafe first.rank(of: member.name) else { return }
                 excluded[rank / 64] |= 1 << UInt64(rank % 64)
             }
             guard hasMarkedAll else { return false }
         }
-        return unsafe walk.next(0..<first.count, of: first) { member in
+        return unsafe walk.visitNext(0..<first.count, of: first) { member in
             if excluded[nextRank / 64] >> UInt64(nextRank % 64) & 1 == 0 { body(member) }
             nextRank += 1
         }

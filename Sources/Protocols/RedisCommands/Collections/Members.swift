@@ -11,8 +11,8 @@ extension Call {
     /// The key's collection, or an empty one if the key does not exist. nil: the error has been
     /// written.
     @inline(__always)
-    func lookMembers(_ key: RawSpan, _ kind: ValueKind) -> Members? {
-        switch look(key) {
+    func lookUpMembers(_ key: RawSpan, _ kind: ValueKind) -> Members? {
+        switch lookUp(key) {
         case .refused: return nil
         case .missing: return Members(none: kind)
         case .record(let record):
@@ -26,14 +26,16 @@ extension Call {
 
     /// The key's collection of any kind, also if another shard lent it. This does not check the
     /// client's access. nil: the key holds no collection.
-    func peekMembers(_ key: RawSpan, _ table: TableNumber) -> Members? {
-        guard let value = unsafe peek(key, table), value.kind.hasMembers else { return nil }
+    func uncheckedMembers(_ key: RawSpan, in table: TableNumber) -> Members? {
+        guard let value = unsafe uncheckedValue(key, in: table), value.kind.hasMembers else {
+            return nil
+        }
         return unsafe Members(value.bytes)
     }
 
     /// The key's value, also if another shard lent it. This does not check the client's access.
-    func peek(_ key: RawSpan, _ table: TableNumber) -> Value? {
-        if let block = unsafe scratch.lent?.block(of: key) {
+    func uncheckedValue(_ key: RawSpan, in table: TableNumber) -> Value? {
+        if let block = unsafe scratch.lent?.recordBlock(of: key) {
             return block.count > 0 ? unsafe RecordBlock.read(block).0 : nil
         }
         guard key.count <= Key.bytesMax else { return nil }
@@ -45,18 +47,19 @@ extension Call {
 
     // MARK: Changing
 
-    /// A buffer outside the arena, large enough for edits with all words from position `first` on.
+    /// A buffer outside the arena, large enough for edits with all arguments from position `first`
+    /// on.
     @unsafe
-    func editsRoom(from first: Int) -> UnsafeMutableRawBufferPointer {
+    func editsBuffer(from first: Int) -> UnsafeMutableRawBufferPointer {
         var bytes = 0
-        for place in first..<words.count {
-            bytes += MemberEdits.bytesMax(name: words[place].count)
+        for index in first..<arguments.count {
+            bytes += MemberEdits.bytesMax(name: arguments[index].count)
         }
-        return unsafe editsRoom(bytes)
+        return unsafe editsBuffer(bytes: bytes)
     }
 
     @unsafe
-    func editsRoom(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
+    func editsBuffer(bytes: Int) -> UnsafeMutableRawBufferPointer {
         return unsafe scratch.value.reserve(bytes)
     }
 
@@ -70,16 +73,16 @@ extension Call {
     /// Applies edits to a key's collection and returns the new member count. nil: the edits were
     /// refused, and the error has been written.
     @discardableResult
-    func edit(
-        _ key: RawSpan, _ kind: ValueKind, _ edits: borrowing MemberEdits,
-        _ event: KeyEvent?, isSequel: Bool = false
+    func applyEdits(
+        to key: RawSpan, kind: ValueKind, edits: borrowing MemberEdits,
+        event: KeyEvent?, isSequel: Bool = false
     ) -> Int? {
-        var command = unsafe command(.splice, key, value: Value(kind, noBytes))
+        var command = unsafe makeCommand(.splice, key, value: Value(kind, noBytes))
         unsafe command.splice.inserted = edits.bytes
         command.isContinuation = isSequel
-        guard let reply = unsafe outcome(ofWriting: command, event: event) else { return nil }
+        guard let reply = unsafe writeReturningOutcome(command, event: event) else { return nil }
         guard reply.status != .deleted else {
-            note(.del, key)
+            emitEvent(.del, key: key)
             return 0
         }
         return unsafe reply.record.map { unsafe Members($0.value).count } ?? 0
@@ -99,29 +102,30 @@ extension Call {
     private static let workPerMember = 128
 
     /// The work to compare one byte of a name. It grows with the pattern's length.
-    private static func matchWork(patternBytes: Int) -> Int { 8 + patternBytes / 16 }
+    private static func matchCostPerByte(patternBytes: Int) -> Int { 8 + patternBytes / 16 }
 
     private struct ScanOptions {
-        /// The position of the pattern among the words.
-        var patternPlace: Int?
+        /// The position of the pattern among the arguments.
+        var patternIndex: Int?
         var count: Int64 = 10
         var hasValues: Bool
     }
 
     /// HSCAN, SSCAN and ZSCAN.
     func scanMembers(_ kind: ValueKind) {
-        guard let cursor = ScanCursor.number(words[2]) else {
+        guard let cursor = ScanCursor.parseUnsigned(arguments[2]) else {
             return out.writeError("ERR invalid cursor")
         }
-        guard let members = lookMembers(words[1], kind) else { return }
+        guard let members = lookUpMembers(arguments[1], kind) else { return }
         let start = out.count
         // Redis looks up the key first, and checks the options only if the key exists.
         if members.isEmpty { return out.insertScanHead(cursor: 0, count: 0, at: start) }
-        guard var options = scanOptions(kind) else { return }
+        guard var options = parseScanOptions(kind) else { return }
         var found = 0
         let nowMs = store.wallMs
         let workPerByte =
-            options.patternPlace.map { Self.matchWork(patternBytes: words[$0].count) } ?? 1
+            options.patternIndex.map { Self.matchCostPerByte(patternBytes: arguments[$0].count) }
+            ?? 1
         var next = cursor
         var work = 0
         var written = 0
@@ -132,13 +136,13 @@ extension Call {
                 options.count -= 1
                 work += Self.workPerMember + member.name.count * workPerByte
                 if hasFailed || member.isExpired(at: nowMs) { return }
-                if let patternPlace = options.patternPlace {
+                if let patternIndex = options.patternIndex {
                     if let refusal = Self.refusalToMatch(member, work: work) {
                         out.replaceReply(from: start, withError: refusal)
                         hasFailed = true
                         return
                     }
-                    guard Glob.matches(words[patternPlace], member.name) else {
+                    guard Glob.matches(arguments[patternIndex], member.name) else {
                         return
                     }
                 }
@@ -156,17 +160,17 @@ extension Call {
     }
 
     /// Estimates how many microseconds one call of a scan takes.
-    func effortOfScan() -> Int {
-        guard let members = peekMembers(words[1], context.table) else { return 1 }
+    func scanEffortUs() -> Int {
+        guard let members = uncheckedMembers(arguments[1], in: context.table) else { return 1 }
         var wanted = Int64(0)
         var workPerByte = 1
         // A pattern may look like an option, so the most costly reading counts.
-        for place in 3..<max(3, words.count - 1) {
-            let value = words[place + 1]
-            if words[place].equalsOption("count") {
+        for index in 3..<max(3, arguments.count - 1) {
+            let value = arguments[index + 1]
+            if arguments[index].equalsOption("count") {
                 wanted = max(wanted, RESPNumber.parseInteger(value) ?? 0)
-            } else if words[place].equalsOption("match") {
-                workPerByte = max(workPerByte, Self.matchWork(patternBytes: value.count))
+            } else if arguments[index].equalsOption("match") {
+                workPerByte = max(workPerByte, Self.matchCostPerByte(patternBytes: value.count))
             }
         }
         // A call visits at least one page.
@@ -184,38 +188,38 @@ extension Call {
     }
 
     /// nil: the error has been written.
-    private func scanOptions(_ kind: ValueKind) -> ScanOptions? {
+    private func parseScanOptions(_ kind: ValueKind) -> ScanOptions? {
         func refuse(_ text: StaticString) -> ScanOptions? {
             out.writeError(text)
             return nil
         }
         var options = ScanOptions(hasValues: kind != .set)
-        var place = 3
-        while place < words.count {
-            if words[place].equalsOption("novalues") {
+        var index = 3
+        while index < arguments.count {
+            if arguments[index].equalsOption("novalues") {
                 guard kind == .hash else {
                     return refuse("ERR NOVALUES option can only be used in HSCAN")
                 }
                 options.hasValues = false
-                place += 1
+                index += 1
                 continue
             }
-            guard place + 1 < words.count else { return refuse(RedisError.syntax) }
-            let value = words[place + 1]
-            if words[place].equalsOption("count") {
-                guard let count = integer(value) else { return nil }
+            guard index + 1 < arguments.count else { return refuse(RedisError.syntax) }
+            let value = arguments[index + 1]
+            if arguments[index].equalsOption("count") {
+                guard let count = parseInteger(value) else { return nil }
                 guard count >= 1 else { return refuse(RedisError.syntax) }
                 options.count = count
-            } else if words[place].equalsOption("match") {
+            } else if arguments[index].equalsOption("match") {
                 guard value.count <= Key.bytesMax else { return refuse(RedisError.longPattern) }
                 // A lone `*` must also match the empty name. The glob matcher would not match it,
                 // just as in Redis.
                 let isAll = value.count == 1 && value[0] == UInt8(ascii: "*")
-                options.patternPlace = isAll ? nil : place + 1
+                options.patternIndex = isAll ? nil : index + 1
             } else {
                 return refuse(RedisError.syntax)
             }
-            place += 2
+            index += 2
         }
         return options
     }
@@ -227,38 +231,38 @@ extension Call {
     private static var drawsMax: Int64 { 1 << 20 }
 
     /// Runs HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
-    func randomMembers(_ kind: ValueKind) {
-        guard words.count > 2 else {
-            guard let members = lookMembers(words[1], kind) else {
+    func replyWithRandomMembers(_ kind: ValueKind) {
+        guard arguments.count > 2 else {
+            guard let members = lookUpMembers(arguments[1], kind) else {
                 return
             }
             guard !members.isEmpty else { return out.writeNull() }
             return unsafe out.writeBulk(members.member(at: Int.random(in: 0..<members.count)).name)
         }
-        guard let count = integer(words[2]) else { return }
+        guard let count = parseInteger(arguments[2]) else { return }
         guard count != .min else {
             return out.writeError(
                 "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807"
             )
         }
-        var withMore = false
-        if words.count > 3 {
+        var withValues = false
+        if arguments.count > 3 {
             let option: StaticString = kind == .hash ? "withvalues" : "withscores"
-            guard kind != .set, words.count == 4, words[3].equalsOption(option) else {
+            guard kind != .set, arguments.count == 4, arguments[3].equalsOption(option) else {
                 return out.writeError(RedisError.syntax)
             }
-            withMore = true
+            withValues = true
             guard abs(count) <= Int64.max / 2 else {
                 return out.writeError("ERR value is out of range")
             }
         }
-        guard let members = lookMembers(words[1], kind) else { return }
+        guard let members = lookUpMembers(arguments[1], kind) else { return }
         guard !members.isEmpty, count != 0 else { return out.beginArray(0) }
-        let isPair = withMore && out.version == 3
+        let isPair = withValues && out.version == 3
         func write(_ member: Member) {
             if isPair { out.beginArray(2) }
             out.writeBulk(member.name)
-            guard withMore else { return }
+            guard withValues else { return }
             if kind == .hash { out.writeBulk(member.value) } else { out.writeDouble(member.score) }
         }
         if count < 0 {
@@ -267,14 +271,14 @@ extension Call {
                 return out.writeError(
                     "ERR value is out of range, at most 1048576 members are returned")
             }
-            out.beginArray(Int(-count) * (withMore && !isPair ? 2 : 1))
+            out.beginArray(Int(-count) * (withValues && !isPair ? 2 : 1))
             for _ in 0..<Int(-count) {
                 unsafe write(members.member(at: Int.random(in: 0..<members.count)))
             }
             return
         }
         let wanted = Int(min(count, Int64(members.count)))
-        out.beginArray(wanted * (withMore && !isPair ? 2 : 1))
+        out.beginArray(wanted * (withValues && !isPair ? 2 : 1))
         for rank in Self.randomRanks(wanted, of: members.count) {
             unsafe write(members.member(at: rank))
         }

@@ -47,25 +47,25 @@ public struct MembersWalk {
     var streamID: LogID?
     /// The index of the current collection, and how many of its members have been visited.
     private var source = 0
-    private var passed = 0
+    private var visited = 0
 
     public init() {}
 
     /// Passes the next members in a range of ranks to `body`. True: these were the last.
-    @unsafe mutating func next(
+    @unsafe mutating func visitNext(
         _ ranks: Range<Int>, of members: Members, isReversed: Bool = false,
         toBytes bytesMax: Int = stepBytesMax, _ body: (Member) -> Void
     ) -> Bool {
         guard limitsBytes, members.bytes > bytesMax else {
-            let (part, isLast) = next(ranks, isReversed: isReversed)
+            let (part, isLast) = nextRanks(ranks, isReversed: isReversed)
             unsafe members.forEach(part, isReversed: isReversed, body)
             return isLast
         }
         steps = min(steps, Self.measuredMembersMax)
-        let (count, bytes) = unsafe lookAhead(
+        let (count, bytes) = unsafe peekNext(
             ranks, of: members, isReversed: isReversed, toBytes: bytesMax, body)
         if bytes >= bytesMax { steps = count }
-        return next(ranks, isReversed: isReversed).isLast
+        return nextRanks(ranks, isReversed: isReversed).isLast
     }
 
     /// Lowers `steps`, so that the next part of the range ends with the member that reaches
@@ -73,7 +73,7 @@ public struct MembersWalk {
     @unsafe mutating func limitSteps(
         _ ranks: Range<Int>, of members: Members, toBytes bytesMax: Int
     ) {
-        let count = unsafe lookAhead(ranks, of: members, isReversed: false, toBytes: bytesMax) {
+        let count = unsafe peekNext(ranks, of: members, isReversed: false, toBytes: bytesMax) {
             _ in
         }
         .count
@@ -81,7 +81,7 @@ public struct MembersWalk {
     }
 
     /// Passes the next members to `body` until one reaches `bytesMax`. The walk does not advance.
-    @unsafe private func lookAhead(
+    @unsafe private func peekNext(
         _ ranks: Range<Int>, of members: Members, isReversed: Bool, toBytes bytesMax: Int,
         _ body: (Member) -> Void
     ) -> (count: Int, bytes: Int) {
@@ -89,7 +89,7 @@ public struct MembersWalk {
         var count = 0
         var bytes = 0
         unsafe members.forEach(
-            ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed
+            ahead.nextRanks(ranks, isReversed: isReversed).part, isReversed: isReversed
         ) {
             guard bytes < bytesMax else { return }
             count += 1
@@ -100,29 +100,29 @@ public struct MembersWalk {
     }
 
     /// The next part of a range of ranks, and whether it is the last.
-    mutating func next(_ ranks: Range<Int>, isReversed: Bool = false) -> (
+    mutating func nextRanks(_ ranks: Range<Int>, isReversed: Bool = false) -> (
         part: Range<Int>, isLast: Bool
     ) {
-        let count = min(steps, ranks.count - passed)
-        let first = isReversed ? ranks.upperBound - passed - count : ranks.lowerBound + passed
+        let count = min(steps, ranks.count - visited)
+        let first = isReversed ? ranks.upperBound - visited - count : ranks.lowerBound + visited
         steps -= count
-        passed += count
-        let isLast = passed == ranks.count
-        if isLast { passed = 0 }
+        visited += count
+        let isLast = visited == ranks.count
+        if isLast { visited = 0 }
         return (first..<(first + count), isLast)
     }
 
     /// Passes the next members of several collections to `body`, one collection after another, with
     /// the collection's index. True: these were the last.
-    @unsafe mutating func next(of sources: [Members], _ body: (Int, Member) -> Void) -> Bool {
+    @unsafe mutating func visitNext(of sources: [Members], _ body: (Int, Member) -> Void) -> Bool {
         var bytes = 0
         while source < sources.count {
             if limitsBytes, bytes >= Self.stepBytesMax { return false }
-            let number = source
-            let members = sources[number]
-            let isLast = unsafe next(0..<members.count, of: members) { member in
+            let index = source
+            let members = sources[index]
+            let isLast = unsafe visitNext(0..<members.count, of: members) { member in
                 bytes += member.name.count
-                body(number, member)
+                body(index, member)
             }
             guard isLast else { return false }
             source += 1
@@ -134,22 +134,22 @@ public struct MembersWalk {
 
 extension Call {
     /// Runs HGETALL, HKEYS, HVALS and SMEMBERS.
-    func readAll(_ walk: inout MembersWalk) -> Bool {
-        let kind: ValueKind = facts.command == .smembers ? .set : .hash
-        guard let members = lookMembers(words[1], kind) else {
+    func replyWithAllMembers(_ walk: inout MembersWalk) -> Bool {
+        let kind: ValueKind = metadata.command == .smembers ? .set : .hash
+        guard let members = lookUpMembers(arguments[1], kind) else {
             return true
         }
         if !walk.isWriting {
             walk.isWriting = true
-            switch facts.command {
+            switch metadata.command {
             case .smembers: out.beginSet(members.count)
             case .hgetall: out.beginMap(members.count)
             default: out.beginArray(members.count)
             }
         }
-        let hasNames = facts.command != .hvals
-        let hasValues = facts.command == .hvals || facts.command == .hgetall
-        return unsafe walk.next(0..<members.count, of: members) { member in
+        let hasNames = metadata.command != .hvals
+        let hasValues = metadata.command == .hvals || metadata.command == .hgetall
+        return unsafe walk.visitNext(0..<members.count, of: members) { member in
             if hasNames { out.writeBulk(member.name) }
             if hasValues { out.writeBulk(member.value) }
         }

@@ -5,43 +5,44 @@ import Wire
 
 /// Set commands, as in Redis.
 extension Call {
-    func readSet() {
-        guard let members = lookMembers(words[1], .set) else { return }
-        switch facts.command {
+    func handleSetRead() {
+        guard let members = lookUpMembers(arguments[1], .set) else { return }
+        switch metadata.command {
         case .scard: out.writeInteger(members.count)
-        case .sismember: out.writeBoolean(unsafe members.contains(words[2]))
+        case .sismember: out.writeBoolean(unsafe members.contains(arguments[2]))
         default:
-            out.beginArray(words.count - 2)
-            for place in 2..<words.count {
-                out.writeBoolean(unsafe members.contains(words[place]))
+            out.beginArray(arguments.count - 2)
+            for index in 2..<arguments.count {
+                out.writeBoolean(unsafe members.contains(arguments[index]))
             }
         }
     }
 
-    func addMembers() {
-        guard let members = lookMembers(words[1], .set) else { return }
+    func addSetMembers() {
+        guard let members = lookUpMembers(arguments[1], .set) else { return }
         let before = members.count
-        var edits = unsafe MemberEdits(in: editsRoom(from: 2))
-        for place in 2..<words.count where unsafe !members.contains(words[place]) {
-            edits.put(words[place])
+        var edits = unsafe MemberEdits(in: editsBuffer(from: 2))
+        for index in 2..<arguments.count where unsafe !members.contains(arguments[index]) {
+            edits.put(arguments[index])
         }
         guard edits.count > 0 else {
-            return replyUnchanged(words[1])
+            return replyUnchanged(arguments[1])
         }
-        guard let after = edit(words[1], .set, edits, .sadd) else { return }
+        guard let after = applyEdits(to: arguments[1], kind: .set, edits: edits, event: .sadd)
+        else { return }
         out.writeInteger(after - before)
     }
 
-    func popMembers() {
-        guard words.count <= 3 else { return out.writeError(RedisError.syntax) }
+    func popSetMembers() {
+        guard arguments.count <= 3 else { return out.writeError(RedisError.syntax) }
         var wanted: Int64? = nil
-        if words.count == 3 {
-            guard let number = RESPNumber.parseInteger(words[2]), number >= 0 else {
+        if arguments.count == 3 {
+            guard let number = RESPNumber.parseInteger(arguments[2]), number >= 0 else {
                 return out.writeError("ERR value is out of range, must be positive")
             }
             wanted = number
         }
-        guard let members = lookMembers(words[1], .set) else { return }
+        guard let members = lookUpMembers(arguments[1], .set) else { return }
         guard !members.isEmpty, wanted != 0 else {
             return wanted == nil ? out.writeNull() : out.beginSet(0)
         }
@@ -51,39 +52,40 @@ extension Call {
         for rank in ranks {
             bytes += unsafe MemberEdits.bytesMax(name: members.member(at: rank).name.count)
         }
-        guard ensureRoomToCopy(bytes) else { return }
+        guard ensureMemoryToCopy(bytes) else { return }
         if wanted != nil { out.beginSet(count) }
-        var edits = unsafe MemberEdits(in: editsRoom(bytes))
+        var edits = unsafe MemberEdits(in: editsBuffer(bytes: bytes))
         for rank in ranks {
             let name = unsafe members.member(at: rank).name
             out.writeBulk(name)
             edits.remove(name)
         }
-        edit(words[1], .set, edits, .spop)
+        applyEdits(to: arguments[1], kind: .set, edits: edits, event: .spop)
     }
 
-    func moveMember() {
-        guard let source = lookMembers(words[1], .set) else { return }
+    func moveSetMember() {
+        guard let source = lookUpMembers(arguments[1], .set) else { return }
         guard !source.isEmpty else { return out.writeInteger(0) }
-        guard let target = lookMembers(words[2], .set) else { return }
-        guard unsafe source.contains(words[3]) else { return out.writeInteger(0) }
-        if words[1].equals(words[2]) { return out.writeInteger(1) }
-        guard mayOverwrite(words[1]), mayOverwrite(words[2]) else {
+        guard let target = lookUpMembers(arguments[2], .set) else { return }
+        guard unsafe source.contains(arguments[3]) else { return out.writeInteger(0) }
+        if arguments[1].equals(arguments[2]) { return out.writeInteger(1) }
+        guard mayOverwrite(arguments[1]), mayOverwrite(arguments[2]) else {
             return out.writeError(RedisError.noPermission)
         }
-        guard store.hasJournalCapacity(changes: 2, valueBytes: words[3].count * 2) else {
-            return refuse(.unwritable)
+        guard store.hasJournalCapacity(changes: 2, valueBytes: arguments[3].count * 2) else {
+            return refuseWrite(.unwritable)
         }
-        let isThere = unsafe target.contains(words[3])
+        let exists = unsafe target.contains(arguments[3])
         // Add the member to the target first, so that it is not lost if memory runs out.
-        if !isThere {
-            var addition = unsafe MemberEdits(in: editsRoom(from: 3))
-            addition.put(words[3])
-            guard edit(words[2], .set, addition, .sadd) != nil else { return }
+        if !exists {
+            var addition = unsafe MemberEdits(in: editsBuffer(from: 3))
+            addition.put(arguments[3])
+            guard applyEdits(to: arguments[2], kind: .set, edits: addition, event: .sadd) != nil
+            else { return }
         }
-        var removal = unsafe MemberEdits(in: editsRoom(from: 3))
-        removal.remove(words[3])
-        if edit(words[1], .set, removal, .srem) != nil {
+        var removal = unsafe MemberEdits(in: editsBuffer(from: 3))
+        removal.remove(arguments[3])
+        if applyEdits(to: arguments[1], kind: .set, edits: removal, event: .srem) != nil {
             out.writeInteger(1)
         }
     }

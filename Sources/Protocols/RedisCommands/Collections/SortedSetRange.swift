@@ -8,14 +8,14 @@ struct SortedSetRange {
     enum Kind { case rank, score, name }
 
     /// A score bound, and whether it is exclusive.
-    struct ScoreEnd {
+    struct ScoreBound {
         var score: Double
-        var isLeftOut: Bool
+        var isExclusive: Bool
 
         /// `1.5`, `(1.5`, `-inf`.
-        init?(_ word: RawSpan) {
-            isLeftOut = word.first == UInt8(ascii: "(")
-            let number = word.extracting(droppingFirst: isLeftOut ? 1 : 0)
+        init?(_ argument: RawSpan) {
+            isExclusive = argument.first == UInt8(ascii: "(")
+            let number = argument.extracting(droppingFirst: isExclusive ? 1 : 0)
             guard number.count > 0 else {
                 // C parses an empty string as zero.
                 score = 0
@@ -27,55 +27,55 @@ struct SortedSetRange {
     }
 
     /// A lexical bound: a name, before all names, or after all names.
-    enum NameEnd {
+    enum LexBound {
         case first, last
-        case name([UInt8], isLeftOut: Bool)
+        case name([UInt8], isExclusive: Bool)
 
         /// `[a`, `(a`, `-`, `+`.
-        init?(_ word: RawSpan) {
-            guard word.count > 0 else { return nil }
-            switch word[0] {
-            case UInt8(ascii: "-") where word.count == 1: self = .first
-            case UInt8(ascii: "+") where word.count == 1: self = .last
+        init?(_ argument: RawSpan) {
+            guard argument.count > 0 else { return nil }
+            switch argument[0] {
+            case UInt8(ascii: "-") where argument.count == 1: self = .first
+            case UInt8(ascii: "+") where argument.count == 1: self = .last
             case UInt8(ascii: "["):
-                self = unsafe .name(Array(word.extracting(1...)), isLeftOut: false)
+                self = unsafe .name(Array(argument.extracting(1...)), isExclusive: false)
             case UInt8(ascii: "("):
-                self = unsafe .name(Array(word.extracting(1...)), isLeftOut: true)
+                self = unsafe .name(Array(argument.extracting(1...)), isExclusive: true)
             default: return nil
             }
         }
     }
 
-    enum Ends {
+    enum Bounds {
         case ranks(Int64, Int64)
-        case scores(ScoreEnd, ScoreEnd)
-        case names(NameEnd, NameEnd)
+        case scores(ScoreBound, ScoreBound)
+        case names(LexBound, LexBound)
     }
 
-    var ends: Ends
+    var bounds: Bounds
     var isReversed = false
     var offset: Int64 = 0
     /// The most members to select; negative: no limit.
     var limit: Int64 = -1
 
-    /// nil: the words are not valid bounds of this kind.
-    init?(_ kind: Kind, _ first: RawSpan, _ last: RawSpan) {
+    /// nil: the arguments are not valid bounds of this kind.
+    init?(_ kind: Kind, from first: RawSpan, to last: RawSpan) {
         switch kind {
         case .rank:
             guard let first = RESPNumber.parseInteger(first),
                 let last = RESPNumber.parseInteger(last)
             else { return nil }
-            ends = .ranks(first, last)
+            bounds = .ranks(first, last)
         case .score:
-            guard let first = ScoreEnd(first), let last = ScoreEnd(last) else {
+            guard let first = ScoreBound(first), let last = ScoreBound(last) else {
                 return nil
             }
-            ends = .scores(first, last)
+            bounds = .scores(first, last)
         case .name:
-            guard let first = NameEnd(first), let last = NameEnd(last) else {
+            guard let first = LexBound(first), let last = LexBound(last) else {
                 return nil
             }
-            ends = .names(first, last)
+            bounds = .names(first, last)
         }
     }
 
@@ -85,7 +85,7 @@ struct SortedSetRange {
         guard count > 0 else { return 0..<0 }
         var low: Int
         var high: Int
-        switch ends {
+        switch bounds {
         case .ranks(let first, let last):
             let start = max(0, first < 0 ? Int64(count) &+ first : first)
             let end = min(Int64(count) - 1, last < 0 ? Int64(count) &+ last : last)
@@ -93,8 +93,8 @@ struct SortedSetRange {
             low = isReversed ? count - 1 - Int(end) : Int(start)
             high = low + Int(end - start) + 1
         case .scores(let min, let max):
-            low = unsafe members.count(before: min.score, inclusive: min.isLeftOut)
-            high = unsafe members.count(before: max.score, inclusive: !max.isLeftOut)
+            low = unsafe members.count(before: min.score, inclusive: min.isExclusive)
+            high = unsafe members.count(before: max.score, inclusive: !max.isExclusive)
         case .names(let min, let max):
             low = unsafe Self.count(before: min, in: members, isUpper: false)
             high = unsafe Self.count(before: max, in: members, isUpper: true)
@@ -104,26 +104,26 @@ struct SortedSetRange {
             // A negative offset skips all.
             let skipped = offset < 0 ? high - low : Int(min(offset, Int64(high - low)))
             let left = high - low - skipped
-            let taken = limit < 0 ? left : Int(min(limit, Int64(left)))
+            let selected = limit < 0 ? left : Int(min(limit, Int64(left)))
             if isReversed {
                 high -= skipped
-                low = high - taken
+                low = high - selected
             } else {
                 low += skipped
-                high = low + taken
+                high = low + selected
             }
         }
         return low..<high
     }
 
-    @unsafe private static func count(before end: NameEnd, in members: Members, isUpper: Bool)
+    @unsafe private static func count(before end: LexBound, in members: Members, isUpper: Bool)
         -> Int
     {
         switch end {
         case .first: return 0
         case .last: return members.count
-        case .name(let name, let isLeftOut):
-            return unsafe members.count(before: name.bytes, inclusive: isUpper != isLeftOut)
+        case .name(let name, let isExclusive):
+            return unsafe members.count(before: name.bytes, inclusive: isUpper != isExclusive)
         }
     }
 }

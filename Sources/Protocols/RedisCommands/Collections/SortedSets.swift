@@ -6,33 +6,35 @@ import Wire
 
 /// Sorted set commands, as in Redis.
 extension Call {
-    func readScores() {
+    func handleSortedSetRead() {
         var range: SortedSetRange? = nil
-        if facts.command == .zcount || facts.command == .zlexcount {
-            range = self.range(facts.command == .zcount ? .score : .name, words[2], words[3])
+        if metadata.command == .zcount || metadata.command == .zlexcount {
+            range = self.parseRange(
+                by: metadata.command == .zcount ? .score : .name, from: arguments[2],
+                to: arguments[3])
             guard range != nil else { return }
         }
-        guard let members = lookMembers(words[1], .sortedSet) else { return }
-        switch facts.command {
+        guard let members = lookUpMembers(arguments[1], .sortedSet) else { return }
+        switch metadata.command {
         case .zcard: out.writeInteger(members.count)
-        case .zscore: writeScore(unsafe members.score(of: words[2]))
+        case .zscore: writeScore(unsafe members.score(of: arguments[2]))
         case .zmscore:
-            out.beginArray(words.count - 2)
-            for place in 2..<words.count {
-                writeScore(unsafe members.score(of: words[place]))
+            out.beginArray(arguments.count - 2)
+            for index in 2..<arguments.count {
+                writeScore(unsafe members.score(of: arguments[index]))
             }
         case .zrank, .zrevrank:
-            guard words.count <= 4 else { return out.wrongArity(facts.command) }
-            let hasScore = words.count == 4
-            if hasScore, !words[3].equalsOption("withscore") {
+            guard arguments.count <= 4 else { return out.writeWrongArityError(metadata.command) }
+            let hasScore = arguments.count == 4
+            if hasScore, !arguments[3].equalsOption("withscore") {
                 return out.writeError(RedisError.syntax)
             }
-            guard let rank = unsafe members.rank(of: words[2]) else {
+            guard let rank = unsafe members.rank(of: arguments[2]) else {
                 return hasScore ? out.writeNullArray() : out.writeNull()
             }
             if hasScore { out.beginArray(2) }
-            out.writeInteger(facts.command == .zrank ? rank : members.count - 1 - rank)
-            if hasScore { writeScore(unsafe members.score(of: words[2])) }
+            out.writeInteger(metadata.command == .zrank ? rank : members.count - 1 - rank)
+            if hasScore { writeScore(unsafe members.score(of: arguments[2])) }
         default: unsafe out.writeInteger(range?.ranks(in: members).count ?? 0)
         }
     }
@@ -44,45 +46,47 @@ extension Call {
     // MARK: Ranges
 
     /// How many members a command on one collection returns or removes; nil: all of them.
-    @unsafe func reach(in members: Members) -> Int? {
+    @unsafe func affectedMemberCount(in members: Members) -> Int? {
         // The command has not checked the type yet, and other collections have no scores to read.
         guard members.kind == .sortedSet else { return nil }
-        let kind = fixedRange(facts.command).kind
-        switch facts.command {
+        let kind = impliedRangeOptions(of: metadata.command).kind
+        switch metadata.command {
         case .zrange:
             var by = SortedSetRange.Kind.rank
-            for place in 4..<words.count {
-                if words[place].equalsOption("byscore") { by = .score }
-                if words[place].equalsOption("bylex") { by = .name }
+            for index in 4..<arguments.count {
+                if arguments[index].equalsOption("byscore") { by = .score }
+                if arguments[index].equalsOption("bylex") { by = .name }
             }
-            return unsafe reach(by, words[2], words[3], members)
+            return unsafe affectedMemberCount(
+                by: by, from: arguments[2], to: arguments[3], in: members)
         default:
             guard let kind else { return nil }
-            return unsafe reach(kind, words[2], words[3], members)
+            return unsafe affectedMemberCount(
+                by: kind, from: arguments[2], to: arguments[3], in: members)
         }
     }
 
-    @unsafe private func reach(
-        _ kind: SortedSetRange.Kind, _ first: RawSpan, _ last: RawSpan, _ members: Members
+    @unsafe private func affectedMemberCount(
+        by kind: SortedSetRange.Kind, from first: RawSpan, to last: RawSpan, in members: Members
     ) -> Int {
-        guard let range = SortedSetRange(kind, first, last) else { return 1 }
+        guard let range = SortedSetRange(kind, from: first, to: last) else { return 1 }
         var count = unsafe range.ranks(in: members).count
         // In reverse order, the upper bound comes first.
-        if kind != .rank, let other = SortedSetRange(kind, last, first) {
+        if kind != .rank, let other = SortedSetRange(kind, from: last, to: first) {
             count = unsafe max(count, other.ranks(in: members).count)
         }
-        for place in 4..<max(4, words.count - 2) where words[place].equalsOption("limit") {
-            let limit = RESPNumber.parseInteger(words[place + 2]) ?? 0
+        for index in 4..<max(4, arguments.count - 2) where arguments[index].equalsOption("limit") {
+            let limit = RESPNumber.parseInteger(arguments[index + 2]) ?? 0
             return limit < 0 ? count : min(count, Int(min(limit, 1 << 30)))
         }
         return count
     }
 
     /// Parses a range. nil: the bounds are invalid, and the error has been written.
-    private func range(
-        _ kind: SortedSetRange.Kind, _ first: RawSpan, _ last: RawSpan
+    private func parseRange(
+        by kind: SortedSetRange.Kind, from first: RawSpan, to last: RawSpan
     ) -> SortedSetRange? {
-        if let range = SortedSetRange(kind, first, last) { return range }
+        if let range = SortedSetRange(kind, from: first, to: last) { return range }
         switch kind {
         case .rank: out.writeError(RedisError.notInteger)
         case .score: out.writeError("ERR min or max is not a float")
@@ -92,7 +96,7 @@ extension Call {
     }
 
     /// The range options that a command's name implies.
-    private func fixedRange(_ command: RESPCommand) -> (
+    private func impliedRangeOptions(of command: RESPCommand) -> (
         kind: SortedSetRange.Kind?, isReversed: Bool?
     ) {
         switch command {
@@ -109,17 +113,17 @@ extension Call {
     }
 
     /// Runs ZRANGE, its variants, and ZRANGESTORE.
-    func scoreRange(_ walk: inout MembersWalk) -> Bool {
-        let stores = facts.command == .zrangestore
+    func readOrStoreSortedSetRange(_ walk: inout MembersWalk) -> Bool {
+        let stores = metadata.command == .zrangestore
         if walk.isGathered {
-            return storeMembers(&walk, words[1], .zrangestore)
+            return storeGatheredMembers(&walk, key: arguments[1], event: .zrangestore)
         }
         var options: (range: SortedSetRange, withScores: Bool)?
         if walk.range == nil {
-            options = rangeOptions()
+            options = parseSortedSetRangeOptions()
             if options == nil { return true }
         }
-        guard let members = lookSource(words[stores ? 2 : 1], .sortedSet) else {
+        guard let members = lookUpSource(arguments[stores ? 2 : 1], .sortedSet) else {
             return true
         }
         if let (range, withScores) = options {
@@ -127,37 +131,38 @@ extension Call {
         }
         guard let (ranks, isReversed, withScores) = walk.range else { return true }
         guard stores else {
-            return unsafe writeMembers(&walk, members, ranks, isReversed, withScores)
+            return unsafe writeMembers(
+                &walk, of: members, ranks: ranks, isReversed: isReversed, withScores: withScores)
         }
         beginGathering(&walk, .sortedSet)
-        let isComplete = unsafe walk.next(ranks, of: members) { member in
+        let isComplete = unsafe walk.visitNext(ranks, of: members) { member in
             scratch.members.put(member.name, score: member.score)
         }
         guard isComplete else { return false }
         walk.isGathered = true
-        return storeMembers(&walk, words[1], .zrangestore)
+        return storeGatheredMembers(&walk, key: arguments[1], event: .zrangestore)
     }
 
     /// Parses a command's range and options. nil: the error has been written.
-    private func rangeOptions() -> (range: SortedSetRange, withScores: Bool)? {
-        let stores = facts.command == .zrangestore
+    private func parseSortedSetRangeOptions() -> (range: SortedSetRange, withScores: Bool)? {
+        let stores = metadata.command == .zrangestore
         let source = stores ? 2 : 1
-        var (kind, isReversed) = fixedRange(facts.command)
+        var (kind, isReversed) = impliedRangeOptions(of: metadata.command)
         var withScores = false
         var offset: Int64 = 0
         var limit: Int64 = -1
-        var place = source + 3
-        while place < words.count {
-            let option = words[place]
+        var index = source + 3
+        while index < arguments.count {
+            let option = arguments[index]
             if !stores, option.equalsOption("withscores") {
                 withScores = true
-            } else if option.equalsOption("limit"), place + 2 < words.count {
-                guard let first = integer(words[place + 1]),
-                    let second = integer(words[place + 2])
+            } else if option.equalsOption("limit"), index + 2 < arguments.count {
+                guard let first = parseInteger(arguments[index + 1]),
+                    let second = parseInteger(arguments[index + 2])
                 else { return nil }
                 offset = first
                 limit = second
-                place += 2
+                index += 2
             } else if isReversed == nil, option.equalsOption("rev") {
                 isReversed = true
             } else if kind == nil, option.equalsOption("bylex") {
@@ -168,7 +173,7 @@ extension Call {
                 out.writeError(RedisError.syntax)
                 return nil
             }
-            place += 1
+            index += 1
         }
         let by = kind ?? .rank
         if limit != -1, by == .rank {
@@ -184,7 +189,9 @@ extension Call {
         // In reverse order, the upper bound comes first.
         let swaps = isReversed == true && by != .rank
         guard
-            var range = range(by, words[source + (swaps ? 2 : 1)], words[source + (swaps ? 1 : 2)])
+            var range = parseRange(
+                by: by, from: arguments[source + (swaps ? 2 : 1)],
+                to: arguments[source + (swaps ? 1 : 2)])
         else { return nil }
         range.isReversed = isReversed ?? false
         if by != .rank {
@@ -197,15 +204,15 @@ extension Call {
     /// Writes the members in `ranks`, optionally reversed and with scores. Returns false if some
     /// remain.
     @unsafe func writeMembers(
-        _ walk: inout MembersWalk, _ members: Members, _ ranks: Range<Int>, _ isReversed: Bool,
-        _ withScores: Bool
+        _ walk: inout MembersWalk, of members: Members, ranks: Range<Int>, isReversed: Bool,
+        withScores: Bool
     ) -> Bool {
         let isPair = withScores && out.version == 3
         if !walk.isWriting {
             walk.isWriting = true
             out.beginArray(ranks.count * (withScores && !isPair ? 2 : 1))
         }
-        return unsafe walk.next(ranks, of: members, isReversed: isReversed) { member in
+        return unsafe walk.visitNext(ranks, of: members, isReversed: isReversed) { member in
             if isPair { out.beginArray(2) }
             out.writeBulk(member.name)
             if withScores { out.writeDouble(member.score) }
@@ -213,9 +220,9 @@ extension Call {
     }
 
     /// Runs ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX.
-    func removeRange(_ walk: inout MembersWalk) -> Bool {
+    func removeSortedSetRange(_ walk: inout MembersWalk) -> Bool {
         let (kind, event): (SortedSetRange.Kind, KeyEvent) =
-            switch facts.command {
+            switch metadata.command {
             case .zremrangebyrank: (.rank, .zremrangebyrank)
             case .zremrangebyscore: (.score, .zremrangebyscore)
             default: (.name, .zremrangebylex)
@@ -223,16 +230,16 @@ extension Call {
         var bounds: SortedSetRange?
         if !walk.hasBegun {
             walk.hasBegun = true
-            bounds = range(kind, words[2], words[3])
+            bounds = parseRange(by: kind, from: arguments[2], to: arguments[3])
             if bounds == nil { return true }
         }
-        guard let members = lookMembers(words[1], .sortedSet) else { return true }
+        guard let members = lookUpMembers(arguments[1], .sortedSet) else { return true }
         if let bounds { walk.removed = unsafe bounds.ranks(in: members) }
         // The collection may have expired since the last step.
         let ranks = walk.removed.clamped(to: 0..<members.count)
         if walk.isSliced {
             unsafe walk.limitSteps(ranks, of: members, toBytes: MembersWalk.stepBytesMax)
-        } else if ranks.count < members.count, unsafe !ensureRoomToCopy(ranks, of: members) {
+        } else if ranks.count < members.count, unsafe !ensureMemoryToCopy(ranks, of: members) {
             return true
         }
         let count = min(ranks.count, walk.steps)
@@ -240,7 +247,10 @@ extension Call {
         if count > 0 {
             walk.isChanging = true
             let first = ranks.lowerBound..<(ranks.lowerBound + count)
-            guard unsafe remove(first, of: members, words[1], isLast ? event : nil) else {
+            guard
+                unsafe removeRanks(
+                    first, of: members, key: arguments[1], event: isLast ? event : nil)
+            else {
                 return true
             }
         }
@@ -253,61 +263,61 @@ extension Call {
     /// Removes members by their ranks. False: the error has been written. `event` is nil if more
     /// removals follow for the same command.
     @unsafe @discardableResult
-    func remove(
-        _ ranks: Range<Int>, of members: Members, _ key: RawSpan, _ event: KeyEvent?
+    func removeRanks(
+        _ ranks: Range<Int>, of members: Members, key: RawSpan, event: KeyEvent?
     ) -> Bool {
         if ranks.count == members.count {
             guard delete(key, event: event) else { return false }
-            note(.del, key)
+            emitEvent(.del, key: key)
             return true
         }
         var bytes = 0
         unsafe members.forEach(ranks) { bytes += MemberEdits.bytesMax(name: $0.name.count) }
-        var edits = unsafe MemberEdits(in: editsRoom(bytes))
+        var edits = unsafe MemberEdits(in: editsBuffer(bytes: bytes))
         unsafe members.forEach(ranks) { edits.remove($0.name) }
-        return edit(key, .sortedSet, edits, event) != nil
+        return applyEdits(to: key, kind: .sortedSet, edits: edits, event: event) != nil
     }
 
     // MARK: Adding
 
     private struct AddOptions {
         var onlyNew = false
-        var onlyThere = false
+        var onlyExisting = false
         var onlyGreater = false
         var onlyLess = false
         var countsChanges = false
-        var increases = false
+        var increments = false
     }
 
-    func addScores() {
-        if words.count == 4, let score = RESPNumber.parseDouble(words[2]) {
-            return addScore(score)
+    func addSortedSetMembers() {
+        if arguments.count == 4, let score = RESPNumber.parseDouble(arguments[2]) {
+            return addSortedSetMember(score: score)
         }
         var options = AddOptions()
         var first = 2
-        while first < words.count {
-            let word = words[first]
-            if word.equalsOption("nx") {
+        while first < arguments.count {
+            let argument = arguments[first]
+            if argument.equalsOption("nx") {
                 options.onlyNew = true
-            } else if word.equalsOption("xx") {
-                options.onlyThere = true
-            } else if word.equalsOption("gt") {
+            } else if argument.equalsOption("xx") {
+                options.onlyExisting = true
+            } else if argument.equalsOption("gt") {
                 options.onlyGreater = true
-            } else if word.equalsOption("lt") {
+            } else if argument.equalsOption("lt") {
                 options.onlyLess = true
-            } else if word.equalsOption("ch") {
+            } else if argument.equalsOption("ch") {
                 options.countsChanges = true
-            } else if word.equalsOption("incr") {
-                options.increases = true
+            } else if argument.equalsOption("incr") {
+                options.increments = true
             } else {
                 break
             }
             first += 1
         }
-        guard words.count > first, (words.count - first) % 2 == 0 else {
+        guard arguments.count > first, (arguments.count - first) % 2 == 0 else {
             return out.writeError(RedisError.syntax)
         }
-        if options.onlyNew, options.onlyThere {
+        if options.onlyNew, options.onlyExisting {
             return out.writeError("ERR XX and NX options at the same time are not compatible")
         }
         if (options.onlyGreater && (options.onlyNew || options.onlyLess))
@@ -316,58 +326,59 @@ extension Call {
             return out.writeError(
                 "ERR GT, LT, and/or NX options at the same time are not compatible")
         }
-        if options.increases, words.count - first > 2 {
+        if options.increments, arguments.count - first > 2 {
             return out.writeError("ERR INCR option supports a single increment-element pair")
         }
-        addScores(options, from: first)
+        addSortedSetMembers(options, from: first)
     }
 
     /// ZADD of one member, without options. A paged set is searched only once, by the edit.
-    private func addScore(_ score: Double) {
-        guard let members = lookMembers(words[1], .sortedSet) else { return }
-        if !members.isPaged, unsafe members.score(of: words[3]) == score {
-            return replyUnchanged(words[1])
+    private func addSortedSetMember(score: Double) {
+        guard let members = lookUpMembers(arguments[1], .sortedSet) else { return }
+        if !members.isPaged, unsafe members.score(of: arguments[3]) == score {
+            return replyUnchanged(arguments[1])
         }
         let before = members.count
-        var edits = unsafe MemberEdits(in: editsRoom(from: 3))
-        edits.put(words[3], score: score)
-        guard let count = edit(words[1], .sortedSet, edits, .zadd) else { return }
+        var edits = unsafe MemberEdits(in: editsBuffer(from: 3))
+        edits.put(arguments[3], score: score)
+        guard let count = applyEdits(to: arguments[1], kind: .sortedSet, edits: edits, event: .zadd)
+        else { return }
         out.writeInteger(count == before ? 0 : 1)
     }
 
-    func increaseScore() {
+    func incrementScore() {
         var options = AddOptions()
-        options.increases = true
-        addScores(options, from: 2)
+        options.increments = true
+        addSortedSetMembers(options, from: 2)
     }
 
-    private func addScores(_ options: AddOptions, from first: Int) {
+    private func addSortedSetMembers(_ options: AddOptions, from first: Int) {
         // Nothing is added unless all scores are numbers.
-        for place in stride(from: first, to: words.count, by: 2)
-        where RESPNumber.parseDouble(words[place]) == nil {
+        for index in stride(from: first, to: arguments.count, by: 2)
+        where RESPNumber.parseDouble(arguments[index]) == nil {
             return out.writeError(RedisError.notFloat)
         }
-        guard let members = lookMembers(words[1], .sortedSet) else { return }
-        if members.isEmpty, options.onlyThere {
-            return options.increases ? out.writeNull() : out.writeInteger(0)
+        guard let members = lookUpMembers(arguments[1], .sortedSet) else { return }
+        if members.isEmpty, options.onlyExisting {
+            return options.increments ? out.writeNull() : out.writeInteger(0)
         }
         // A member may be named more than once. Each occurrence sees the score that the previous
         // one set.
-        let isMany = words.count - first > 2
+        let isMany = arguments.count - first > 2
         if isMany { scratch.members.reset(to: .sortedSet, seed: Randomness.uint64()) }
-        var edits = unsafe MemberEdits(in: editsRoom(from: first))
+        var edits = unsafe MemberEdits(in: editsBuffer(from: first))
         var added = 0
         var updated = 0
         var result: Double? = nil
-        for place in stride(from: first, to: words.count, by: 2) {
-            let name = words[place + 1]
-            var score = RESPNumber.parseDouble(words[place]) ?? 0
+        for index in stride(from: first, to: arguments.count, by: 2) {
+            let name = arguments[index + 1]
+            var score = RESPNumber.parseDouble(arguments[index]) ?? 0
             let before =
                 unsafe (isMany ? scratch.members.members.score(of: name) : nil)
                 ?? members.score(of: name)
             if let before {
                 if options.onlyNew { continue }
-                if options.increases {
+                if options.increments {
                     score += before
                     if score.isNaN {
                         return out.writeError("ERR resulting score is not a number (NaN)")
@@ -380,7 +391,7 @@ extension Call {
                 if score == before { continue }
                 updated += 1
             } else {
-                if options.onlyThere { continue }
+                if options.onlyExisting { continue }
                 result = score
                 added += 1
             }
@@ -388,12 +399,13 @@ extension Call {
             if isMany { scratch.members.put(name, score: score) }
         }
         if edits.count > 0 {
-            let event: KeyEvent = options.increases ? .zincr : .zadd
-            guard edit(words[1], .sortedSet, edits, event) != nil else { return }
-        } else if !mayOverwrite(words[1]) {
+            let event: KeyEvent = options.increments ? .zincr : .zadd
+            guard applyEdits(to: arguments[1], kind: .sortedSet, edits: edits, event: event) != nil
+            else { return }
+        } else if !mayOverwrite(arguments[1]) {
             return out.writeError(RedisError.noPermission)
         }
-        if options.increases {
+        if options.increments {
             writeScore(result)
         } else {
             out.writeInteger(options.countsChanges ? added + updated : added)
@@ -402,22 +414,22 @@ extension Call {
 
     // MARK: Popping
 
-    func popScores() {
-        guard words.count <= 3 else { return out.writeError(RedisError.syntax) }
+    func popSortedSetMembers() {
+        guard arguments.count <= 3 else { return out.writeError(RedisError.syntax) }
         var wanted: Int64 = 1
-        if words.count == 3 {
-            guard let number = RESPNumber.parseInteger(words[2]), number >= 0 else {
+        if arguments.count == 3 {
+            guard let number = RESPNumber.parseInteger(arguments[2]), number >= 0 else {
                 return out.writeError("ERR value is out of range, must be positive")
             }
             wanted = number
         }
-        guard let members = lookMembers(words[1], .sortedSet) else { return }
-        let isMax = facts.command == .zpopmax
+        guard let members = lookUpMembers(arguments[1], .sortedSet) else { return }
+        let isMax = metadata.command == .zpopmax
         let count = Int(min(wanted, Int64(members.count)))
         guard count > 0 else { return out.beginArray(0) }
         let ranks = isMax ? (members.count - count)..<members.count : 0..<count
-        guard unsafe ensureRoomToCopy(ranks, of: members) else { return }
-        let isPair = words.count == 3 && out.version == 3
+        guard unsafe ensureMemoryToCopy(ranks, of: members) else { return }
+        let isPair = arguments.count == 3 && out.version == 3
         out.beginArray(count * (isPair ? 1 : 2))
         unsafe members.forEach(ranks, isReversed: isMax) { member in
             if isPair { out.beginArray(2) }
@@ -425,21 +437,21 @@ extension Call {
             out.writeDouble(member.score)
         }
         let event: KeyEvent = isMax ? .zpopmax : .zpopmin
-        unsafe remove(ranks, of: members, words[1], event)
+        unsafe removeRanks(ranks, of: members, key: arguments[1], event: event)
     }
 
-    /// ZMPOP and BZMPOP: `words` begin with the key count.
-    func popFromFirst(waitsMs: UInt64?) {
-        guard let asked = popOptions("min", "max") else { return }
-        for place in asked.keys {
-            guard let members = lookMembers(words[place], .sortedSet) else { return }
+    /// ZMPOP and BZMPOP: `arguments` begin with the key count.
+    func popFromFirstSortedSet(waitsMs: UInt64?) {
+        guard let options = parsePopOptions("min", "max") else { return }
+        for index in options.keys {
+            guard let members = lookUpMembers(arguments[index], .sortedSet) else { return }
             if members.isEmpty { continue }
-            let count = Int(min(asked.count, Int64(members.count)))
-            let isMax = asked.isSecond
+            let count = Int(min(options.count, Int64(members.count)))
+            let isMax = options.isSecond
             let ranks = isMax ? (members.count - count)..<members.count : 0..<count
-            guard unsafe ensureRoomToCopy(ranks, of: members) else { return }
+            guard unsafe ensureMemoryToCopy(ranks, of: members) else { return }
             out.beginArray(2)
-            out.writeBulk(words[place])
+            out.writeBulk(arguments[index])
             out.beginArray(count)
             unsafe members.forEach(ranks, isReversed: isMax) { member in
                 out.beginArray(2)
@@ -447,10 +459,10 @@ extension Call {
                 out.writeDouble(member.score)
             }
             let event: KeyEvent = isMax ? .zpopmax : .zpopmin
-            unsafe remove(ranks, of: members, words[place], event)
+            unsafe removeRanks(ranks, of: members, key: arguments[index], event: event)
             return
         }
-        waitOrNothing(waitsMs, .sortedSet)
+        blockOrWriteNull(waitsMs, kind: .sortedSet)
     }
 
     struct PopOptions {
@@ -460,34 +472,35 @@ extension Call {
     }
 
     /// `numkeys key … FIRST|SECOND [COUNT count]`; nil when the error has been written.
-    func popOptions(_ first: StaticString, _ second: StaticString) -> PopOptions? {
-        guard let keys = RESPNumber.parseInteger(words[1]), keys > 0 else {
+    func parsePopOptions(_ first: StaticString, _ second: StaticString) -> PopOptions? {
+        guard let keys = RESPNumber.parseInteger(arguments[1]), keys > 0 else {
             out.writeError("ERR numkeys should be greater than 0")
             return nil
         }
-        guard keys < Int64(words.count - 2) else {
+        guard keys < Int64(arguments.count - 2) else {
             out.writeError(RedisError.syntax)
             return nil
         }
-        var place = 2 + Int(keys)
-        let isSecond = words[place].equalsOption(second)
-        guard isSecond || words[place].equalsOption(first) else {
+        var index = 2 + Int(keys)
+        let isSecond = arguments[index].equalsOption(second)
+        guard isSecond || arguments[index].equalsOption(first) else {
             out.writeError(RedisError.syntax)
             return nil
         }
         var count: Int64? = nil
-        place += 1
-        while place < words.count {
-            guard count == nil, place + 1 < words.count, words[place].equalsOption("count") else {
+        index += 1
+        while index < arguments.count {
+            guard count == nil, index + 1 < arguments.count, arguments[index].equalsOption("count")
+            else {
                 out.writeError(RedisError.syntax)
                 return nil
             }
-            guard let number = RESPNumber.parseInteger(words[place + 1]), number > 0 else {
+            guard let number = RESPNumber.parseInteger(arguments[index + 1]), number > 0 else {
                 out.writeError("ERR count should be greater than 0")
                 return nil
             }
             count = number
-            place += 2
+            index += 2
         }
         return PopOptions(keys: 2..<(2 + Int(keys)), isSecond: isSecond, count: count ?? 1)
     }

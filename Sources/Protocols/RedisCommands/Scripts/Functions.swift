@@ -26,24 +26,24 @@ public struct FunctionLibraries {
     public static let bytesMax = RDBLimits.librariesBytesMax
 
     public private(set) var all: [FunctionLibrary] = []
-    private var byFunction: [[UInt8]: (library: Int, place: Int)] = [:]
+    private var byFunction: [[UInt8]: (library: Int, index: Int)] = [:]
 
     public init() {}
 
     public var texts: [[UInt8]] { all.map(\.text.bytes) }
 
     /// Activates the libraries that an earlier run or another node has stored.
-    public static func adopt(
-        _ texts: [[UInt8]], into scripts: borrowing Scripts, countedIn memory: ClientMemory,
-        _ log: Logger
+    public static func activate(
+        _ texts: [[UInt8]], in scripts: borrowing Scripts, countedIn memory: ClientMemory,
+        log: Logger
     ) {
         var next = FunctionLibraries()
         for text in texts {
             // This library has loaded before, so allow more time in case the machine is busy.
             let refusal: String? =
-                switch FunctionLibrary.read(text, countedIn: memory, slicesMax: 4000) {
+                switch FunctionLibrary.load(text, countedIn: memory, slicesMax: 4000) {
                 case .success(let library): next.add(library, replaces: false)
-                case .failure(let mistake): mistake.text
+                case .failure(let error): error.text
                 }
             guard let refusal else { continue }
             log.error(
@@ -54,13 +54,13 @@ public struct FunctionLibraries {
         scripts.libraries.withLock { $0 = libraries }
     }
 
-    public func find(_ function: [UInt8]) -> (FunctionLibrary, FunctionLibrary.Function)? {
-        guard let (library, place) = byFunction[Self.folded(function)] else { return nil }
-        return (all[library], all[library].functions[place])
+    public func findFunction(_ function: [UInt8]) -> (FunctionLibrary, FunctionLibrary.Function)? {
+        guard let (library, index) = byFunction[Self.lowercased(function)] else { return nil }
+        return (all[library], all[library].functions[index])
     }
 
     /// Function names are case-insensitive.
-    private static func folded(_ name: [UInt8]) -> [UInt8] {
+    private static func lowercased(_ name: [UInt8]) -> [UInt8] {
         name.map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }
     }
 
@@ -70,23 +70,23 @@ public struct FunctionLibraries {
         let known = all.firstIndex { $0.name == library.name }
         if known != nil, !replaces { return "ERR Library '\(name)' already exists" }
         for function in library.functions {
-            if let place = byFunction[Self.folded(function.name)]?.library, place != known {
-                let taken = String(decoding: function.name, as: UTF8.self)
-                return "ERR Function \(taken) already exists"
+            if let owner = byFunction[Self.lowercased(function.name)]?.library, owner != known {
+                let duplicate = String(decoding: function.name, as: UTF8.self)
+                return "ERR Function \(duplicate) already exists"
             }
         }
         let bytes = all.reduce(library.text.bytes.count) { $0 + $1.text.bytes.count }
         guard bytes <= Self.bytesMax else { return "OOM functions are limited to 16 MiB in total" }
         if let known { all.remove(at: known) }
         all.append(library)
-        makeIndex()
+        rebuildIndex()
         return nil
     }
 
     public mutating func remove(_ name: [UInt8]) -> Bool {
-        guard let place = all.firstIndex(where: { $0.name == name }) else { return false }
-        all.remove(at: place)
-        makeIndex()
+        guard let index = all.firstIndex(where: { $0.name == name }) else { return false }
+        all.remove(at: index)
+        rebuildIndex()
         return true
     }
 
@@ -95,11 +95,11 @@ public struct FunctionLibraries {
         byFunction = [:]
     }
 
-    private mutating func makeIndex() {
+    private mutating func rebuildIndex() {
         byFunction = [:]
-        for (place, library) in all.enumerated() {
-            for (number, function) in library.functions.enumerated() {
-                byFunction[Self.folded(function.name)] = (place, number)
+        for (libraryIndex, library) in all.enumerated() {
+            for (functionIndex, function) in library.functions.enumerated() {
+                byFunction[Self.lowercased(function.name)] = (libraryIndex, functionIndex)
             }
         }
     }
@@ -108,39 +108,39 @@ public struct FunctionLibraries {
 extension FunctionLibrary {
     /// Runs a library's text, which registers its functions. That takes microseconds; `slicesMax`
     /// ends a text that loops.
-    public static func read(
+    public static func load(
         _ text: [UInt8], countedIn memory: ClientMemory, slicesMax: Int = 40
-    ) -> Result<FunctionLibrary, ScriptHeader.Mistake> {
-        func failure(_ text: String) -> Result<FunctionLibrary, ScriptHeader.Mistake> {
-            .failure(ScriptHeader.Mistake(text))
+    ) -> Result<FunctionLibrary, ScriptHeader.Failure> {
+        func failure(_ text: String) -> Result<FunctionLibrary, ScriptHeader.Failure> {
+            .failure(ScriptHeader.Failure(text))
         }
         guard text.count <= ScriptLimits.textBytesMax else {
             return failure("ERR a library must be at most 1 MiB")
         }
         let header: ScriptHeader
-        switch ScriptHeader.read(text, isLibrary: true) {
+        switch ScriptHeader.parse(text, isLibrary: true) {
         case .success(let read): header = read
-        case .failure(let mistake): return failure("ERR " + mistake.text)
+        case .failure(let error): return failure("ERR " + error.text)
         }
         guard let name = header.name else { return failure("ERR Library name was not given") }
-        guard ScriptHeader.isName(name) else {
+        guard ScriptHeader.isValidLibraryName(name) else {
             return failure(
                 "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long"
             )
         }
-        let digits = ScriptMachine.name(of: text)
+        let digits = ScriptMachine.sha1(of: text)
         guard
             let machine = ScriptMachine(
-                owner: .system, forgotten: -1, countedIn: memory)
-        else { return failure("\(RedisError.outOfRoom)") }
-        machine.begin(digits, version: 2)
-        machine.call(function: [])
+                owner: .system, generation: -1, countedIn: memory)
+        else { return failure("\(RedisError.outOfClientMemory)") }
+        machine.beginScript(digits, version: 2)
+        machine.selectFunction([])
         machine.beginSlice()
-        var event = unsafe machine.run(text)
+        var event = unsafe machine.start(text)
         for _ in 0..<slicesMax {
-            guard case .rests = event else { break }
+            guard case .yielded = event else { break }
             machine.beginSlice()
-            event = machine.run()
+            event = machine.resume()
         }
         guard case .ended = event else { return failure("ERR FUNCTION LOAD timeout") }
         var parser = RESPReplyParser()
@@ -148,7 +148,9 @@ extension FunctionLibrary {
         guard case .reply(let reply) = parser.nextReply() else {
             return failure("ERR the library could not be read")
         }
-        if case .error(let why) = reply { return failure(String(decoding: why, as: UTF8.self)) }
+        if case .error(let reason) = reply {
+            return failure(String(decoding: reason, as: UTF8.self))
+        }
         guard case .array(let rows) = reply, !rows.isEmpty else {
             return failure("ERR No functions registered")
         }
@@ -171,36 +173,36 @@ extension FunctionLibrary {
         }
         return .success(
             FunctionLibrary(
-                name: Array(name.utf8), text: ScriptText(digits, text, header),
+                name: Array(name.utf8), text: ScriptText(name: digits, bytes: text, header: header),
                 functions: functions.sorted { $0.name.lexicographicallyPrecedes($1.name) }))
     }
 }
 
 extension FunctionLibraries {
     /// FUNCTION LIST
-    public func list(_ words: RESPArguments, into out: inout RESPWriter) {
+    public func writeList(_ arguments: RESPArguments, into out: inout RESPWriter) {
         var showsText = false
         var pattern: Int?
-        var place = 2
-        while place < words.count {
-            if !showsText, words[place].equalsOption("withcode") {
+        var index = 2
+        while index < arguments.count {
+            if !showsText, arguments[index].equalsOption("withcode") {
                 showsText = true
-            } else if pattern == nil, words[place].equalsOption("libraryname") {
-                guard place + 1 < words.count else {
+            } else if pattern == nil, arguments[index].equalsOption("libraryname") {
+                guard index + 1 < arguments.count else {
                     return out.writeError("ERR library name argument was not given")
                 }
-                place += 1
-                pattern = place
+                index += 1
+                pattern = index
             } else {
-                return out.error("ERR Unknown argument ", word: words[place])
+                return out.writeError("ERR Unknown argument ", quoting: arguments[index])
             }
-            place += 1
+            index += 1
         }
         let libraries = all.filter { library in
             guard let pattern else { return true }
             let name = library.name
-            return words[pattern].count <= 1024
-                && Glob.matches(words[pattern], name.bytes, ignoringCase: true)
+            return arguments[pattern].count <= 1024
+                && Glob.matches(arguments[pattern], name.bytes, ignoringCase: true)
         }
         out.beginArray(libraries.count)
         for library in libraries {

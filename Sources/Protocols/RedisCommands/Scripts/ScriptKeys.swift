@@ -12,7 +12,9 @@ struct ScriptKeys {
         case number
         case symbol(UInt8)
 
-        static func mark(_ character: Unicode.Scalar) -> Token { .symbol(UInt8(ascii: character)) }
+        static func punctuation(_ character: Unicode.Scalar) -> Token {
+            .symbol(UInt8(ascii: character))
+        }
     }
 
     private let tokens: [Token]
@@ -30,54 +32,55 @@ struct ScriptKeys {
         "copy", "sort", "sort_ro", "georadius", "georadiusbymember", "move", "migrate",
     ]
 
-    static func areDeclared(in text: [UInt8]) -> Bool {
-        guard let tokens = tokens(of: text), tokens.count <= tokensMax else { return false }
+    static func usesOnlyDeclaredKeys(in text: [UInt8]) -> Bool {
+        guard let tokens = tokenize(text), tokens.count <= tokensMax else { return false }
         var script = ScriptKeys(tokens: tokens)
-        script.findAliases()
+        script.findKeyAliases()
         return script.namesOnlyDeclaredKeys
     }
 
     private init(tokens: [Token]) { self.tokens = tokens }
 
-    private subscript(_ place: Int) -> Token? {
-        tokens.indices.contains(place) ? tokens[place] : nil
+    private subscript(index: Int) -> Token? {
+        tokens.indices.contains(index) ? tokens[index] : nil
     }
 
-    private func name(at place: Int) -> String? {
-        if case .name(let name) = self[place] { return name }
+    private func name(at index: Int) -> String? {
+        if case .name(let name) = self[index] { return name }
         return nil
     }
 
     // MARK: Variables that hold a declared key
 
-    private mutating func findAliases() {
+    private mutating func findKeyAliases() {
         var defined: Set<Int> = []
         var others: Set<String> = []
-        for place in tokens.indices {
-            switch name(at: place) {
-            case "local" where name(at: place + 1) != "function":
-                let names = names(from: place + 1)
+        for index in tokens.indices {
+            switch name(at: index) {
+            case "local" where name(at: index + 1) != "function":
+                let names = names(from: index + 1)
                 var value = names.end + 1
-                var isKey = self[names.end] == .mark("=") && self[names.end + 1] != .mark("=")
-                for (count, variable) in names.places.enumerated() {
-                    let end = isKey ? endOfKey(from: value) : nil
-                    guard let end, ends(at: end) || self[end] == .mark(",") else {
+                var isKey =
+                    self[names.end] == .punctuation("=") && self[names.end + 1] != .punctuation("=")
+                for (count, variable) in names.indices.enumerated() {
+                    let end = isKey ? endOfKeysSubscript(from: value) : nil
+                    guard let end, expressionEnds(at: end) || self[end] == .punctuation(",") else {
                         isKey = false
                         others.insert(name(at: variable) ?? "")
                         continue
                     }
-                    isKey = count + 1 < names.places.count && self[end] == .mark(",")
+                    isKey = count + 1 < names.indices.count && self[end] == .punctuation(",")
                     value = end + 1
                     defined.insert(variable)
                     aliases.insert(name(at: variable) ?? "")
                 }
             case "for":
-                let names = names(from: place + 1)
+                let names = names(from: index + 1)
                 let isOverKeys =
                     name(at: names.end) == "in" && name(at: names.end + 1) == "ipairs"
-                    && isSpreadOfKeys(names.end + 2, end: names.end + 5)
+                    && isParenthesizedKeys(from: names.end + 2, to: names.end + 5)
                     && name(at: names.end + 5) == "do"
-                for (count, variable) in names.places.enumerated() {
+                for (count, variable) in names.indices.enumerated() {
                     if isOverKeys, count == 1 {
                         defined.insert(variable)
                         aliases.insert(name(at: variable) ?? "")
@@ -86,17 +89,17 @@ struct ScriptKeys {
                     }
                 }
             case "function":
-                var at = place + 1
-                while let token = self[at], token != .mark("(") { at += 1 }
-                while let token = self[at], token != .mark(")") {
+                var at = index + 1
+                while let token = self[at], token != .punctuation("(") { at += 1 }
+                while let token = self[at], token != .punctuation(")") {
                     if let name = name(at: at) { others.insert(name) }
                     at += 1
                 }
             default: break
             }
         }
-        for place in tokens.indices where !defined.contains(place) {
-            if let name = name(at: place), aliases.contains(name), isAssigned(place) {
+        for index in tokens.indices where !defined.contains(index) {
+            if let name = name(at: index), aliases.contains(name), isAssigned(at: index) {
                 others.insert(name)
             }
         }
@@ -104,46 +107,46 @@ struct ScriptKeys {
     }
 
     /// The positions of comma-separated names, and the position after the list.
-    private func names(from start: Int) -> (places: [Int], end: Int) {
-        var places: [Int] = []
+    private func names(from start: Int) -> (indices: [Int], end: Int) {
+        var indices: [Int] = []
         var at = start
         while name(at: at) != nil {
-            places.append(at)
-            guard self[at + 1] == .mark(",") else { return (places, at + 1) }
+            indices.append(at)
+            guard self[at + 1] == .punctuation(",") else { return (indices, at + 1) }
             at += 2
         }
-        return (places, at)
+        return (indices, at)
     }
 
     /// The position after `KEYS[index]`, if that expression begins at `start`.
-    private func endOfKey(from start: Int) -> Int? {
-        guard name(at: start) == "KEYS", self[start + 1] == .mark("["),
-            self[start + 3] == .mark("]")
+    private func endOfKeysSubscript(from start: Int) -> Int? {
+        guard name(at: start) == "KEYS", self[start + 1] == .punctuation("["),
+            self[start + 3] == .punctuation("]")
         else { return nil }
         return start + 4
     }
 
     /// Whether the expression must end here. A name begins the next statement.
-    private func ends(at place: Int) -> Bool {
-        switch self[place] {
+    private func expressionEnds(at index: Int) -> Bool {
+        switch self[index] {
         case nil, .symbol(UInt8(ascii: ";")): true
         case .name(let name): name != "and" && name != "or"
         default: false
         }
     }
 
-    /// Whether the variable at `place` is assigned to, alone or in a multiple assignment.
-    private func isAssigned(_ place: Int) -> Bool {
-        var at = place + 1
+    /// Whether the variable at `index` is assigned to, alone or in a multiple assignment.
+    private func isAssigned(at index: Int) -> Bool {
+        var at = index + 1
         while let token = self[at] {
             switch token {
-            case .symbol(UInt8(ascii: "=")): return self[at + 1] != .mark("=")
+            case .symbol(UInt8(ascii: "=")): return self[at + 1] != .punctuation("=")
             case .symbol(UInt8(ascii: ",")), .symbol(UInt8(ascii: ".")),
                 .symbol(UInt8(ascii: "[")), .symbol(UInt8(ascii: "]")), .number, .text:
                 break
             case .name
-            where self[at - 1] == .mark(",") || self[at - 1] == .mark(".")
-                || self[at - 1] == .mark("["):
+            where self[at - 1] == .punctuation(",") || self[at - 1] == .punctuation(".")
+                || self[at - 1] == .punctuation("["):
                 break
             default: return false
             }
@@ -155,107 +158,114 @@ struct ScriptKeys {
     // MARK: Commands
 
     private var namesOnlyDeclaredKeys: Bool {
-        for place in tokens.indices {
-            switch name(at: place) {
+        for index in tokens.indices {
+            switch name(at: index) {
             case nil: continue
             case "redis":
-                guard self[place + 1] == .mark("."), let function = name(at: place + 2) else {
+                guard self[index + 1] == .punctuation("."), let function = name(at: index + 2)
+                else {
                     return false
                 }
                 if function == "call" || function == "pcall" {
-                    guard isDeclared(callAt: place + 3) else { return false }
+                    guard usesOnlyDeclaredKeys(callAt: index + 3) else { return false }
                 }
-            case "KEYS": guard isPlainUse(place) else { return false }
+            case "KEYS": guard isReadOnlyKeysUse(at: index) else { return false }
             case .some(let name): if Self.hidden.contains(name) { return false }
             }
         }
         return true
     }
 
-    /// Whether the use of KEYS at `place` only reads it.
-    private func isPlainUse(_ place: Int) -> Bool {
-        if self[place - 1] == .mark("#") { return true }
-        if self[place + 1] == .mark("["), let end = endOfBracket(place + 1) {
-            return !isAssigned(end - 1)
+    /// Whether the use of KEYS at `index` only reads it.
+    private func isReadOnlyKeysUse(at index: Int) -> Bool {
+        if self[index - 1] == .punctuation("#") { return true }
+        if self[index + 1] == .punctuation("["), let end = endOfBracket(at: index + 1) {
+            return !isAssigned(at: end - 1)
         }
-        let function = name(at: place - 2)
+        let function = name(at: index - 2)
         return (function == "unpack" || function == "ipairs")
-            && isSpreadOfKeys(place - 1, end: place + 2)
+            && isParenthesizedKeys(from: index - 1, to: index + 2)
     }
 
     /// Whether the tokens from `start` to `end` are exactly `(KEYS)`.
-    private func isSpreadOfKeys(_ start: Int, end: Int) -> Bool {
-        end == start + 3 && self[start] == .mark("(") && name(at: start + 1) == "KEYS"
-            && self[start + 2] == .mark(")")
+    private func isParenthesizedKeys(from start: Int, to end: Int) -> Bool {
+        end == start + 3 && self[start] == .punctuation("(") && name(at: start + 1) == "KEYS"
+            && self[start + 2] == .punctuation(")")
     }
 
     /// The position after the bracket that closes the one at `start`.
-    private func endOfBracket(_ start: Int) -> Int? {
+    private func endOfBracket(at start: Int) -> Int? {
         var depth = 0
-        for place in start..<tokens.count {
-            switch tokens[place] {
+        for index in start..<tokens.count {
+            switch tokens[index] {
             case .symbol(UInt8(ascii: "(")), .symbol(UInt8(ascii: "[")), .symbol(UInt8(ascii: "{")):
                 depth += 1
             case .symbol(UInt8(ascii: ")")), .symbol(UInt8(ascii: "]")), .symbol(UInt8(ascii: "}")):
                 depth -= 1
-                if depth == 0 { return place + 1 }
+                if depth == 0 { return index + 1 }
             default: break
             }
         }
         return nil
     }
 
-    private func isDeclared(callAt start: Int) -> Bool {
-        guard self[start] == .mark("("), let end = endOfBracket(start) else { return false }
-        var words: [Range<Int>] = []
-        var from = start + 1
-        var place = from
-        while place < end {
-            if place == end - 1 || tokens[place] == .mark(",") {
-                words.append(from..<place)
-                from = place + 1
-            }
-            let opens = [Token.mark("("), .mark("["), .mark("{")].contains(tokens[place])
-            place = opens ? endOfBracket(place) ?? end : place + 1
+    private func usesOnlyDeclaredKeys(callAt start: Int) -> Bool {
+        guard self[start] == .punctuation("("), let end = endOfBracket(at: start) else {
+            return false
         }
-        guard let first = words.first, first.count == 1,
+        var arguments: [Range<Int>] = []
+        var from = start + 1
+        var index = from
+        while index < end {
+            if index == end - 1 || tokens[index] == .punctuation(",") {
+                arguments.append(from..<index)
+                from = index + 1
+            }
+            let opens = [Token.punctuation("("), .punctuation("["), .punctuation("{")].contains(
+                tokens[index])
+            index = opens ? endOfBracket(at: index) ?? end : index + 1
+        }
+        guard let first = arguments.first, first.count == 1,
             case .text(let name) = tokens[first.lowerBound],
             let row = CommandTable.row(named: name), let command = row.command,
             row.subcommands.isEmpty, !Self.farReaching.contains(row.name), row.keys.countAt == 0
         else { return false }
         if row.keys.first == 0 { return Self.harmless.contains(command) }
         // The last argument may expand to several values.
-        var count = words.count
-        if row.keys.last < 0, let last = words.last,
-            tokens[last].contains(.mark(")")) || tokens[last].contains(.mark("."))
+        var count = arguments.count
+        if row.keys.last < 0, let last = arguments.last,
+            tokens[last].contains(.punctuation(")")) || tokens[last].contains(.punctuation("."))
         {
             let isKeys =
                 last.count == 4 && self.name(at: last.lowerBound) == "unpack"
-                && isSpreadOfKeys(last.lowerBound + 1, end: last.upperBound)
+                && isParenthesizedKeys(from: last.lowerBound + 1, to: last.upperBound)
             guard isKeys, row.keys.step == 1, row.keys.last == -1 else { return false }
             count -= 1
         }
         let last = row.keys.last < 0 ? count - 1 + (row.keys.last + 1) : row.keys.last
-        guard last < words.count else { return false }
-        for place in stride(from: row.keys.first, through: last, by: max(1, row.keys.step)) {
-            guard isDeclaredKey(words[place]) else { return false }
+        guard last < arguments.count else { return false }
+        for index in stride(from: row.keys.first, through: last, by: max(1, row.keys.step)) {
+            guard isDeclaredKey(arguments[index]) else { return false }
         }
         return true
     }
 
-    private func isDeclaredKey(_ word: Range<Int>) -> Bool {
-        if word.count == 1, let name = name(at: word.lowerBound) { return aliases.contains(name) }
-        return name(at: word.lowerBound) == "KEYS" && self[word.lowerBound + 1] == .mark("[")
-            && endOfBracket(word.lowerBound + 1) == word.upperBound
+    private func isDeclaredKey(_ argument: Range<Int>) -> Bool {
+        if argument.count == 1, let name = name(at: argument.lowerBound) {
+            return aliases.contains(name)
+        }
+        return name(at: argument.lowerBound) == "KEYS"
+            && self[argument.lowerBound + 1] == .punctuation("[")
+            && endOfBracket(at: argument.lowerBound + 1) == argument.upperBound
     }
 
     // MARK: Tokens
 
     /// nil: the text cannot be tokenized.
-    private static func tokens(of text: [UInt8]) -> [Token]? {
+    private static func tokenize(_ text: [UInt8]) -> [Token]? {
         var tokens: [Token] = []
         var at = 0
-        func byte(_ place: Int) -> UInt8 { place < text.count ? text[place] : 0 }
+        func byte(_ offset: Int) -> UInt8 { offset < text.count ? text[offset] : 0 }
         /// The position after `[[…]]` or `[=[…]=]`; nil: none begins here.
         func endOfLongText(_ start: Int) -> Int?? {
             var level = 0
@@ -263,12 +273,12 @@ struct ScriptKeys {
             guard byte(start) == UInt8(ascii: "["), byte(start + 1 + level) == UInt8(ascii: "[")
             else { return .some(nil) }
             let close: [UInt8] = [0x5D] + [UInt8](repeating: 0x3D, count: level) + [0x5D]
-            var place = start + 2 + level
-            while place + close.count <= text.count {
-                if text[place..<place + close.count].elementsEqual(close) {
-                    return place + close.count
+            var offset = start + 2 + level
+            while offset + close.count <= text.count {
+                if text[offset..<offset + close.count].elementsEqual(close) {
+                    return offset + close.count
                 }
-                place += 1
+                offset += 1
             }
             return nil
         }
@@ -306,11 +316,11 @@ struct ScriptKeys {
                     .text(isPlain ? String(decoding: text[start..<at], as: UTF8.self) : ""))
                 at += 1
             case 0x30...0x39:
-                while isWord(byte(at)) || byte(at) == UInt8(ascii: ".") { at += 1 }
+                while isIdentifierByte(byte(at)) || byte(at) == UInt8(ascii: ".") { at += 1 }
                 tokens.append(.number)
-            case _ where isWord(first):
+            case _ where isIdentifierByte(first):
                 let start = at
-                while isWord(byte(at)) { at += 1 }
+                while isIdentifierByte(byte(at)) { at += 1 }
                 tokens.append(.name(String(decoding: text[start..<at], as: UTF8.self)))
             default:
                 tokens.append(.symbol(first))
@@ -320,7 +330,7 @@ struct ScriptKeys {
         return tokens
     }
 
-    private static func isWord(_ byte: UInt8) -> Bool {
+    private static func isIdentifierByte(_ byte: UInt8) -> Bool {
         switch byte {
         case 0x30...0x39, 0x41...0x5A, 0x61...0x7A, 0x5F: true
         default: false

@@ -27,30 +27,30 @@ public import Wire
     }
 
     public let owner: Principal
-    /// The value of `Scripts.forgotten` when this interpreter was created.
-    public let forgotten: Int
+    /// The value of `Scripts.generation` when this interpreter was created.
+    public let generation: Int
     private let script: OpaquePointer
     private let held: HeldBytes
     /// The end of the time slice. The script then pauses, however many commands it has called.
     private var sliceEndNs: UInt64 = 0
 
     /// nil: there is no memory for an interpreter.
-    public init?(owner: Principal, forgotten: Int, countedIn clientMemory: ClientMemory) {
+    public init?(owner: Principal, generation: Int, countedIn clientMemory: ClientMemory) {
         guard let script = unsafe script_new(Self.bytesMax) else { return nil }
         unsafe self.script = script
         self.owner = owner
-        self.forgotten = forgotten
+        self.generation = generation
         let isUser = owner != .system && owner != .anonymous
         held = HeldBytes(countedIn: clientMemory, for: isUser ? .user(owner.rawValue) : .backend)
-        guard counts() else { return nil }
+        guard updateMemoryCharge() else { return nil }
     }
 
     deinit { unsafe script_free(script) }
 
     var isWorthKeeping: Bool { unsafe script_bytes(script) <= Self.keptBytesMax }
 
-    /// Counts the memory that the script uses now. False: the node has no room for it.
-    private func counts() -> Bool {
+    /// Counts the memory that the script uses now. False: the node has no memory for it.
+    private func updateMemoryCharge() -> Bool {
         let used = unsafe script_bytes(script)
         if used == held.count { return true }
         if used < held.count {
@@ -60,7 +60,7 @@ public import Wire
         return held.tryGrow(by: used - held.count)
     }
 
-    public func begin(_ name: ScriptName, version: UInt8) {
+    public func beginScript(_ name: ScriptName, version: UInt8) {
         invariant(name.digits.count == ScriptName.count, "a script's name is not a SHA-1")
         unsafe name.digits.withUnsafeBytes { name in
             unsafe script_begin(
@@ -69,18 +69,18 @@ public import Wire
     }
 
     /// Selects the function to call when the script is a library. See `script_function`.
-    public func call(function: [UInt8]) {
+    public func selectFunction(_ function: [UInt8]) {
         unsafe function.withUnsafeBytes { unsafe script_function(script, $0.baseAddress, $0.count) }
     }
 
-    public func add(_ word: RawSpan, isKey: Bool) {
-        unsafe script_add(script, isKey ? 1 : 0, word.unsafeBuffer.baseAddress, word.count)
+    public func addArgument(_ argument: RawSpan, isKey: Bool) {
+        unsafe script_add(script, isKey ? 1 : 0, argument.unsafeBuffer.baseAddress, argument.count)
     }
 
     public enum Event {
-        case calls, rests, ended
+        case callsCommand, yielded, ended
         /// The node's memory for its clients is full.
-        case outOfRoom
+        case outOfClientMemory
     }
 
     public func beginSlice(ns: UInt64 = ScriptLimits.sliceNs) {
@@ -89,40 +89,40 @@ public import Wire
 
     /// Runs the script from its beginning. The caller keeps `text` until the script has ended.
     @unsafe
-    public func run(_ text: [UInt8]) -> Event {
+    public func start(_ text: [UInt8]) -> Event {
         unsafe text.withUnsafeBytes { text in
             unsafe script_source(script, text.baseAddress, text.count)
-            return run()
+            return resume()
         }
     }
 
     /// Runs until the script needs the shard or ends, or until its time slice is over.
-    public func run() -> Event {
+    public func resume() -> Event {
         let state = unsafe script_run(script, sliceEndNs)
-        guard counts() else { return .outOfRoom }
+        guard updateMemoryCharge() else { return .outOfClientMemory }
         switch UInt32(state) {
-        case SCRIPT_CALLS.rawValue: return .calls
-        case SCRIPT_RESTS.rawValue: return .rests
+        case SCRIPT_CALLS.rawValue: return .callsCommand
+        case SCRIPT_RESTS.rawValue: return .yielded
         default: return .ended
         }
     }
 
     /// Passes the reply to the script's command, and resumes the script.
-    public func run(reply: [UInt8]) -> Event {
-        run(replyBytes: reply.bytes)
+    public func resume(reply: [UInt8]) -> Event {
+        resume(replyBytes: reply.bytes)
     }
 
-    public func run(replyBytes reply: RawSpan) -> Event {
+    public func resume(replyBytes reply: RawSpan) -> Event {
         unsafe script_reply(script, reply.unsafeBuffer.baseAddress, reply.count)
-        return run()
+        return resume()
     }
 
     /// The command that the script waits for. Valid until the script resumes.
-    @unsafe public var words: RESPArguments {
+    @unsafe public var arguments: RESPArguments {
         @_lifetime(immortal) get { unsafe RESPArguments(packed: script_words(script)) }
     }
     /// Whether the script only asks if the command is permitted. The command is then not executed.
-    public var asksForPermission: Bool { unsafe script_asks(script) != 0 }
+    public var isPermissionCheck: Bool { unsafe script_asks(script) != 0 }
     /// The RESP version of the command's reply.
     public var version: UInt8 { unsafe UInt8(script_version(script)) }
 
@@ -138,7 +138,7 @@ public import Wire
 
     // MARK: Texts
 
-    public static func name(of text: [UInt8]) -> ScriptName {
+    public static func sha1(of text: [UInt8]) -> ScriptName {
         unsafe text.withUnsafeBytes { text in
             unsafe withUnsafeTemporaryAllocation(of: CChar.self, capacity: 41) { digits in
                 unsafe script_sha1(text.baseAddress, text.count, digits.baseAddress)
@@ -148,13 +148,13 @@ public import Wire
     }
 
     /// Returns the compile error; nil if the text compiles.
-    public static func mistake(in text: [UInt8]) -> String? {
+    public static func compileError(in text: [UInt8]) -> String? {
         unsafe text.withUnsafeBytes { text in
-            unsafe withUnsafeTemporaryAllocation(of: CChar.self, capacity: 256) { why in
-                if unsafe script_compiles(text.baseAddress, text.count, why.baseAddress) != 0 {
+            unsafe withUnsafeTemporaryAllocation(of: CChar.self, capacity: 256) { message in
+                if unsafe script_compiles(text.baseAddress, text.count, message.baseAddress) != 0 {
                     return nil
                 }
-                let bytes = unsafe why.prefix { $0 != 0 }.map { UInt8(bitPattern: $0) }
+                let bytes = unsafe message.prefix { $0 != 0 }.map { UInt8(bitPattern: $0) }
                 return String(decoding: bytes.map { $0 < 0x20 ? 0x20 : $0 }, as: UTF8.self)
             }
         }
@@ -168,13 +168,13 @@ public struct IdleMachines {
 
     public init() {}
 
-    public mutating func take(_ owner: Principal, forgotten: Int) -> ScriptMachine? {
-        all.removeAll { $0.forgotten != forgotten }
-        guard let place = all.lastIndex(where: { $0.owner == owner }) else { return nil }
-        return all.remove(at: place)
+    public mutating func acquire(for owner: Principal, generation: Int) -> ScriptMachine? {
+        all.removeAll { $0.generation != generation }
+        guard let index = all.lastIndex(where: { $0.owner == owner }) else { return nil }
+        return all.remove(at: index)
     }
 
-    public mutating func give(_ machine: ScriptMachine) {
+    public mutating func release(_ machine: ScriptMachine) {
         guard machine.isWorthKeeping else { return }
         if all.count == Self.countMax { all.removeFirst() }
         all.append(machine)
@@ -188,7 +188,7 @@ public enum ScriptLimits {
     /// that takes locks forces other scripts to take locks too.
     public static let directNs: UInt64 = 1_000_000
     /// After this time, a running script becomes visible to SCRIPT KILL.
-    public static let notedMs: UInt64 = 5
+    public static let killableAfterMs: UInt64 = 5
     /// Every script is stopped after this time.
     public static let longestMs: UInt64 = 30_000
     /// The size limit of a script. Compiling a script blocks its shard.
@@ -198,16 +198,16 @@ public enum ScriptLimits {
 /// What FUNCTION STATS shows of a function that runs.
 public struct RunningFunction: Sendable {
     /// The same limits as for a command in SLOWLOG.
-    private static let wordsMax = 32
-    private static let wordBytesMax = 128
+    private static let argumentsMax = 32
+    private static let argumentBytesMax = 128
 
-    public let words: [[UInt8]]
+    public let arguments: [[UInt8]]
     public let startedMs: UInt64
 
     /// A user's keys and arguments must not be revealed to others.
-    public init(_ words: RESPArguments, withArguments: Bool, startedMs: UInt64) {
-        self.words = (0..<min(words.count, withArguments ? Self.wordsMax : 3)).map {
-            Array(words[$0].extracting(first: Self.wordBytesMax))
+    public init(_ arguments: RESPArguments, withArguments: Bool, startedMs: UInt64) {
+        self.arguments = (0..<min(arguments.count, withArguments ? Self.argumentsMax : 3)).map {
+            Array(arguments[$0].extracting(first: Self.argumentBytesMax))
         }
         self.startedMs = startedMs
     }

@@ -7,10 +7,10 @@ public struct ScriptName: Hashable, Sendable {
     public static let count = 40
     public let digits: [UInt8]
 
-    /// nil if the word is not a SHA-1 in hexadecimal. Case is ignored.
-    public init?(_ word: RawSpan) {
-        guard word.count == Self.count else { return nil }
-        digits = Array(word).map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }
+    /// nil if the argument is not a SHA-1 in hexadecimal. Case is ignored.
+    public init?(_ argument: RawSpan) {
+        guard argument.count == Self.count else { return nil }
+        digits = Array(argument).map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }
     }
 
     public init(digits: [UInt8]) { self.digits = digits }
@@ -25,11 +25,11 @@ public final class ScriptText: Sendable {
     public let header: ScriptHeader
     public var hasHeader: Bool { bytes.starts(with: "#!".utf8) }
 
-    public init(_ name: ScriptName, _ bytes: [UInt8], _ header: ScriptHeader) {
+    public init(name: ScriptName, bytes: [UInt8], header: ScriptHeader) {
         self.name = name
         self.bytes = bytes
         self.header = header
-        declaresKeys = ScriptKeys.areDeclared(in: bytes)
+        declaresKeys = ScriptKeys.usesOnlyDeclaredKeys(in: bytes)
     }
 }
 
@@ -42,7 +42,7 @@ public struct ScriptTexts {
 
     private struct Entry {
         let text: ScriptText
-        /// SCRIPT LOAD keeps a script until SCRIPT FLUSH; EVAL only while there is room.
+        /// SCRIPT LOAD keeps a script until SCRIPT FLUSH; EVAL only while there is space.
         var isLoaded: Bool
         var used: UInt64
     }
@@ -52,7 +52,7 @@ public struct ScriptTexts {
     private var evaluated = 0
     private var uses: UInt64 = 0
 
-    public func knows(_ name: ScriptName) -> Bool { all[name] != nil }
+    public func contains(_ name: ScriptName) -> Bool { all[name] != nil }
 
     public mutating func find(_ name: ScriptName) -> ScriptText? {
         uses += 1
@@ -60,7 +60,7 @@ public struct ScriptTexts {
         return all[name]?.text
     }
 
-    /// Adds a script and returns how many were evicted for it; nil: there is no room.
+    /// Adds a script and returns how many were evicted for it; nil: there is no space.
     public mutating func add(_ text: ScriptText, isLoaded: Bool) -> Int? {
         uses += 1
         if let known = all[text.name] {
@@ -73,7 +73,7 @@ public struct ScriptTexts {
         while evaluated > 0,
             bytes + text.bytes.count > Self.bytesMax || !isLoaded && evaluated >= Self.evaluatedMax
         {
-            dropOldest()
+            evictOldest()
             dropped += 1
         }
         guard bytes + text.bytes.count <= Self.bytesMax else { return nil }
@@ -89,7 +89,7 @@ public struct ScriptTexts {
         evaluated = 0
     }
 
-    private mutating func dropOldest() {
+    private mutating func evictOldest() {
         let oldest = all.filter { !$0.value.isLoaded }.min { $0.value.used < $1.value.used }
         guard let oldest else { return }
         all[oldest.key] = nil
@@ -104,7 +104,7 @@ public struct Scripts: ~Copyable {
     public let libraries = Guarded(FunctionLibraries())
     /// Incremented whenever scripts are removed. A shard discards script state that it cached under
     /// an earlier value.
-    public let forgotten = Atomic<Int>(0)
+    public let generation = Atomic<Int>(0)
     /// Scripts that have not ended within their first slice, and how many of them have written.
     public let running = Atomic<Int>(0)
     public let runningFunctions = Guarded([ObjectIdentifier: RunningFunction]())
@@ -133,7 +133,7 @@ public struct ScriptHeader: Sendable {
 
     public init() {}
 
-    public static func isName(_ name: String) -> Bool {
+    public static func isValidLibraryName(_ name: String) -> Bool {
         !name.isEmpty
             && name.utf8.allSatisfy { byte in
                 switch byte {
@@ -144,52 +144,52 @@ public struct ScriptHeader: Sendable {
     }
 
     /// Parses the first line. A failure carries the error text.
-    public static func read(_ text: [UInt8], isLibrary: Bool = false) -> Result<
-        ScriptHeader, Mistake
+    public static func parse(_ text: [UInt8], isLibrary: Bool = false) -> Result<
+        ScriptHeader, Failure
     > {
         var header = ScriptHeader()
         guard text.starts(with: Array("#!".utf8)) else {
-            return isLibrary ? .failure(Mistake("Missing library metadata")) : .success(header)
+            return isLibrary ? .failure(Failure("Missing library metadata")) : .success(header)
         }
         let line = String(decoding: text.prefix { $0 != 0x0A }, as: UTF8.self)
-        let words = line.split(whereSeparator: { $0 == " " || $0 == "\r" })
-        guard (isLibrary ? words[0].lowercased() : String(words[0])) == "#!lua" else {
-            let engine = words.first.map { String($0.dropFirst(2)) } ?? ""
+        let tokens = line.split(whereSeparator: { $0 == " " || $0 == "\r" })
+        guard (isLibrary ? tokens[0].lowercased() : String(tokens[0])) == "#!lua" else {
+            let engine = tokens.first.map { String($0.dropFirst(2)) } ?? ""
             return .failure(
-                Mistake(
+                Failure(
                     isLibrary
                         ? "Engine '\(engine)' not found"
                         : "Unexpected engine in script shebang: \(engine)"))
         }
-        for word in words.dropFirst() {
-            if word.hasPrefix("flags="), !isLibrary {
-                for flag in word.dropFirst(6).split(separator: ",") {
+        for token in tokens.dropFirst() {
+            if token.hasPrefix("flags="), !isLibrary {
+                for flag in token.dropFirst(6).split(separator: ",") {
                     guard flags.contains(String(flag)) else {
-                        return .failure(Mistake("Unexpected flag in script shebang: \(flag)"))
+                        return .failure(Failure("Unexpected flag in script shebang: \(flag)"))
                     }
                     if flag == "no-writes" { header.mayWrite = false }
                     if flag == "allow-oom" { header.allowsOOM = true }
                 }
-            } else if word.hasPrefix("name="), isLibrary {
+            } else if token.hasPrefix("name="), isLibrary {
                 guard header.name == nil else {
                     return .failure(
-                        Mistake("Invalid metadata value, name argument was given multiple times"))
+                        Failure("Invalid metadata value, name argument was given multiple times"))
                 }
-                let name = word.dropFirst(5)
+                let name = token.dropFirst(5)
                 let isQuoted = name.count > 1 && name.first == "\"" && name.last == "\""
                 header.name = String(isQuoted ? name.dropFirst().dropLast() : name)
             } else {
                 return .failure(
-                    Mistake(
+                    Failure(
                         isLibrary
-                            ? "Invalid metadata value given: \(word)"
-                            : "Unknown lua shebang option: \(word)"))
+                            ? "Invalid metadata value given: \(token)"
+                            : "Unknown lua shebang option: \(token)"))
             }
         }
         return .success(header)
     }
 
-    public struct Mistake: Error {
+    public struct Failure: Error {
         public let text: String
         public init(_ text: String) { self.text = text }
     }

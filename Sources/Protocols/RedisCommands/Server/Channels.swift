@@ -43,7 +43,7 @@ public struct Channels: ~Copyable {
         var laterPattern = NameID.null
         var earlierPattern = NameID.null
         /// The user whose share pays for comparing this pattern.
-        var payer: Principal? = nil
+        var tenant: Principal? = nil
 
         func hasText(_ other: RawSpan) -> Bool { text.bytes.equals(other) }
     }
@@ -68,12 +68,12 @@ public struct Channels: ~Copyable {
     }
 
     /// A session's subscription state. A session has one for channels and one for patterns.
-    public struct Own {
+    public struct SessionSubscriptions {
         public var subscriber = SubscriberID.null
         public var count = 0
         /// How many of the patterns are not of the form `prefix*`. Only those must be matched
         /// against a channel's name.
-        public var compared = 0
+        public var globPatternCount = 0
 
         public init() {}
     }
@@ -93,11 +93,11 @@ public struct Channels: ~Copyable {
     private var fixedCounts = [Int](repeating: 0, count: fixedMax + 1)
     public private(set) var patternCount = 0
     /// Subscribers whose connections are closed.
-    @usableFromInline var leaving: [SubscriberID] = []
+    @usableFromInline var detached: [SubscriberID] = []
     /// The work of comparing a channel with all patterns of users: a unit takes up to about ten
     /// microseconds. One user gets 2,048 units.
-    private var comparing = Pool(.patterns, capacity: 4096 * 32 / 31)
-    public var excessOfPatterns: Pool.Excess? { comparing.excess }
+    private var matchingBudget = Pool(.patterns, capacity: 4096 * 32 / 31)
+    public var excessOfPatterns: Pool.Excess? { matchingBudget.excess }
 
     public init(hashing: KeyHash, namesOfNode: SubscribedNames = SubscribedNames()) {
         self.hashing = hashing
@@ -125,25 +125,26 @@ public struct Channels: ~Copyable {
         return names[subscriptions[first].name].text
     }
 
-    /// Ends all delivery to a subscriber. `takeApart` removes its subscriptions later.
-    public mutating func leave(_ subscriber: SubscriberID) {
+    /// Ends all delivery to a subscriber. `purgeDetachedSubscriptions` removes its subscriptions
+    /// later.
+    public mutating func detachSubscriber(_ subscriber: SubscriberID) {
         guard subscriber != .null else { return }
         subscribers[subscriber].connection = nil
-        leaving.append(subscriber)
+        detached.append(subscriber)
     }
 
-    @inlinable public var hasLeaving: Bool { !leaving.isEmpty }
+    @inlinable public var hasDetached: Bool { !detached.isEmpty }
 
-    /// Removes subscriptions of subscribers that have left, at most `most` in a call.
-    public mutating func takeApart(most: Int) {
-        var left = most
-        while left > 0, let subscriber = leaving.last {
+    /// Removes subscriptions of subscribers that have left, at most `limit` in a call.
+    public mutating func purgeDetachedSubscriptions(limit: Int) {
+        var left = limit
+        while left > 0, let subscriber = detached.last {
             let first = subscribers[subscriber].first
             if first == .null {
                 subscribers.remove(subscriber)
-                leaving.removeLast()
+                detached.removeLast()
             } else {
-                end(first)
+                removeSubscription(first)
             }
             left -= 1
         }
@@ -152,32 +153,40 @@ public struct Channels: ~Copyable {
     // MARK: Subscribing
 
     /// The client memory that a new subscription needs; nil: the subscription already exists.
-    public func cost(of subscriber: SubscriberID, _ bytes: RawSpan, kind: Kind) -> Int? {
-        let name = find(bytes, kind: kind)
-        let exists = name != .null && subscriber != .null && find(subscriber, name) != .null
+    public func subscriptionCost(for subscriber: SubscriberID, name bytes: RawSpan, kind: Kind)
+        -> Int?
+    {
+        let name = findName(bytes, kind: kind)
+        let exists =
+            name != .null && subscriber != .null
+            && findSubscription(of: subscriber, to: name) != .null
         return exists ? nil : Self.subscriptionBytes + bytes.count
     }
 
     /// Adds a pattern that must be compared, unless it exists, at the cost of a user's share. A
     /// subscription to it must follow. False: the share is used up.
-    public mutating func add(pattern: RawSpan, for user: Principal) -> Bool {
-        guard find(pattern, kind: .pattern) == .null else { return true }
-        guard comparing.tryAcquire(Self.units(pattern.count), for: .user(user.rawValue)) else {
+    public mutating func reserveGlobPattern(_ pattern: RawSpan, for user: Principal) -> Bool {
+        guard findName(pattern, kind: .pattern) == .null else { return true }
+        guard
+            matchingBudget.tryAcquire(
+                Self.matchCostUnits(patternBytes: pattern.count), for: .user(user.rawValue))
+        else {
             return false
         }
-        let id = add(pattern, kind: .pattern)
-        names[id].payer = user
+        let id = addName(pattern, kind: .pattern)
+        names[id].tenant = user
         return true
     }
 
-    private static func units(_ patternBytes: Int) -> Int { 1 + patternBytes / 128 }
+    private static func matchCostUnits(patternBytes: Int) -> Int { 1 + patternBytes / 128 }
 
     /// Adds a subscription, which must not exist yet.
     public mutating func subscribe(_ subscriber: SubscriberID, to bytes: RawSpan, kind: Kind) {
-        var name = find(bytes, kind: kind)
-        if name == .null { name = add(bytes, kind: kind) }
-        if subscriptions.count >= subscriptionHeads.count { growSubscriptions() }
-        let bucket = Self.bucket(Self.hash(subscriber, name), subscriptionHeads.count)
+        var name = findName(bytes, kind: kind)
+        if name == .null { name = addName(bytes, kind: kind) }
+        if subscriptions.count >= subscriptionHeads.count { growSubscriptionTable() }
+        let bucket = Self.bucketIndex(
+            hash: Self.hash(subscriber, name), bucketCount: subscriptionHeads.count)
         guard
             let id = subscriptions.insert(
                 Subscription(
@@ -205,15 +214,15 @@ public struct Channels: ~Copyable {
     public mutating func unsubscribe(
         _ subscriber: SubscriberID, from bytes: RawSpan, kind: Kind
     ) -> Int {
-        let name = find(bytes, kind: kind)
+        let name = findName(bytes, kind: kind)
         guard subscriber != .null, name != .null else { return 0 }
-        let id = find(subscriber, name)
+        let id = findSubscription(of: subscriber, to: name)
         guard id != .null else { return 0 }
-        end(id)
+        removeSubscription(id)
         return Self.subscriptionBytes + bytes.count
     }
 
-    private mutating func end(_ id: SubscriptionID) {
+    private mutating func removeSubscription(_ id: SubscriptionID) {
         let ended = subscriptions[id]
         if ended.earlierOfSubscriber == .null {
             subscribers[ended.subscriber].first = ended.laterOfSubscriber
@@ -235,7 +244,8 @@ public struct Channels: ~Copyable {
         } else {
             subscriptions[ended.laterOfName].earlierOfName = ended.earlierOfName
         }
-        let bucket = Self.bucket(Self.hash(ended.subscriber, ended.name), subscriptionHeads.count)
+        let bucket = Self.bucketIndex(
+            hash: Self.hash(ended.subscriber, ended.name), bucketCount: subscriptionHeads.count)
         if subscriptionHeads[bucket] == id {
             subscriptionHeads[bucket] = ended.next
         } else {
@@ -247,14 +257,14 @@ public struct Channels: ~Copyable {
         }
         subscriptions.remove(id)
         names[ended.name].count -= 1
-        if names[ended.name].count == 0 { remove(ended.name) }
+        if names[ended.name].count == 0 { removeName(ended.name) }
     }
 
     // MARK: Publishing
 
     /// The first subscription to a channel; `null` if the channel has no subscribers.
     public func firstSubscription(of channel: RawSpan, kind: Kind = .channel) -> SubscriptionID {
-        let name = find(channel, kind: kind)
+        let name = findName(channel, kind: kind)
         return name == .null ? .null : names[name].first
     }
 
@@ -271,20 +281,20 @@ public struct Channels: ~Copyable {
         subscribers[subscriptions[subscription].subscriber].connection
     }
 
-    public func pattern(_ id: NameID) -> [UInt8] {
+    public func patternText(of id: NameID) -> [UInt8] {
         names[id].text
     }
 
     /// Adds to `found` the IDs of all patterns that may match a channel: the channel's name
     /// starts with their text before the first wildcard.
-    public func findPatterns(for channel: RawSpan, into found: inout [NameID]) {
+    public func findCandidatePatterns(for channel: RawSpan, into found: inout [NameID]) {
         guard patternCount > 0 else { return }
-        var beginning = PrefixHash(hashing, 0)
+        var prefixHash = PrefixHash(hashing, 0)
         for length in 0...min(channel.count, Self.fixedMax) {
-            if length > 0 { beginning.add(channel[length - 1]) }
+            if length > 0 { prefixHash.add(channel[length - 1]) }
             guard fixedCounts[length] > 0 else { continue }
-            let hash = beginning.value
-            var id = patternHeads[Self.bucket(hash, patternHeads.count)]
+            let hash = prefixHash.value
+            var id = patternHeads[Self.bucketIndex(hash: hash, bucketCount: patternHeads.count)]
             while id != .null {
                 if names[id].fixedHash == hash, names[id].fixedCount == length {
                     found.append(id)
@@ -294,8 +304,8 @@ public struct Channels: ~Copyable {
         }
     }
 
-    public func listenerCount(of channel: RawSpan, kind: Kind = .channel) -> Int {
-        let name = find(channel, kind: kind)
+    public func subscriberCount(of channel: RawSpan, kind: Kind = .channel) -> Int {
+        let name = findName(channel, kind: kind)
         return name == .null ? 0 : names[name].count
     }
 
@@ -313,7 +323,7 @@ public struct Channels: ~Copyable {
 
     // MARK: Names
 
-    private static func bucket(_ hash: UInt64, _ count: Int) -> Int {
+    private static func bucketIndex(hash: UInt64, bucketCount count: Int) -> Int {
         Int(truncatingIfNeeded: hash ^ hash >> 32) & (count - 1)
     }
 
@@ -325,10 +335,10 @@ public struct Channels: ~Copyable {
         hashing.hash(kind.rawValue, bytes)
     }
 
-    private func find(_ bytes: RawSpan, kind: Kind) -> NameID {
+    private func findName(_ bytes: RawSpan, kind: Kind) -> NameID {
         if names.count == 0 { return .null }
         let hash = hash(bytes, kind: kind)
-        var id = nameHeads[Self.bucket(hash, nameHeads.count)]
+        var id = nameHeads[Self.bucketIndex(hash: hash, bucketCount: nameHeads.count)]
         while id != .null {
             if names[id].hash == hash, names[id].kind == kind, names[id].hasText(bytes) {
                 return id
@@ -338,9 +348,10 @@ public struct Channels: ~Copyable {
         return .null
     }
 
-    private func find(_ subscriber: SubscriberID, _ name: NameID) -> SubscriptionID {
+    private func findSubscription(of subscriber: SubscriberID, to name: NameID) -> SubscriptionID {
         let hash = Self.hash(subscriber, name)
-        var id = subscriptionHeads[Self.bucket(hash, subscriptionHeads.count)]
+        var id = subscriptionHeads[
+            Self.bucketIndex(hash: hash, bucketCount: subscriptionHeads.count)]
         while id != .null {
             if subscriptions[id].subscriber == subscriber, subscriptions[id].name == name {
                 return id
@@ -352,44 +363,44 @@ public struct Channels: ~Copyable {
 
     /// Whether a pattern has the form `prefix*`. Such patterns are found by hash, so those that do
     /// not match a message cost no time.
-    public static func isBeginning(_ pattern: RawSpan) -> Bool {
+    public static func isPrefixPattern(_ pattern: RawSpan) -> Bool {
         guard pattern.last == UInt8(ascii: "*"), pattern.count <= fixedMax + 1 else {
             return false
         }
-        return !pattern.extracting(droppingLast: 1).contains(where: isSpecial)
+        return !pattern.extracting(droppingLast: 1).contains(where: isGlobMetacharacter)
     }
 
-    private static func isSpecial(_ byte: UInt8) -> Bool {
+    private static func isGlobMetacharacter(_ byte: UInt8) -> Bool {
         switch byte {
         case UInt8(ascii: "*"), UInt8(ascii: "?"), UInt8(ascii: "["), UInt8(ascii: "\\"): true
         default: false
         }
     }
 
-    private mutating func add(_ bytes: RawSpan, kind: Kind) -> NameID {
-        if names.count >= nameHeads.count { growNames() }
+    private mutating func addName(_ bytes: RawSpan, kind: Kind) -> NameID {
+        if names.count >= nameHeads.count { growNameTable() }
         let hash = hash(bytes, kind: kind)
         var fixedCount = 0
-        var beginning = PrefixHash(hashing, 0)
+        var prefixHash = PrefixHash(hashing, 0)
         let isPattern = kind == .pattern
         while isPattern, fixedCount < min(bytes.count, Self.fixedMax) {
             let byte = bytes[fixedCount]
-            if Self.isSpecial(byte) { break }
-            beginning.add(byte)
+            if Self.isGlobMetacharacter(byte) { break }
+            prefixHash.add(byte)
             fixedCount += 1
         }
-        let bucket = Self.bucket(hash, nameHeads.count)
+        let bucket = Self.bucketIndex(hash: hash, bucketCount: nameHeads.count)
         guard
             let id = names.insert(
                 Name(
                     text: Array(bytes), hash: hash, kind: kind,
-                    fixedCount: UInt8(fixedCount), fixedHash: beginning.value,
+                    fixedCount: UInt8(fixedCount), fixedHash: prefixHash.value,
                     next: nameHeads[bucket]))
         else {
             invariantBroken("more names than memory has room for")
         }
         nameHeads[bucket] = id
-        namesOfNode.add(1, to: hash, kind: kind)
+        namesOfNode.adjustShardCount(by: 1, forHash: hash, kind: kind)
         if isPattern {
             patternCount += 1
             fixedCounts[fixedCount] += 1
@@ -399,10 +410,10 @@ public struct Channels: ~Copyable {
     }
 
     /// Removes a name that has no subscribers left.
-    private mutating func remove(_ id: NameID) {
+    private mutating func removeName(_ id: NameID) {
         let name = names[id]
-        namesOfNode.add(-1, to: name.hash, kind: name.kind)
-        let bucket = Self.bucket(name.hash, nameHeads.count)
+        namesOfNode.adjustShardCount(by: -1, forHash: name.hash, kind: name.kind)
+        let bucket = Self.bucketIndex(hash: name.hash, bucketCount: nameHeads.count)
         if nameHeads[bucket] == id {
             nameHeads[bucket] = name.next
         } else {
@@ -413,13 +424,17 @@ public struct Channels: ~Copyable {
             names[at].next = name.next
         }
         if name.isPattern {
-            if let payer = name.payer {
-                comparing.release(Self.units(name.text.count), from: .user(payer.rawValue))
+            if let tenant = name.tenant {
+                matchingBudget.release(
+                    Self.matchCostUnits(patternBytes: name.text.count), from: .user(tenant.rawValue)
+                )
             }
             patternCount -= 1
             fixedCounts[Int(name.fixedCount)] -= 1
             if name.earlierPattern == .null {
-                patternHeads[Self.bucket(name.fixedHash, patternHeads.count)] = name.laterPattern
+                patternHeads[
+                    Self.bucketIndex(hash: name.fixedHash, bucketCount: patternHeads.count)] =
+                    name.laterPattern
             } else {
                 names[name.earlierPattern].laterPattern = name.laterPattern
             }
@@ -431,7 +446,7 @@ public struct Channels: ~Copyable {
     }
 
     private mutating func link(pattern id: NameID) {
-        let bucket = Self.bucket(names[id].fixedHash, patternHeads.count)
+        let bucket = Self.bucketIndex(hash: names[id].fixedHash, bucketCount: patternHeads.count)
         let head = patternHeads[bucket]
         names[id].earlierPattern = .null
         names[id].laterPattern = head
@@ -439,7 +454,7 @@ public struct Channels: ~Copyable {
         patternHeads[bucket] = id
     }
 
-    private mutating func growNames() {
+    private mutating func growNameTable() {
         let old = nameHeads
         nameHeads = Array(repeating: .null, count: old.count * 2)
         patternHeads = Array(repeating: .null, count: old.count * 2)
@@ -447,7 +462,7 @@ public struct Channels: ~Copyable {
             var id = head
             while id != .null {
                 let next = names[id].next
-                let bucket = Self.bucket(names[id].hash, nameHeads.count)
+                let bucket = Self.bucketIndex(hash: names[id].hash, bucketCount: nameHeads.count)
                 names[id].next = nameHeads[bucket]
                 nameHeads[bucket] = id
                 if names[id].isPattern { link(pattern: id) }
@@ -456,7 +471,7 @@ public struct Channels: ~Copyable {
         }
     }
 
-    private mutating func growSubscriptions() {
+    private mutating func growSubscriptionTable() {
         let old = subscriptionHeads
         subscriptionHeads = Array(repeating: .null, count: old.count * 2)
         for head in old {
@@ -464,7 +479,7 @@ public struct Channels: ~Copyable {
             while id != .null {
                 let next = subscriptions[id].next
                 let hash = Self.hash(subscriptions[id].subscriber, subscriptions[id].name)
-                let bucket = Self.bucket(hash, subscriptionHeads.count)
+                let bucket = Self.bucketIndex(hash: hash, bucketCount: subscriptionHeads.count)
                 subscriptions[id].next = subscriptionHeads[bucket]
                 subscriptionHeads[bucket] = id
                 id = next

@@ -15,30 +15,35 @@ public struct ClientFilter: Sendable {
     private var address: [UInt8]?
     private var localAddress: [UInt8]?
     private var user: [UInt8]?
-    private var sparesCaller = false
+    private var skipsCaller = false
 
     /// nil: the error has been written.
-    public static func read(_ words: RESPArguments, into out: inout RESPWriter) -> ClientFilter? {
-        if words[1].equalsOption("unblock") { return unblock(words, into: &out) }
-        return words[1].equalsOption("kill") ? kill(words, into: &out) : list(words, into: &out)
+    public static func parse(_ arguments: RESPArguments, into out: inout RESPWriter)
+        -> ClientFilter?
+    {
+        if arguments[1].equalsOption("unblock") { return parseUnblock(arguments, into: &out) }
+        return arguments[1].equalsOption("kill")
+            ? parseKill(arguments, into: &out) : parseList(arguments, into: &out)
     }
 
-    private static func list(_ words: RESPArguments, into out: inout RESPWriter) -> ClientFilter? {
-        let count = words.count
+    private static func parseList(_ arguments: RESPArguments, into out: inout RESPWriter)
+        -> ClientFilter?
+    {
+        let count = arguments.count
         var filter = ClientFilter()
         if count == 2 { return filter }
-        if count == 4, words[2].equalsOption("type") {
-            guard let kind = Self.kind(words[3], into: &out) else { return nil }
+        if count == 4, arguments[2].equalsOption("type") {
+            guard let kind = Self.parseClientType(arguments[3], into: &out) else { return nil }
             filter.kind = kind
             return filter
         }
-        guard count > 3, words[2].equalsOption("id") else {
+        guard count > 3, arguments[2].equalsOption("id") else {
             out.writeError("ERR syntax error")
             return nil
         }
         var ids: [UInt64] = []
-        for place in 3..<count {
-            guard let id = RESPNumber.parseInteger(words[place]) else {
+        for index in 3..<count {
+            guard let id = RESPNumber.parseInteger(arguments[index]) else {
                 out.writeError("ERR Invalid client ID")
                 return nil
             }
@@ -51,19 +56,20 @@ public struct ClientFilter: Sendable {
     /// The reply to a client that is unblocked.
     public enum Unblocking: Sendable { case timeout, error }
 
-    private static func unblock(_ words: RESPArguments, into out: inout RESPWriter) -> ClientFilter?
+    private static func parseUnblock(_ arguments: RESPArguments, into out: inout RESPWriter)
+        -> ClientFilter?
     {
-        let count = words.count
+        let count = arguments.count
         var filter = ClientFilter()
         filter.kills = true
         filter.unblocks = .timeout
-        if count == 4, words[3].equalsOption("error") {
+        if count == 4, arguments[3].equalsOption("error") {
             filter.unblocks = .error
-        } else if count > 4 || count == 4, !words[3].equalsOption("timeout") {
+        } else if count > 4 || count == 4, !arguments[3].equalsOption("timeout") {
             out.writeError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
             return nil
         }
-        guard let id = RESPNumber.parseInteger(words[2]) else {
+        guard let id = RESPNumber.parseInteger(arguments[2]) else {
             out.writeError("ERR value is not an integer or out of range")
             return nil
         }
@@ -71,23 +77,25 @@ public struct ClientFilter: Sendable {
         return filter
     }
 
-    private static func kill(_ words: RESPArguments, into out: inout RESPWriter) -> ClientFilter? {
-        let count = words.count
+    private static func parseKill(_ arguments: RESPArguments, into out: inout RESPWriter)
+        -> ClientFilter?
+    {
+        let count = arguments.count
         var filter = ClientFilter()
         filter.kills = true
         if count == 3 {
             filter.isOldForm = true
-            filter.address = Array(words[2])
+            filter.address = Array(arguments[2])
             return filter
         }
-        filter.sparesCaller = true
-        for place in stride(from: 2, to: count, by: 2) {
-            let option = words[place]
-            guard place + 1 < count else {
+        filter.skipsCaller = true
+        for index in stride(from: 2, to: count, by: 2) {
+            let option = arguments[index]
+            guard index + 1 < count else {
                 out.writeError("ERR syntax error")
                 return nil
             }
-            let value = words[place + 1]
+            let value = arguments[index + 1]
             if option.equalsOption("id") {
                 guard let id = RESPNumber.parseInteger(value), id > 0 else {
                     out.writeError("ERR client-id should be greater than 0")
@@ -95,7 +103,7 @@ public struct ClientFilter: Sendable {
                 }
                 filter.ids = [UInt64(id)]
             } else if option.equalsOption("type") {
-                guard let kind = Self.kind(value, into: &out) else { return nil }
+                guard let kind = Self.parseClientType(value, into: &out) else { return nil }
                 filter.kind = kind
             } else if option.equalsOption("addr") {
                 filter.address = Array(value)
@@ -106,7 +114,7 @@ public struct ClientFilter: Sendable {
             } else if option.equalsOption("skipme"),
                 value.equalsOption("yes") || value.equalsOption("no")
             {
-                filter.sparesCaller = value.equalsOption("yes")
+                filter.skipsCaller = value.equalsOption("yes")
             } else {
                 out.writeError("ERR syntax error")
                 return nil
@@ -115,14 +123,15 @@ public struct ClientFilter: Sendable {
         return filter
     }
 
-    private static func kind(_ word: RawSpan, into out: inout RESPWriter) -> Kind? {
-        if word.equalsOption("normal") { return .normal }
-        if word.equalsOption("pubsub") { return .pubsub }
+    private static func parseClientType(_ argument: RawSpan, into out: inout RESPWriter) -> Kind? {
+        if argument.equalsOption("normal") { return .normal }
+        if argument.equalsOption("pubsub") { return .pubsub }
         // No client has one of these types, but the filter is valid.
-        for known: StaticString in ["master", "slave", "replica"] where word.equalsOption(known) {
+        for known: StaticString in ["master", "slave", "replica"] where argument.equalsOption(known)
+        {
             return .other
         }
-        out.error("ERR Unknown client type '", word: word, "'")
+        out.writeError("ERR Unknown client type '", quoting: argument, tail: "'")
         return nil
     }
 
@@ -132,7 +141,7 @@ public struct ClientFilter: Sendable {
         id: UInt64, address: String, local: String, user: [UInt8], isSubscribed: Bool,
         caller: UInt64
     ) -> Bool {
-        if sparesCaller, id == caller { return false }
+        if skipsCaller, id == caller { return false }
         if let ids, !ids.contains(id) { return false }
         if let wanted = self.address, wanted != Array(address.utf8) { return false }
         if let localAddress, localAddress != Array(local.utf8) { return false }
@@ -143,7 +152,7 @@ public struct ClientFilter: Sendable {
     }
 
     /// Joins the parts of all shards.
-    public func reply(to parts: [[UInt8]], into out: inout RESPWriter) {
+    public func writeReply(merging parts: [[UInt8]], into out: inout RESPWriter) {
         guard kills else {
             return out.writeVerbatim("txt", String(decoding: parts.joined(), as: UTF8.self))
         }

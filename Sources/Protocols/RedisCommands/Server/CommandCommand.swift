@@ -6,28 +6,29 @@ extension Call {
     /// More than there are commands and subcommands.
     private static var namesMax: Int { 512 }
 
-    func commandCommand() {
-        guard words.count > 1 else {
+    func handleCommandCommand() {
+        guard arguments.count > 1 else {
             out.beginArray(CommandTable.rows.count)
-            for row in CommandTable.rows { describe(row, parent: nil) }
+            for row in CommandTable.rows { describeCommand(row, parent: nil) }
             return
         }
-        guard let row = out.subcommand(of: .command, words) else { return }
-        guard row.name == "getkeys" || words.count - 2 <= Self.namesMax else {
+        guard let row = out.requireSubcommand(of: .command, arguments) else { return }
+        guard row.name == "getkeys" || arguments.count - 2 <= Self.namesMax else {
             return out.writeError("ERR at most 512 commands can be described at once")
         }
         switch row.name {
         case "count": out.writeInteger(CommandTable.rows.count)
-        case "info": commandInfo()
-        case "docs": commandDocs()
-        case "list": commandList()
-        case "getkeys": commandKeys()
-        default: out.help(.command)
+        case "info": replyWithCommandInfo()
+        case "docs": replyWithCommandDocs()
+        case "list": replyWithCommandList()
+        case "getkeys": replyWithCommandKeys()
+        default: out.writeHelp(for: .command)
         }
     }
 
-    private func named(_ word: RawSpan) -> (CommandRow, parent: CommandRow?)? {
-        let parts = String(decoding: word).split(separator: "|", omittingEmptySubsequences: false)
+    private func commandRow(named argument: RawSpan) -> (CommandRow, parent: CommandRow?)? {
+        let parts = String(decoding: argument).split(
+            separator: "|", omittingEmptySubsequences: false)
         guard parts.count <= 2, let row = CommandTable.row(named: String(parts[0])) else {
             return nil
         }
@@ -36,16 +37,16 @@ extension Call {
         return row.subcommands.first { $0.name == name }.map { ($0, row) }
     }
 
-    private func commandInfo() {
-        guard words.count > 2 else {
+    private func replyWithCommandInfo() {
+        guard arguments.count > 2 else {
             out.beginArray(CommandTable.rows.count)
-            for row in CommandTable.rows { describe(row, parent: nil) }
+            for row in CommandTable.rows { describeCommand(row, parent: nil) }
             return
         }
-        out.beginArray(words.count - 2)
-        for place in 2..<words.count {
-            if let (row, parent) = named(words[place]) {
-                describe(row, parent: parent)
+        out.beginArray(arguments.count - 2)
+        for index in 2..<arguments.count {
+            if let (row, parent) = commandRow(named: arguments[index]) {
+                describeCommand(row, parent: parent)
             } else {
                 out.writeNullArray()
             }
@@ -53,7 +54,7 @@ extension Call {
     }
 
     /// Ten values for each command, in the order of Redis 7.
-    private func describe(_ row: CommandRow, parent: CommandRow?) {
+    private func describeCommand(_ row: CommandRow, parent: CommandRow?) {
         out.beginArray(10)
         out.writeBulk(parent.map { "\($0.name)|\(row.name)" } ?? row.name)
         out.writeInteger(row.arity)
@@ -65,14 +66,14 @@ extension Call {
         out.writeInteger(row.keys.step)
         let categories = row.categories
         out.beginSet(categories.count)
-        for category in categories { out.line(category) }
+        for category in categories { out.writeSimpleLine(category) }
         out.beginArray(0)
-        describeKeys(row)
+        describeKeySpecs(row)
         out.beginArray(row.subcommands.count)
-        for sub in row.subcommands { describe(sub, parent: row) }
+        for sub in row.subcommands { describeCommand(sub, parent: row) }
     }
 
-    private func describeKeys(_ row: CommandRow) {
+    private func describeKeySpecs(_ row: CommandRow) {
         guard row.keys.first > 0 else { return out.beginArray(0) }
         out.beginArray(1)
         out.beginMap(3)
@@ -104,24 +105,24 @@ extension Call {
 
     // MARK: DOCS
 
-    private func commandDocs() {
+    private func replyWithCommandDocs() {
         var rows: [(CommandRow, parent: CommandRow?)] = []
-        if words.count == 2 {
+        if arguments.count == 2 {
             rows = CommandTable.rows.map { ($0, nil) }
         } else {
-            for place in 2..<words.count {
-                if let found = named(words[place]) { rows.append(found) }
+            for index in 2..<arguments.count {
+                if let found = commandRow(named: arguments[index]) { rows.append(found) }
             }
         }
         out.beginMap(rows.count)
-        for (row, parent) in rows { document(row, parent: parent) }
+        for (row, parent) in rows { writeDocs(for: row, parent: parent) }
     }
 
-    private func document(_ row: CommandRow, parent: CommandRow?) {
+    private func writeDocs(for row: CommandRow, parent: CommandRow?) {
         out.writeBulk(parent.map { "\($0.name)|\(row.name)" } ?? row.name)
-        let arguments = CommandArgument.parse(syntax: row.syntax)
+        let parameters = CommandArgument.parse(syntax: row.syntax)
         out.beginMap(
-            4 + (arguments.isEmpty ? 0 : 1) + (row.subcommands.isEmpty ? 0 : 1))
+            4 + (parameters.isEmpty ? 0 : 1) + (row.subcommands.isEmpty ? 0 : 1))
         out.writeBulk("summary")
         out.writeBulk(row.summary)
         out.writeBulk("since")
@@ -130,20 +131,20 @@ extension Call {
         out.writeBulk(row.group.rawValue)
         out.writeBulk("complexity")
         out.writeBulk(row.complexity)
-        if !arguments.isEmpty {
+        if !parameters.isEmpty {
             out.writeBulk("arguments")
-            document(arguments)
+            writeDocs(for: parameters)
         }
         if !row.subcommands.isEmpty {
             out.writeBulk("subcommands")
             out.beginMap(row.subcommands.count)
-            for sub in row.subcommands { document(sub, parent: row) }
+            for sub in row.subcommands { writeDocs(for: sub, parent: row) }
         }
     }
 
-    private func document(_ arguments: [CommandArgument]) {
-        out.beginArray(arguments.count)
-        for argument in arguments {
+    private func writeDocs(for parameters: [CommandArgument]) {
+        out.beginArray(parameters.count)
+        for argument in parameters {
             let flags =
                 (argument.isOptional ? ["optional"] : [])
                 + (argument.isMultiple ? ["multiple"] : [])
@@ -165,36 +166,36 @@ extension Call {
             if !flags.isEmpty {
                 out.writeBulk("flags")
                 out.beginSet(flags.count)
-                for flag in flags { out.line(flag) }
+                for flag in flags { out.writeSimpleLine(flag) }
             }
             if !argument.parts.isEmpty {
                 out.writeBulk("arguments")
-                document(argument.parts)
+                writeDocs(for: argument.parts)
             }
         }
     }
 
     // MARK: LIST and GETKEYS
 
-    private func commandList() {
+    private func replyWithCommandList() {
         // A subcommand is listed under both names, as in `config|get`.
         var all = CommandTable.rows.flatMap { row in
             [(name: row.name, row: row)]
                 + row.subcommands.map { (name: "\(row.name)|\($0.name)", row: $0) }
         }
-        if words.count > 2 {
-            guard words.count == 5, words[2].equalsOption("filterby") else {
+        if arguments.count > 2 {
+            guard arguments.count == 5, arguments[2].equalsOption("filterby") else {
                 return out.writeError(RedisError.syntax)
             }
-            let asked = words[4]
-            if words[3].equalsOption("pattern") {
+            let filterValue = arguments[4]
+            if arguments[3].equalsOption("pattern") {
                 all = all.filter { one in
-                    one.name.withBytes { Glob.matches(asked, $0, ignoringCase: true) }
+                    one.name.withBytes { Glob.matches(filterValue, $0, ignoringCase: true) }
                 }
-            } else if words[3].equalsOption("aclcat") {
-                let category = "@" + String(decoding: asked).lowercased()
+            } else if arguments[3].equalsOption("aclcat") {
+                let category = "@" + String(decoding: filterValue).lowercased()
                 all = all.filter { $0.row.categories.contains(category) }
-            } else if words[3].equalsOption("module") {
+            } else if arguments[3].equalsOption("module") {
                 all = []
             } else {
                 return out.writeError(RedisError.syntax)
@@ -204,16 +205,17 @@ extension Call {
         for one in all { out.writeBulk(one.name) }
     }
 
-    private func commandKeys() {
-        guard let row = CommandTable.row(named: String(decoding: words[2]))
+    private func replyWithCommandKeys() {
+        guard let row = CommandTable.row(named: String(decoding: arguments[2]))
         else { return out.writeError("ERR Invalid command specified") }
-        let count = words.count - 2
-        if count > 1, let sub = (row.command ?? .ping).subcommand(words[3]), sub.keys.first > 0 {
+        let count = arguments.count - 2
+        if count > 1, let sub = (row.command ?? .ping).subcommand(arguments[3]), sub.keys.first > 0
+        {
             guard sub.acceptsArgumentCount(count) else {
                 return out.writeError("ERR Invalid number of arguments specified for command")
             }
             out.beginArray(1)
-            return out.writeBulk(words[2 + sub.keys.first])
+            return out.writeBulk(arguments[2 + sub.keys.first])
         }
         guard row.keys.first > 0 || row.keys.countAt > 0 || row.keys == .afterStreams else {
             return out.writeError("ERR The command has no key arguments")
@@ -221,32 +223,32 @@ extension Call {
         guard row.acceptsArgumentCount(count) else {
             return out.writeError("ERR Invalid number of arguments specified for command")
         }
-        guard let facts = scratch.lookup.find(words[2]) else { return }
-        let asked = words.dropFirst(2)
-        let places = facts.keyIndices(in: asked).sorted()
-        guard !places.isEmpty || facts.command.runsScript else {
+        guard let metadata = scratch.lookup.find(arguments[2]) else { return }
+        let command = arguments.dropFirst(2)
+        let indices = metadata.keyIndices(in: command).sorted()
+        guard !indices.isEmpty || metadata.command.runsScript else {
             return out.writeError("ERR Invalid arguments specified for command")
         }
-        out.beginArray(places.count)
-        for place in places { out.writeBulk(asked[place]) }
+        out.beginArray(indices.count)
+        for index in indices { out.writeBulk(command[index]) }
     }
 }
 
 extension RESPWriter {
     /// `HELP`: for each subcommand a line with its syntax, and one that says what it does.
-    public mutating func help(_ command: RESPCommand) {
+    public mutating func writeHelp(for command: RESPCommand) {
         let row = CommandTable.row(command)
         let name = row.name.uppercased()
         beginArray(1 + row.subcommands.count * 2)
-        simple("<subcommand> [<arg> [value] [opt] ...]. Subcommands are:", of: name)
+        writeSimple("<subcommand> [<arg> [value] [opt] ...]. Subcommands are:", prefixedBy: name)
         for sub in row.subcommands {
-            line(sub.name.uppercased() + (sub.syntax.isEmpty ? "" : " " + sub.syntax))
-            line("    " + sub.summary)
+            writeSimpleLine(sub.name.uppercased() + (sub.syntax.isEmpty ? "" : " " + sub.syntax))
+            writeSimpleLine("    " + sub.summary)
         }
     }
 
     /// Writes a simple string: `+NAME text`.
-    public mutating func simple(_ text: StaticString, of name: String) {
+    public mutating func writeSimple(_ text: StaticString, prefixedBy name: String) {
         writeRaw(byte: UInt8(ascii: "+"))
         writeRaw(name)
         writeRaw(" ")
@@ -254,7 +256,7 @@ extension RESPWriter {
         endLine()
     }
 
-    public mutating func line(_ text: String) {
+    public mutating func writeSimpleLine(_ text: String) {
         writeRaw(byte: UInt8(ascii: "+"))
         writeRaw(text)
         endLine()
@@ -263,7 +265,7 @@ extension RESPWriter {
 
 extension RESPCommand {
     public func subcommand(_ name: RawSpan) -> CommandRow? {
-        let asked = String(decoding: name).lowercased()
-        return CommandTable.row(self).subcommands.first { $0.name == asked }
+        let lowercased = String(decoding: name).lowercased()
+        return CommandTable.row(self).subcommands.first { $0.name == lowercased }
     }
 }

@@ -12,20 +12,21 @@ extension Call {
     private static var sleepSMax: Double { 10 }
     private static var populatedMax: Int64 { 10_000_000 }
 
-    func debug() {
-        let name = String(decoding: words[1]).lowercased()
-        switch (name, words.count) {
-        case ("sleep", 3): sleep(RESPNumber.parseDouble(words[2]) ?? 0)
-        case ("digest", 2): out.line(digest().text)
+    func handleDebugCommand() {
+        let name = String(decoding: arguments[1]).lowercased()
+        switch (name, arguments.count) {
+        case ("sleep", 3): sleep(seconds: RESPNumber.parseDouble(arguments[2]) ?? 0)
+        case ("digest", 2): out.writeSimpleLine(digestOfAllKeys().text)
         case ("digest-value", 3...):
-            out.beginArray(words.count - 2)
-            for place in 2..<words.count {
-                let record = unsafe stored(words[place])
-                unsafe out.line((record.map { unsafe digest(of: $0) } ?? ValueDigest()).text)
+            out.beginArray(arguments.count - 2)
+            for index in 2..<arguments.count {
+                let record = unsafe uncheckedRecord(arguments[index])
+                unsafe out.writeSimpleLine(
+                    (record.map { unsafe digest(of: $0) } ?? ValueDigest()).text)
             }
-        case ("object", 3): describe()
-        case ("populate", 3...5): populate()
-        case ("protocol", 3): showType(words[2])
+        case ("object", 3): describeObject()
+        case ("populate", 3...5): populateKeys()
+        case ("protocol", 3): writeSampleReply(ofType: arguments[2])
         // These do nothing: the journal is always on, and the switches and encodings that they set
         // do not exist here.
         case ("reload", _), ("loadaof", 2), ("set-active-expire", 3),
@@ -33,30 +34,30 @@ extension Call {
             ("set-disable-deny-scripts", 3), ("jmap", 2):
             out.writeOK()
         default:
-            out.error(
-                "ERR unknown subcommand or wrong number of arguments for '", word: words[1],
-                "'. Try DEBUG HELP.")
+            out.writeError(
+                "ERR unknown subcommand or wrong number of arguments for '", quoting: arguments[1],
+                tail: "'. Try DEBUG HELP.")
         }
     }
 
-    private func sleep(_ seconds: Double) {
+    private func sleep(seconds: Double) {
         usleep(UInt32(min(max(0, seconds), Self.sleepSMax) * 1_000_000))
         out.writeOK()
     }
 
-    private func describe() {
-        guard let record = unsafe stored(words[2]) else {
+    private func describeObject() {
+        guard let record = unsafe uncheckedRecord(arguments[2]) else {
             return out.writeError("ERR no such key")
         }
         let idleS = unsafe max(0, (store.wallMs - record.timestamp) / 1000)
-        out.line(
+        out.writeSimpleLine(
             unsafe "Value at:0x0 refcount:1 encoding:\(encoding(of: record)) serializedlength:\(record.valueCount) lru:0 lru_seconds_idle:\(idleS)"
         )
     }
 
     // MARK: Digests
 
-    private func digest() -> ValueDigest {
+    private func digestOfAllKeys() -> ValueDigest {
         var all = ValueDigest()
         for database in 0..<Int64(RESPDatabases.count) {
             guard let table = store.tables.number(ofDatabase: database) else { continue }
@@ -66,7 +67,7 @@ extension Call {
                 var one = ValueDigest(unsafe Array(record.key) + [UInt8(database)])
                 unsafe one.append(digest(of: record))
                 if unsafe record.expiresAt != 0 { one.append(ValueDigest("expires".utf8)) }
-                all.add(one)
+                all.addUnordered(one)
             }
         }
         return all
@@ -83,18 +84,18 @@ extension Call {
             }
         case .string(let bytes): all.append(ValueDigest(bytes))
         case .list(let elements): for element in elements { all.append(ValueDigest(element)) }
-        case .set(let members): for member in members { all.add(ValueDigest(member)) }
+        case .set(let members): for member in members { all.addUnordered(ValueDigest(member)) }
         case .hash(let parts, _):
-            for place in stride(from: 0, to: parts.count, by: 2) {
-                var one = ValueDigest(parts[place])
-                one.append(ValueDigest(parts[place + 1]))
-                all.add(one)
+            for index in stride(from: 0, to: parts.count, by: 2) {
+                var one = ValueDigest(parts[index])
+                one.append(ValueDigest(parts[index + 1]))
+                all.addUnordered(one)
             }
         case .sortedSet(let members):
             for member in members {
                 var one = ValueDigest(member.member)
                 one.append(ValueDigest("\(member.score)".utf8))
-                all.add(one)
+                all.addUnordered(one)
             }
         }
         return all
@@ -103,14 +104,14 @@ extension Call {
     // MARK: POPULATE
 
     /// Creates the requested keys that belong to this shard.
-    private func populate() {
-        guard let count = integer(words[2]), count >= 0,
+    private func populateKeys() {
+        guard let count = parseInteger(arguments[2]), count >= 0,
             count <= Self.populatedMax
         else { return out.writeError("ERR value is out of range") }
-        let prefix = words.count > 3 ? Array(words[3]) : Array("key".utf8)
+        let prefix = arguments.count > 3 ? Array(arguments[3]) : Array("key".utf8)
         var size: Int? = nil
-        if words.count > 4 {
-            guard let number = integer(words[4]), number >= 0,
+        if arguments.count > 4 {
+            guard let number = parseInteger(arguments[4]), number >= 0,
                 number <= Int64(store.limits.valueBytesMax)
             else { return out.writeError("ERR value is out of range") }
             size = Int(number)
@@ -122,9 +123,10 @@ extension Call {
                 value = Array(value.prefix(size))
                 value += repeatElement(0, count: size - value.count)
             }
-            guard store.shard(of: key.bytes, in: context.table) == store.shard, !isThere(key.bytes)
+            guard store.shard(of: key.bytes, in: context.table) == store.shard,
+                !writableKeyExists(key.bytes)
             else { continue }
-            guard put(key.bytes, .bytes, value.bytes, event: .set) else { return }
+            guard put(key.bytes, kind: .bytes, bytes: value.bytes, event: .set) else { return }
         }
         out.writeOK()
     }
@@ -132,15 +134,15 @@ extension Call {
     // MARK: PROTOCOL
 
     /// An example of each type of RESP3.
-    private func showType(_ name: RawSpan) {
-        let isNew = out.version == 3
+    private func writeSampleReply(ofType name: RawSpan) {
+        let isRESP3 = out.version == 3
         switch String(decoding: name).lowercased() {
         case "string": out.writeBulk("Hello World")
         case "integer": out.writeInteger(12345)
         case "double": out.writeDouble(3.141)
         case "bignum":
             let digits: StaticString = "1234567999999999999999999999999999999"
-            guard isNew else { return out.writeBulk(digits) }
+            guard isRESP3 else { return out.writeBulk(digits) }
             out.writeRaw("(")
             out.writeRaw(digits)
             out.endLine()
@@ -155,10 +157,10 @@ extension Call {
             out.beginMap(3)
             for number in 0..<3 {
                 out.writeInteger(number)
-                write(number == 1)
+                writeBoolean(number == 1)
             }
         case "attrib":
-            if isNew {
+            if isRESP3 {
                 out.writeRaw("|1\r\n")
                 out.writeBulk("key-popularity")
                 out.beginArray(2)
@@ -167,13 +169,15 @@ extension Call {
             }
             out.writeBulk("Some real reply following the attribute")
         case "push":
-            guard isNew else { return out.writeError("ERR RESP2 is not supported by this command") }
+            guard isRESP3 else {
+                return out.writeError("ERR RESP2 is not supported by this command")
+            }
             out.beginPush(2)
             out.writeBulk("server-cpu-usage")
             out.writeInteger(42)
             out.writeBulk("Some real reply following the push reply")
-        case "true": write(true)
-        case "false": write(false)
+        case "true": writeBoolean(true)
+        case "false": writeBoolean(false)
         case "verbatim": out.writeVerbatim("txt", "This is a verbatim\nstring")
         default:
             out.writeError(
@@ -182,7 +186,7 @@ extension Call {
         }
     }
 
-    private func write(_ value: Bool) {
+    private func writeBoolean(_ value: Bool) {
         guard out.version == 3 else { return out.writeInteger(value ? 1 : 0) }
         out.writeRaw(value ? "#t\r\n" : "#f\r\n")
     }

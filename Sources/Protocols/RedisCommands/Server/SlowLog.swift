@@ -8,20 +8,20 @@ public struct SlowLog {
         var id: Int64 = 0
         var timeS: Int64
         var durationUs: Int64
-        var words: [[UInt8]]
+        var arguments: [[UInt8]]
         public var address = ""
         public var name: [UInt8] = []
 
-        public init(timeS: Int64, durationUs: Int64, words: [[UInt8]]) {
+        public init(timeS: Int64, durationUs: Int64, arguments: [[UInt8]]) {
             self.timeS = timeS
             self.durationUs = durationUs
-            self.words = words
+            self.arguments = arguments
         }
     }
 
-    static let wordsMax = 32
-    static let wordBytesMax = 128
-    /// The most entries kept, regardless of `slowlog-max-len`. Each has up to 32 words of 160
+    static let argumentsMax = 32
+    static let argumentBytesMax = 128
+    /// The most entries kept, regardless of `slowlog-max-len`. Each has up to 32 arguments of 160
     /// bytes.
     private static let entriesMax = 4096
 
@@ -41,59 +41,62 @@ public struct SlowLog {
         if entries.count > countMax { entries.removeLast(entries.count - countMax) }
     }
 
-    public mutating func shorten(to count: Int) {
+    public mutating func setCapacity(_ count: Int) {
         countMax = min(count, Self.entriesMax)
         if entries.count > countMax { entries.removeLast(entries.count - countMax) }
     }
 
-    /// A command as it is shown: no more than 32 words, and no more than 128 bytes of each.
-    public static func shortened(_ words: [[UInt8]]) -> [[UInt8]] {
-        var shown = words.prefix(words.count > wordsMax ? wordsMax - 1 : wordsMax).map { word in
-            word.count <= wordBytesMax
-                ? word
-                : word.prefix(wordBytesMax)
-                    + Array("... (\(word.count - wordBytesMax) more bytes)".utf8)
+    /// A command as it is shown: no more than 32 arguments, and no more than 128 bytes of each.
+    public static func truncated(_ arguments: [[UInt8]]) -> [[UInt8]] {
+        var shown = arguments.prefix(
+            arguments.count > argumentsMax ? argumentsMax - 1 : argumentsMax
+        ).map { argument in
+            argument.count <= argumentBytesMax
+                ? argument
+                : argument.prefix(argumentBytesMax)
+                    + Array("... (\(argument.count - argumentBytesMax) more bytes)".utf8)
         }
-        if words.count > wordsMax {
-            shown.append(Array("... (\(words.count - wordsMax + 1) more arguments)".utf8))
+        if arguments.count > argumentsMax {
+            shown.append(Array("... (\(arguments.count - argumentsMax + 1) more arguments)".utf8))
         }
         return shown
     }
 
-    /// A command's words for display, without secrets.
-    public static func withoutSecrets(_ facts: CommandMetadata, _ words: RESPArguments) -> [[UInt8]]
+    /// A command's arguments for display, without secrets.
+    public static func withoutSecrets(_ metadata: CommandMetadata, _ arguments: RESPArguments)
+        -> [[UInt8]]
     {
         var shown: [[UInt8]] = []
         let redacted = Array("(redacted)".utf8)
         var hidden = 0
-        for place in 0..<words.count {
-            let word = words[place]
+        for index in 0..<arguments.count {
+            let argument = arguments[index]
             var isHidden = hidden > 0
             hidden = max(0, hidden - 1)
-            switch facts.command {
-            case .auth: isHidden = place > 0
-            case .acl: isHidden = place > 1 && words[1].equalsOption("setuser")
-            case .hello: if !isHidden, word.equalsOption("auth") { hidden = 2 }
+            switch metadata.command {
+            case .auth: isHidden = index > 0
+            case .acl: isHidden = index > 1 && arguments[1].equalsOption("setuser")
+            case .hello: if !isHidden, argument.equalsOption("auth") { hidden = 2 }
             case .config:
                 // Hide the value of a parameter whose name suggests a secret.
-                let name = String(decoding: word).lowercased()
-                if !isHidden, place > 1, place % 2 == 0, words[1].equalsOption("set"),
+                let name = String(decoding: argument).lowercased()
+                if !isHidden, index > 1, index % 2 == 0, arguments[1].equalsOption("set"),
                     name.contains("auth") || name.contains("pass") || name == "masteruser"
                 {
                     hidden = 1
                 }
             default: break
             }
-            shown.append(isHidden ? redacted : Array(word))
+            shown.append(isHidden ? redacted : Array(argument))
         }
         return shown
     }
 
     /// SLOWLOG
-    public static func run(
-        _ words: RESPArguments, on log: Guarded<SlowLog>, into out: inout RESPWriter
+    public static func handleSlowLogCommand(
+        _ arguments: RESPArguments, on log: Guarded<SlowLog>, into out: inout RESPWriter
     ) {
-        let name = words[1]
+        let name = arguments[1]
         if name.equalsOption("len") {
             out.writeInteger(log.withLock { $0.entries.count })
         } else if name.equalsOption("reset") {
@@ -101,8 +104,8 @@ public struct SlowLog {
             out.writeOK()
         } else if name.equalsOption("get") {
             var count = 10
-            if words.count > 2 {
-                guard let number = RESPNumber.parseInteger(words[2]), number >= -1 else {
+            if arguments.count > 2 {
+                guard let number = RESPNumber.parseInteger(arguments[2]), number >= -1 else {
                     return out.writeError("ERR count should be greater than or equal to -1")
                 }
                 count = number < 0 ? Int.max : Int(number)
@@ -114,13 +117,13 @@ public struct SlowLog {
                 out.writeInteger(entry.id)
                 out.writeInteger(entry.timeS)
                 out.writeInteger(entry.durationUs)
-                out.beginArray(entry.words.count)
-                for word in entry.words { out.writeBulk(word) }
+                out.beginArray(entry.arguments.count)
+                for argument in entry.arguments { out.writeBulk(argument) }
                 out.writeBulk(entry.address)
                 out.writeBulk(entry.name)
             }
         } else {
-            out.help(.slowlog)
+            out.writeHelp(for: .slowlog)
         }
     }
 }
@@ -158,7 +161,7 @@ public struct Latencies {
     }
 
     /// Removes the named events, or all if none is named. Returns how many were removed.
-    private mutating func forget(_ names: [String]) -> Int {
+    private mutating func removeEvents(_ names: [String]) -> Int {
         let gone = names.isEmpty ? Array(events.keys) : names.filter { events[$0] != nil }
         for name in gone {
             events[name] = nil
@@ -168,13 +171,13 @@ public struct Latencies {
     }
 
     /// LATENCY. `isOn`: a threshold is set.
-    public static func run(
-        _ words: RESPArguments, on latencies: Guarded<Latencies>, isOn: Bool,
+    public static func handleLatencyCommand(
+        _ arguments: RESPArguments, on latencies: Guarded<Latencies>, isOn: Bool,
         into out: inout RESPWriter
     ) {
-        let name = words[1]
-        let names = (2..<max(2, words.count)).map {
-            String(decoding: words[$0])
+        let name = arguments[1]
+        let names = (2..<max(2, arguments.count)).map {
+            String(decoding: arguments[$0])
         }
         if name.equalsOption("latest") {
             let (events, longest) = latencies.withLock { ($0.events, $0.longest) }
@@ -195,11 +198,11 @@ public struct Latencies {
                 out.writeInteger(sample.ms)
             }
         } else if name.equalsOption("reset") {
-            out.writeInteger(latencies.withLock { $0.forget(names) })
+            out.writeInteger(latencies.withLock { $0.removeEvents(names) })
         } else if name.equalsOption("doctor") {
             out.writeVerbatim("txt", latencies.withLock { $0 }.doctorText(isOn: isOn))
         } else {
-            out.help(.latency)
+            out.writeHelp(for: .latency)
         }
     }
 

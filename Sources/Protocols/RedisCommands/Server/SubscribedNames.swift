@@ -15,7 +15,7 @@ public final class SubscribedNames: Sendable {
     }
 
     /// `change` is 1 for a name's first subscriber on a shard, and -1 when its last one has left.
-    func add(_ change: Int16, to hash: UInt64, kind: Channels.Kind) {
+    func adjustShardCount(by change: Int16, forHash hash: UInt64, kind: Channels.Kind) {
         guard kind != .sharded else { return }
         let names = kind == .pattern ? patterns : channels
         names.withLock { shards in

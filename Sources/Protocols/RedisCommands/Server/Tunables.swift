@@ -12,14 +12,14 @@ public struct Tunables: Sendable {
 
     public struct Parameter: Sendable {
         public let name: String
-        let usual: String
+        let defaultValue: String
         public let kind: Kind
     }
 
     private static let counts = 0...Int64.max
 
     /// Names that mean the same parameter.
-    private static let otherNames = [
+    private static let aliases = [
         "hash-max-ziplist-entries": "hash-max-listpack-entries",
         "hash-max-ziplist-value": "hash-max-listpack-value",
         "zset-max-ziplist-entries": "zset-max-listpack-entries",
@@ -73,11 +73,11 @@ public struct Tunables: Sendable {
     ]
 
     public static let all: [Parameter] =
-        numbers.map { Parameter(name: $0.0, usual: "\($0.1)", kind: .number($0.2)) }
-        + flags.map { Parameter(name: $0.0, usual: $0.1 ? "yes" : "no", kind: .flag) }
-        + texts.map { Parameter(name: $0.0, usual: $0.1, kind: .text) }
+        numbers.map { Parameter(name: $0.0, defaultValue: "\($0.1)", kind: .number($0.2)) }
+        + flags.map { Parameter(name: $0.0, defaultValue: $0.1 ? "yes" : "no", kind: .flag) }
+        + texts.map { Parameter(name: $0.0, defaultValue: $0.1, kind: .text) }
 
-    private var values = Dictionary(uniqueKeysWithValues: all.map { ($0.name, $0.usual) })
+    private var values = Dictionary(uniqueKeysWithValues: all.map { ($0.name, $0.defaultValue) })
 
     /// Delays that Redis' own tests set. They are shown only when requested by name.
     public static let hidden = ["key-load-delay", "rdb-key-save-delay"]
@@ -87,32 +87,32 @@ public struct Tunables: Sendable {
     /// Every name with its value, aliases included.
     public var shown: [(String, String)] {
         Self.all.map { ($0.name, values[$0.name] ?? "") }
-            + Self.otherNames.sorted { $0.key < $1.key }.map { ($0.key, values[$0.value] ?? "") }
+            + Self.aliases.sorted { $0.key < $1.key }.map { ($0.key, values[$0.value] ?? "") }
     }
 
-    public static func knows(_ name: String) -> Bool {
-        let name = otherNames[name] ?? name
+    public static func isKnown(_ name: String) -> Bool {
+        let name = aliases[name] ?? name
         return all.contains { $0.name == name }
     }
 
-    public func number(_ name: String) -> Int64 { Int64(values[name] ?? "") ?? 0 }
+    public func integerValue(of name: String) -> Int64 { Int64(values[name] ?? "") ?? 0 }
 
     /// Validates a value. Returns its stored form, or the reason for refusing it.
-    public static func checked(_ name: String, _ value: String) -> Result<String, Refusal> {
-        let name = otherNames[name] ?? name
+    public static func validate(_ name: String, value: String) -> Result<String, Refusal> {
+        let name = aliases[name] ?? name
         guard let parameter = all.first(where: { $0.name == name }) else {
             return .failure(Refusal(text: "unknown parameter"))
         }
         switch parameter.kind {
         case .text: return .success(value)
         case .flag:
-            let word = value.lowercased()
-            guard word == "yes" || word == "no" else {
+            let flag = value.lowercased()
+            guard flag == "yes" || flag == "no" else {
                 return .failure(Refusal(text: "argument must be 'yes' or 'no'"))
             }
-            return .success(word)
+            return .success(flag)
         case .number(let range):
-            guard let number = number(value) else {
+            guard let number = parseQuantity(value) else {
                 return .failure(Refusal(text: "argument couldn't be parsed into an integer"))
             }
             guard range.contains(number) else {
@@ -129,7 +129,7 @@ public struct Tunables: Sendable {
     public struct Refusal: Error { public let text: String }
 
     /// Parses a number with an optional unit: `100`, `64mb`, `1k`.
-    public static func number(_ text: String) -> Int64? {
+    public static func parseQuantity(_ text: String) -> Int64? {
         let text = text.lowercased()
         let digits = text.prefix { $0 == "-" || $0.isNumber }
         let units: [String: Int64] = [
@@ -137,12 +137,12 @@ public struct Tunables: Sendable {
             "g": 1_000_000_000, "gb": 1 << 30,
         ]
         guard let number = Int64(digits), let unit = units[String(text.dropFirst(digits.count))],
-            case let (value, isOver) = number.multipliedReportingOverflow(by: unit), !isOver
+            case let (value, overflows) = number.multipliedReportingOverflow(by: unit), !overflows
         else { return nil }
         return value
     }
 
     public mutating func set(_ name: String, to value: String) {
-        values[Self.otherNames[name] ?? name] = value
+        values[Self.aliases[name] ?? name] = value
     }
 }

@@ -7,13 +7,13 @@ import Wire
 extension Call {
     /// A dump copies all groups of a stream in one turn.
     private static var groupsMax: Int { 10_000 }
-    /// Room for a stream, its anchor, its directory and a group, and to undo them.
+    /// Journal space for a stream, its anchor, its directory and a group, and to undo them.
     private static var groupWritesMax: Int { 16 }
 
     // MARK: Finding and changing
 
     /// A side record of a stream. A reply that reveals it waits until it is on disk.
-    private func side(_ name: [UInt8], of log: Log) -> Members? {
+    private func sideRecord(named name: [UInt8], of log: Log) -> Members? {
         guard let record = unsafe store.keyspace.sideRecord(named: name, of: log) else {
             return nil
         }
@@ -23,84 +23,88 @@ extension Call {
         return unsafe Members(record.value)
     }
 
-    func group(_ name: [UInt8], of log: Log) -> ConsumerGroup? {
+    func findGroup(named name: [UInt8], of log: Log) -> ConsumerGroup? {
         guard name.count <= ConsumerGroup.nameBytesMax else { return nil }
-        return unsafe side(ConsumerGroup.sideRecordName(for: name), of: log).map {
+        return unsafe sideRecord(named: ConsumerGroup.sideRecordName(for: name), of: log).map {
             ConsumerGroup($0)
         }
     }
 
     func groupCount(of log: Log) -> Int {
-        unsafe side(ConsumerGroup.directoryName, of: log)?.count ?? 0
+        unsafe sideRecord(named: ConsumerGroup.directoryName, of: log)?.count ?? 0
     }
 
-    /// The group that a word names. nil: the error has been written.
-    func group(at place: Int, of found: FoundStream, keyAt key: Int) -> (Log, ConsumerGroup)? {
+    /// The group that an argument names. nil: the error has been written.
+    func requireGroup(at index: Int, of found: FoundStream, keyAt key: Int) -> (Log, ConsumerGroup)?
+    {
         if case .refused = found { return nil }
-        if case .log(let log) = found, let group = unsafe group(bytes(at: place), of: log) {
+        if case .log(let log) = found,
+            let group = unsafe findGroup(named: argumentBytes(at: index), of: log)
+        {
             return unsafe (log, group)
         }
-        let isManaging = facts.command == .xgroup || facts.command == .xinfo
+        let isManaging = metadata.command == .xgroup || metadata.command == .xinfo
         out.beginError(isManaging ? "NOGROUP No such consumer group '" : "NOGROUP No such key '")
-        addName(at: isManaging ? place : key)
+        appendArgumentToError(at: isManaging ? index : key)
         let between: StaticString = isManaging ? "' for key name '" : "' or consumer group '"
         out.writeRaw(between)
-        addName(at: isManaging ? key : place)
+        appendArgumentToError(at: isManaging ? key : index)
         out.writeRaw(byte: UInt8(ascii: "'"))
-        if facts.command == .xreadgroup { out.writeRaw(" in XREADGROUP with GROUP option") }
+        if metadata.command == .xreadgroup { out.writeRaw(" in XREADGROUP with GROUP option") }
         out.endLine()
         return nil
     }
 
-    func addName(at place: Int) {
-        out.writePrintable(words[place].extracting(first: Key.bytesMax))
+    func appendArgumentToError(at index: Int) {
+        out.writePrintable(arguments[index].extracting(first: Key.bytesMax))
     }
 
-    /// Whether a word may name a group or a consumer. If not, the error has been written.
-    func isName(at place: Int) -> Bool {
-        if words[place].count <= ConsumerGroup.nameBytesMax { return true }
+    /// Whether an argument may name a group or a consumer. If not, the error has been written.
+    func validateGroupOrConsumerName(at index: Int) -> Bool {
+        if arguments[index].count <= ConsumerGroup.nameBytesMax { return true }
         out.writeError("ERR a group or consumer name must be at most 512 bytes")
         return false
     }
 
-    /// Changes the group that a word names. All views are stale afterwards. False: the write was
-    /// refused, and the error has replaced the reply so far.
-    func apply(_ edits: GroupEdits, groupAt place: Int, keyAt key: Int) -> Bool {
+    /// Changes the group that an argument names. All views are stale afterwards. False: the write
+    /// was refused, and the error has replaced the reply so far.
+    func applyGroupEdits(_ edits: GroupEdits, groupAt index: Int, keyAt key: Int) -> Bool {
         // The client would not learn of the entries that it is given.
         if out.isFull {
             out.dropReply(from: replyStart)
-            out.writeError(RedisError.outOfRoom)
+            out.writeError(RedisError.outOfClientMemory)
             return false
         }
         if edits.bytes.isEmpty { return true }
-        return change(ConsumerGroup.sideRecordName(for: bytes(at: place)), edits, keyAt: key)
+        return changeSideRecord(
+            ConsumerGroup.sideRecordName(for: argumentBytes(at: index)), edits: edits, keyAt: key)
     }
 
     /// Without `edits`, the side record is deleted.
-    private func change(_ side: [UInt8], _ edits: GroupEdits?, keyAt place: Int) -> Bool {
-        let key = unsafe storeKey(words[place])
+    private func changeSideRecord(_ side: [UInt8], edits: GroupEdits?, keyAt index: Int) -> Bool {
+        let key = unsafe makeStoreKey(arguments[index])
         let reply = unsafe store.changeConsumerGroup(side, of: key, edits: edits)
         switch reply.status {
         case .created, .updated, .deleted: store.revealedWrite = reply.position
         case .found, .missing, .conditionFailed: break
         default:
-            refuse(reply.status)
+            refuseWrite(reply.status)
             return false
         }
         return true
     }
 
-    func note(_ event: KeyEvent, keyAt place: Int) {
-        unsafe store.notifyConsumerGroupEvent(event, for: unsafe storeKey(words[place]))
+    func emitGroupEvent(_ event: KeyEvent, keyAt index: Int) {
+        unsafe store.notifyConsumerGroupEvent(event, for: unsafe makeStoreKey(arguments[index]))
     }
 
     // MARK: XGROUP
 
-    func manageGroups() {
-        if isWord(1, "help") { return out.help(.xgroup) }
-        let isCreation = isWord(1, "create")
-        guard let options = groupOptions(isCreation: isCreation) else { return }
-        let found = lookStreamToChange(at: 2)
+    func handleXGroupCommand() {
+        if isOption(at: 1, "help") { return out.writeHelp(for: .xgroup) }
+        let isCreation = isOption(at: 1, "create")
+        guard let options = parseGroupOptions(isCreation: isCreation) else { return }
+        let found = lookUpStreamForWrite(at: 2)
         if case .missing = found, !options.makesStream {
             return out.writeError(
                 "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically."
@@ -111,27 +115,29 @@ extension Call {
         if case .log(let log) = found { added = unsafe Int64(clamping: log.addedCount) }
         let entriesRead = options.entriesRead.map { min($0, added) }
         if isCreation { return createGroup(in: found, entriesRead: entriesRead) }
-        if isWord(1, "destroy") { return destroyGroup(in: found) }
-        guard let (log, group) = unsafe group(at: 3, of: found, keyAt: 2) else { return }
+        if isOption(at: 1, "destroy") { return destroyGroup(in: found) }
+        guard let (log, group) = unsafe requireGroup(at: 3, of: found, keyAt: 2) else { return }
         var edits = GroupEdits()
         let event: KeyEvent
-        if isWord(1, "setid") {
-            guard words.count <= 7 else { return refuseSubcommand() }
-            guard let id = unsafe isWord(4, "$") ? log.lastID : groupStart() else { return }
+        if isOption(at: 1, "setid") {
+            guard arguments.count <= 7 else { return refuseUnknownSubcommand() }
+            guard let id = unsafe isOption(at: 4, "$") ? log.lastID : parseGroupStartID() else {
+                return
+            }
             unsafe edits.replace(group.position, with: .init(lastID: id, entriesRead: entriesRead))
             event = .xgroupSetID
             out.writeOK()
-        } else if isWord(1, "createconsumer") {
-            guard isName(at: 4) else { return }
-            guard unsafe group.consumer(named: bytes(at: 4)) == nil else {
+        } else if isOption(at: 1, "createconsumer") {
+            guard validateGroupOrConsumerName(at: 4) else { return }
+            guard unsafe group.consumer(named: argumentBytes(at: 4)) == nil else {
                 return out.writeInteger(0)
             }
-            let consumer = ConsumerGroup.Consumer(name: bytes(at: 4), seenMs: store.wallMs)
+            let consumer = ConsumerGroup.Consumer(name: argumentBytes(at: 4), seenMs: store.wallMs)
             edits.replace(nil, with: consumer)
             event = .xgroupCreateConsumer
             out.writeInteger(1)
         } else {
-            guard let consumer = unsafe group.consumer(named: bytes(at: 4)) else {
+            guard let consumer = unsafe group.consumer(named: argumentBytes(at: 4)) else {
                 return out.writeInteger(0)
             }
             let ranks = unsafe group.pendingRanks(of: consumer.name)
@@ -143,44 +149,44 @@ extension Call {
             event = .xgroupDeleteConsumer
             out.writeInteger(ranks.count)
         }
-        guard apply(edits, groupAt: 3, keyAt: 2) else { return }
-        note(event, keyAt: 2)
+        guard applyGroupEdits(edits, groupAt: 3, keyAt: 2) else { return }
+        emitGroupEvent(event, keyAt: 2)
         if event == .xgroupSetID {
-            store.wakeBlockedClients(of: words[2], in: context.table)
+            store.wakeBlockedClients(of: arguments[2], in: context.table)
         }
     }
 
-    private func groupStart() -> LogID? {
-        if isWord(4, "-") { return .zero }
-        return isWord(4, "+") ? .max : id(at: 4)
+    private func parseGroupStartID() -> LogID? {
+        if isOption(at: 4, "-") { return .zero }
+        return isOption(at: 4, "+") ? .max : parseStreamID(at: 4)
     }
 
-    private func groupOptions(isCreation: Bool) -> (makesStream: Bool, entriesRead: Int64?)? {
+    private func parseGroupOptions(isCreation: Bool) -> (makesStream: Bool, entriesRead: Int64?)? {
         var options: (makesStream: Bool, entriesRead: Int64?) = (false, nil)
-        var place = 5
-        while place < words.count {
-            if isCreation, isWord(place, "mkstream") {
+        var index = 5
+        while index < arguments.count {
+            if isCreation, isOption(at: index, "mkstream") {
                 options.makesStream = true
-            } else if place + 1 < words.count, isWord(place, "entriesread") {
-                place += 1
-                guard let count = integer(at: place) else { return nil }
+            } else if index + 1 < arguments.count, isOption(at: index, "entriesread") {
+                index += 1
+                guard let count = parseInteger(at: index) else { return nil }
                 guard count >= -1 else {
-                    return failed("ERR value for ENTRIESREAD must be positive or -1")
+                    return fail("ERR value for ENTRIESREAD must be positive or -1")
                 }
                 options.entriesRead = count < 0 ? nil : count
             } else {
-                refuseSubcommand()
+                refuseUnknownSubcommand()
                 return nil
             }
-            place += 1
+            index += 1
         }
         return options
     }
 
-    func refuseSubcommand() {
+    func refuseUnknownSubcommand() {
         out.beginError("ERR unknown subcommand or wrong number of arguments for '")
-        addName(at: 1)
-        out.writeRaw("'. Try \(facts.command.rawValue.uppercased()) HELP.")
+        appendArgumentToError(at: 1)
+        out.writeRaw("'. Try \(metadata.command.rawValue.uppercased()) HELP.")
         out.endLine()
     }
 
@@ -188,56 +194,59 @@ extension Call {
         var log: Log?
         if case .refused = found { return }
         if case .log(let present) = found { unsafe log = unsafe present }
-        guard words.count <= 8 else { return refuseSubcommand() }
-        guard let id = unsafe isWord(4, "$") ? log?.lastID ?? .zero : id(at: 4), isName(at: 3)
+        guard arguments.count <= 8 else { return refuseUnknownSubcommand() }
+        guard let id = unsafe isOption(at: 4, "$") ? log?.lastID ?? .zero : parseStreamID(at: 4),
+            validateGroupOrConsumerName(at: 3)
         else {
             return
         }
-        let name = bytes(at: 3)
+        let name = argumentBytes(at: 3)
         guard store.hasJournalCapacity(changes: Self.groupWritesMax) else {
-            return refuse(.unwritable)
+            return refuseWrite(.unwritable)
         }
         if let log = unsafe log {
-            guard unsafe group(name, of: log) == nil else {
+            guard unsafe findGroup(named: name, of: log) == nil else {
                 return out.writeError("BUSYGROUP Consumer Group name already exists")
             }
             guard unsafe groupCount(of: log) < Self.groupsMax else {
                 return out.writeError("ERR a stream may have at most 10000 groups")
             }
-        } else if unsafe !isDone(store.writeLog(logWrite(at: 2, creates: true))) {
+        } else if unsafe !checkLogWrite(store.writeLog(makeLogWrite(keyAt: 2, creates: true))) {
             return
         }
         var listed = GroupEdits()
         var edits = GroupEdits()
         listed.replace(member: nil, with: name)
         edits.replace(nil, with: ConsumerGroup.Position(lastID: id, entriesRead: entriesRead))
-        // Readers of the directory pass over a name that has no record.
-        guard change(ConsumerGroup.directoryName, listed, keyAt: 2),
-            apply(edits, groupAt: 3, keyAt: 2)
+        // Readers of the directory skip a name that has no record.
+        guard changeSideRecord(ConsumerGroup.directoryName, edits: listed, keyAt: 2),
+            applyGroupEdits(edits, groupAt: 3, keyAt: 2)
         else {
             // The memory or the quota is full. Deleting needs neither.
-            if unsafe log == nil { _ = silenced().delete(words[2], event: nil) }
-            return unlist(name)
+            if unsafe log == nil { _ = discardingReply().delete(arguments[2], event: nil) }
+            return removeFromGroupDirectory(name)
         }
-        note(.xgroupCreate, keyAt: 2)
+        emitGroupEvent(.xgroupCreate, keyAt: 2)
         out.writeOK()
     }
 
-    /// Takes a name out of the directory. If that is refused, readers pass over the name.
-    private func unlist(_ name: [UInt8]) {
+    /// Takes a name out of the directory. If that is refused, readers skip the name.
+    private func removeFromGroupDirectory(_ name: [UInt8]) {
         var listed = GroupEdits()
         listed.replace(member: name, with: nil)
-        _ = silenced().change(ConsumerGroup.directoryName, listed, keyAt: 2)
+        _ = discardingReply().changeSideRecord(ConsumerGroup.directoryName, edits: listed, keyAt: 2)
     }
 
     private func destroyGroup(in found: FoundStream) {
         guard case .log(let log) = found else { return }
-        let name = bytes(at: 3)
-        guard unsafe group(name, of: log) != nil else { return out.writeInteger(0) }
-        guard change(ConsumerGroup.sideRecordName(for: name), nil, keyAt: 2) else { return }
-        unlist(name)
-        note(.xgroupDestroy, keyAt: 2)
-        store.wakeBlockedClients(of: words[2], in: context.table)
+        let name = argumentBytes(at: 3)
+        guard unsafe findGroup(named: name, of: log) != nil else { return out.writeInteger(0) }
+        guard changeSideRecord(ConsumerGroup.sideRecordName(for: name), edits: nil, keyAt: 2) else {
+            return
+        }
+        removeFromGroupDirectory(name)
+        emitGroupEvent(.xgroupDestroy, keyAt: 2)
+        store.wakeBlockedClients(of: arguments[2], in: context.table)
         out.writeInteger(1)
     }
 }

@@ -9,102 +9,124 @@ extension Call {
     /// A read of up to this many entries is measured. A longer one counts as all that it may be.
     private static var probedEntriesMax: Int { 64 }
 
-    func effortOfStreams() -> Int {
-        if facts.readsStreams { return effortOfReads() }
-        guard let place = facts.keyIndices(in: words).first, let log = unsafe peekStream(at: place)
+    func streamEffortUs() -> Int {
+        if metadata.readsStreams { return streamReadEffortUs() }
+        guard let index = metadata.keyIndices(in: arguments).first,
+            let log = unsafe uncheckedStream(at: index)
         else {
             return 1
         }
         // Parsing may write an error, which is not the reply yet.
-        let call = silenced()
-        let group = unsafe place + 1 < words.count ? group(bytes(at: place + 1), of: log) : nil
-        switch facts.command {
+        let call = discardingReply()
+        let group =
+            unsafe index + 1 < arguments.count
+            ? findGroup(named: argumentBytes(at: index + 1), of: log) : nil
+        switch metadata.command {
         case .xrange, .xrevrange:
-            guard let (ids, count) = call.rangeOptions() else { return 1 }
-            return unsafe copyUs(reach(in: log, from: ids.first, through: ids.last, count), of: log)
+            guard let (ids, count) = call.parseStreamRangeOptions() else { return 1 }
+            return unsafe copyEffortUs(
+                entries: estimateEntryCount(
+                    in: log, from: ids.first, through: ids.last, limit: count), of: log)
         case .xtrim: return unsafe log.bytes >> 16 + 1
         // Each id is searched in a page, which may have a thousand entries.
-        case .xdel: return 13 * words.count
-        case .xack: return Self.pendingUs * words.count
+        case .xdel: return 13 * arguments.count
+        case .xack: return Self.pendingUs * arguments.count
         case .xclaim:
-            let claimUs = 2 * Self.pendingUs + pendingUs(ofConsumerAt: 3)
-            return unsafe claimUs * words.count + copyUs(words.count - 5, of: log)
+            let claimUs = 2 * Self.pendingUs + pendingEntryEffortUs(ofConsumerAt: 3)
+            return unsafe claimUs * arguments.count
+                + copyEffortUs(entries: arguments.count - 5, of: log)
         case .xautoclaim:
             var isJustID = false
-            let count = min(call.autoclaimCount(isJustID: &isJustID) ?? 0, ReadBudget.entriesMax)
+            let count = min(
+                call.parseAutoclaimCount(isJustID: &isJustID) ?? 0, ReadBudget.entriesMax)
             return Self.pendingUs * min(count, group?.memberCount ?? 0) + 1
-        case .xpending: return group.map { unsafe call.effortOfPending($0) } ?? 1
-        case .xgroup where isWord(1, "delconsumer") && words.count > 4:
-            return unsafe Self.pendingUs * (group?.pendingRanks(of: bytes(at: 4)).count ?? 0) + 1
-        case .xinfo: return unsafe call.effortOfInfo(log, group)
-        case .dump: return unsafe 2 * log.count + log.bytes / 32 + effortOfGroups(of: log, .max)
+        case .xpending: return group.map { unsafe call.pendingListEffortUs($0) } ?? 1
+        case .xgroup where isOption(at: 1, "delconsumer") && arguments.count > 4:
+            return unsafe Self.pendingUs
+                * (group?.pendingRanks(of: argumentBytes(at: 4)).count ?? 0) + 1
+        case .xinfo: return unsafe call.streamInfoEffortUs(log, group: group)
+        case .dump:
+            return unsafe 2 * log.count + log.bytes / 32
+                + groupsEffortUs(of: log, pendingLimit: .max)
         default: return Self.pendingUs
         }
     }
 
-    private func pendingUs(ofConsumerAt index: Int) -> Int {
-        Self.pendingUs * ReadBudget.weight(ofConsumer: words[index])
+    private func pendingEntryEffortUs(ofConsumerAt index: Int) -> Int {
+        Self.pendingUs * ReadBudget.weight(ofConsumer: arguments[index])
     }
 
-    private func copyUs(_ count: Int, of log: Log) -> Int {
+    private func copyEffortUs(entries count: Int, of log: Log) -> Int {
         let entries = unsafe max(0, min(count, log.count))
         return unsafe entries / 8 + entries * (log.bytes / max(1, log.count)) / 1024 + 1
     }
 
     /// How many entries lie between two ids, at most.
-    private func reach(in log: Log, from first: LogID, through last: LogID, _ count: Int) -> Int {
+    private func estimateEntryCount(
+        in log: Log, from first: LogID, through last: LogID, limit count: Int
+    ) -> Int {
         if unsafe first > log.lastID { return 0 }
-        let most = unsafe min(count, log.count)
-        guard most > Self.probedEntriesMax else { return most }
-        var cursor = unsafe seek(log, .from(first), bound: last)
+        let limit = unsafe min(count, log.count)
+        guard limit > Self.probedEntriesMax else { return limit }
+        var cursor = unsafe makeCursor(log, at: .from(first), bound: last)
         var found = 0
         cursor.holesLeft = min(cursor.holesLeft, LogCursor.holesPerStep)
         while let entry = unsafe store.nextEntry(&cursor), entry.id <= last {
             found += 1
-            if found > Self.probedEntriesMax { return most }
+            if found > Self.probedEntriesMax { return limit }
         }
-        return cursor.state == .paused ? most : found
+        return cursor.state == .paused ? limit : found
     }
 
     /// `ReadBudget` keeps the work within the limit, so a read is never refused.
-    private func effortOfReads() -> Int {
-        guard let read = silenced().streamRead() else { return 1 }
-        let most = budget(of: read).entries
+    private func streamReadEffortUs() -> Int {
+        guard let read = discardingReply().parseStreamRead() else { return 1 }
+        let limit = budget(of: read).entries
         var effort = 1
-        for place in read.keys {
-            guard let log = unsafe peekStream(at: place) else { continue }
-            let group = unsafe read.group > 0 ? group(bytes(at: read.group), of: log) : nil
-            let id = LogID(words[place + read.keys.count])
-            var count = min(most, group?.memberCount ?? 1)
+        for index in read.keys {
+            guard let log = unsafe uncheckedStream(at: index) else { continue }
+            let group =
+                unsafe read.group > 0
+                ? findGroup(named: argumentBytes(at: read.group), of: log) : nil
+            let id = LogID(arguments[index + read.keys.count])
+            var count = min(limit, group?.memberCount ?? 1)
             var after = id
             if let group { after = unsafe id == nil ? group.position.lastID : nil }
             if let after {
-                count = unsafe reach(in: log, from: after.next ?? .max, through: .max, most)
+                count = unsafe estimateEntryCount(
+                    in: log, from: after.next ?? .max, through: .max, limit: limit)
             }
-            unsafe effort += min(copyUs(count, of: log), ReadBudget.bytesMax / 1024)
-            if group != nil { effort += pendingUs(ofConsumerAt: read.group + 1) * (count + 1) }
+            unsafe effort += min(copyEffortUs(entries: count, of: log), ReadBudget.bytesMax / 1024)
+            if group != nil {
+                effort += pendingEntryEffortUs(ofConsumerAt: read.group + 1) * (count + 1)
+            }
         }
         return min(effort, Self.commandEffortUsMax)
     }
 
-    @unsafe private func effortOfPending(_ group: ConsumerGroup) -> Int {
-        guard words.count > 3 else { return unsafe Self.pendingUs * group.consumerCount + 1 }
-        guard let range = pendingRange() else { return 1 }
+    @unsafe private func pendingListEffortUs(_ group: ConsumerGroup) -> Int {
+        guard arguments.count > 3 else { return unsafe Self.pendingUs * group.consumerCount + 1 }
+        guard let range = parsePendingRange() else { return 1 }
         let ranks = unsafe group.pendingRanks(
             of: range.consumer, from: range.first, through: range.last)
         let count = range.idleMsMin > 0 ? ranks.count : min(ranks.count, range.count)
         return count * (range.consumer == nil ? 1 : Self.pendingUs) + 1
     }
 
-    private func effortOfInfo(_ log: Log, _ group: ConsumerGroup?) -> Int {
-        if isWord(1, "consumers") { return unsafe Self.pendingUs * (group?.consumerCount ?? 0) + 1 }
-        if isWord(1, "groups") { return unsafe Self.pendingUs * groupCount(of: log) + 1 }
-        guard words.count > 3, let count = fullCount() else { return unsafe copyUs(2, of: log) }
-        return unsafe copyUs(count, of: log) + effortOfGroups(of: log, count)
+    private func streamInfoEffortUs(_ log: Log, group: ConsumerGroup?) -> Int {
+        if isOption(at: 1, "consumers") {
+            return unsafe Self.pendingUs * (group?.consumerCount ?? 0) + 1
+        }
+        if isOption(at: 1, "groups") { return unsafe Self.pendingUs * groupCount(of: log) + 1 }
+        guard arguments.count > 3, let count = parseFullInfoLimit() else {
+            return unsafe copyEffortUs(entries: 2, of: log)
+        }
+        return unsafe copyEffortUs(entries: count, of: log)
+            + groupsEffortUs(of: log, pendingLimit: count)
     }
 
     /// To go through all groups and consumers, and at most `count` pending entries of each.
-    private func effortOfGroups(of log: Log, _ count: Int) -> Int {
+    private func groupsEffortUs(of log: Log, pendingLimit count: Int) -> Int {
         unsafe store.consumerGroups(of: log).reduce(0) { effort, one in
             let lists = unsafe 1 + one.group.consumerCount
             let shown = lists * (1 + min(count, one.group.memberCount))

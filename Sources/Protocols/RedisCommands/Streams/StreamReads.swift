@@ -25,7 +25,7 @@ struct ReadBudget {
     }
 
     var entries: Int { min(wanted, work) }
-    var isLeft: Bool { entries > 0 && bytes > 0 }
+    var hasRemaining: Bool { entries > 0 && bytes > 0 }
 
     mutating func spend(_ entryBytes: Int, cost: Int = 1) {
         wanted -= 1
@@ -39,10 +39,10 @@ extension Call {
     // MARK: Ranges
 
     /// XRANGE and XREVRANGE. True: the reply is complete.
-    func streamRange(_ walk: inout MembersWalk) -> Bool {
-        guard let (ids, count) = rangeOptions() else { return true }
-        let isReversed = facts.command == .xrevrange
-        let found = lookStream(at: 1)
+    func replyWithStreamRange(_ walk: inout MembersWalk) -> Bool {
+        guard let (ids, count) = parseStreamRangeOptions() else { return true }
+        let isReversed = metadata.command == .xrevrange
+        let found = lookUpStream(at: 1)
         if case .missing = found { out.beginArray(0) }
         guard case .log(let log) = found else { return true }
         guard count > 0 else {
@@ -50,8 +50,8 @@ extension Call {
             return true
         }
         let start = walk.streamID ?? (isReversed ? ids.last : ids.first)
-        var cursor = unsafe seek(
-            log, isReversed ? .through(start) : .from(start),
+        var cursor = unsafe makeCursor(
+            log, at: isReversed ? .through(start) : .from(start),
             bound: isReversed ? ids.first : ids.last)
         if walk.streamID == nil { walk.replyStart = out.count }
         let end = out.count + MembersWalk.stepBytesMax
@@ -63,7 +63,7 @@ extension Call {
                 walk.streamID = entry.id
                 return false
             }
-            unsafe out.entry(entry)
+            unsafe out.writeStreamEntry(entry)
             walk.found += 1
             walk.steps -= 1
         }
@@ -75,17 +75,17 @@ extension Call {
         return true
     }
 
-    func rangeOptions() -> (ids: (first: LogID, last: LogID), count: Int)? {
-        let isReversed = facts.command == .xrevrange
-        guard let first = bound(at: isReversed ? 3 : 2, isStart: true),
-            let last = bound(at: isReversed ? 2 : 3, isStart: false)
+    func parseStreamRangeOptions() -> (ids: (first: LogID, last: LogID), count: Int)? {
+        let isReversed = metadata.command == .xrevrange
+        guard let first = parseRangeBound(at: isReversed ? 3 : 2, isStart: true),
+            let last = parseRangeBound(at: isReversed ? 2 : 3, isStart: false)
         else { return nil }
         var count = Int.max
-        for place in stride(from: 4, to: words.count, by: 2) {
-            guard place + 1 < words.count, isWord(place, "count") else {
-                return failed(RedisError.syntax)
+        for index in stride(from: 4, to: arguments.count, by: 2) {
+            guard index + 1 < arguments.count, isOption(at: index, "count") else {
+                return fail(RedisError.syntax)
             }
-            guard let number = integer(at: place + 1) else { return nil }
+            guard let number = parseInteger(at: index + 1) else { return nil }
             count = max(0, Int(number))
         }
         return ((first, last), count)
@@ -95,10 +95,10 @@ extension Call {
     func budget(of read: StreamRead) -> ReadBudget {
         guard read.group > 0 else { return ReadBudget(count: read.count, streams: read.keys.count) }
         return ReadBudget(
-            count: read.count, streams: read.keys.count, consumer: words[read.group + 1])
+            count: read.count, streams: read.keys.count, consumer: arguments[read.group + 1])
     }
 
-    // MARK: The words of XREAD and XREADGROUP
+    // MARK: The arguments of XREAD and XREADGROUP
 
     struct StreamRead {
         var keys = 0..<0
@@ -109,52 +109,52 @@ extension Call {
         var keepsPending = true
     }
 
-    func streamRead() -> StreamRead? {
+    func parseStreamRead() -> StreamRead? {
         var read = StreamRead()
-        let isGrouped = facts.command == .xreadgroup
-        var place = 1
+        let isGrouped = metadata.command == .xreadgroup
+        var index = 1
         while read.keys.isEmpty {
-            let more = words.count - place - 1
-            if more > 0, isWord(place, "block") {
+            let more = arguments.count - index - 1
+            if more > 0, isOption(at: index, "block") {
                 let refusal: StaticString = "ERR timeout is not an integer or out of range"
-                guard let ms = integer(at: place + 1, or: refusal) else { return nil }
-                guard ms >= 0 else { return failed("ERR timeout is negative") }
+                guard let ms = parseInteger(at: index + 1, or: refusal) else { return nil }
+                guard ms >= 0 else { return fail("ERR timeout is negative") }
                 guard ms <= .max - store.wallMs else {
-                    return failed("ERR timeout is out of range")
+                    return fail("ERR timeout is out of range")
                 }
                 read.waitsMs = UInt64(ms)
-                place += 2
-            } else if more > 0, isWord(place, "count") {
-                guard let count = integer(at: place + 1) else { return nil }
+                index += 2
+            } else if more > 0, isOption(at: index, "count") {
+                guard let count = parseInteger(at: index + 1) else { return nil }
                 read.count = count > 0 ? Int(count) : .max
-                place += 2
-            } else if more > 0, isWord(place, "streams") {
-                guard more % 2 == 0 else { return failed(unbalanced) }
-                read.keys = (place + 1)..<(place + 1 + more / 2)
-            } else if more > 1, isWord(place, "group") {
-                guard isGrouped else { return onlyInGroups("GROUP") }
-                read.group = place + 1
-                place += 3
-            } else if more >= 0, isWord(place, "noack") {
-                guard isGrouped else { return onlyInGroups("NOACK") }
+                index += 2
+            } else if more > 0, isOption(at: index, "streams") {
+                guard more % 2 == 0 else { return fail(unbalancedError) }
+                read.keys = (index + 1)..<(index + 1 + more / 2)
+            } else if more > 1, isOption(at: index, "group") {
+                guard isGrouped else { return refuseGroupOnlyOption("GROUP") }
+                read.group = index + 1
+                index += 3
+            } else if more >= 0, isOption(at: index, "noack") {
+                guard isGrouped else { return refuseGroupOnlyOption("NOACK") }
                 read.keepsPending = false
-                place += 1
+                index += 1
             } else {
-                return failed(RedisError.syntax)
+                return fail(RedisError.syntax)
             }
         }
         guard isGrouped else { return read }
-        guard read.group > 0 else { return failed("ERR Missing GROUP option for XREADGROUP") }
-        return isName(at: read.group + 1) ? read : nil
+        guard read.group > 0 else { return fail("ERR Missing GROUP option for XREADGROUP") }
+        return validateGroupOrConsumerName(at: read.group + 1) ? read : nil
     }
 
-    private var unbalanced: StaticString {
-        facts.command == .xread
+    private var unbalancedError: StaticString {
+        metadata.command == .xread
             ? "ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified."
             : "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be specified."
     }
 
-    private func onlyInGroups(_ option: StaticString) -> StreamRead? {
+    private func refuseGroupOnlyOption(_ option: StaticString) -> StreamRead? {
         out.beginError("ERR The ")
         out.writeRaw(option)
         out.writeRaw(" option is only supported by XREADGROUP. You called XREAD instead.")
@@ -168,61 +168,65 @@ extension Call {
         /// `>`: after what the group has delivered.
         case undelivered
 
-        var word: [UInt8] {
-            if case .after(let id) = self { id.word } else { [UInt8(ascii: ">")] }
+        var argument: [UInt8] {
+            if case .after(let id) = self { id.argument } else { [UInt8(ascii: ">")] }
         }
     }
 
     /// Checks one key of a read, and its id. nil: the error has been written.
-    private func start(at place: Int, _ read: StreamRead) -> Start? {
-        let idPlace = place + read.keys.count
-        let found = read.group > 0 ? lookStreamToChange(at: place) : lookStream(at: place)
+    private func resolveReadStart(keyAt index: Int, read: StreamRead) -> Start? {
+        let idIndex = index + read.keys.count
+        let found = read.group > 0 ? lookUpStreamForWrite(at: index) : lookUpStream(at: index)
         if case .refused = found { return nil }
         if read.group > 0 {
-            guard unsafe group(at: read.group, of: found, keyAt: place) != nil else { return nil }
-            if isWord(idPlace, ">") { return .undelivered }
-            if isWord(idPlace, "$") {
-                return failed(
+            guard unsafe requireGroup(at: read.group, of: found, keyAt: index) != nil else {
+                return nil
+            }
+            if isOption(at: idIndex, ">") { return .undelivered }
+            if isOption(at: idIndex, "$") {
+                return fail(
                     "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set."
                 )
             }
-        } else if isWord(idPlace, ">") {
-            return failed(
+        } else if isOption(at: idIndex, ">") {
+            return fail(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
             )
-        } else if isWord(idPlace, "$") || isWord(idPlace, "+") {
+        } else if isOption(at: idIndex, "$") || isOption(at: idIndex, "+") {
             guard case .log(let log) = found else { return .after(.zero) }
-            if isWord(idPlace, "$") { return unsafe .after(log.lastID) }
-            return unsafe outerEntry(of: log, isLast: true).map {
+            if isOption(at: idIndex, "$") { return unsafe .after(log.lastID) }
+            return unsafe firstOrLastEntry(of: log, isLast: true).map {
                 unsafe .after($0?.id.preceding ?? log.lastID)
             }
         }
-        return id(at: idPlace).map { .after($0) }
+        return parseStreamID(at: idIndex).map { .after($0) }
     }
 
     /// For a read over several shards: checks one key, and replies with its id as a retry needs it.
-    func checkStreamRead() {
-        guard let read = streamRead(), let start = start(at: read.keys.lowerBound, read) else {
+    func replyWithResolvedReadID() {
+        guard let read = parseStreamRead(),
+            let start = resolveReadStart(keyAt: read.keys.lowerBound, read: read)
+        else {
             return
         }
-        out.writeBulk(start.word)
+        out.writeBulk(start.argument)
     }
 
     // MARK: Reading
 
     /// XREAD and XREADGROUP.
     func readStreams() {
-        guard let read = streamRead() else { return }
+        guard let read = parseStreamRead() else { return }
         var starts: [Start] = []
-        for place in read.keys {
-            guard let start = start(at: place, read) else { return }
+        for index in read.keys {
+            guard let start = resolveReadStart(keyAt: index, read: read) else { return }
             starts.append(start)
         }
         var served = 0
-        for (place, start) in zip(read.keys, starts) where !out.isFull {
+        for (index, start) in zip(read.keys, starts) where !out.isFull {
             // An error replaces only this stream's part of the reply.
-            let part = continued()
-            guard let isServed = part.readStream(at: place, from: start, read) else {
+            let part = forNextReplyPart()
+            guard let isServed = part.readStream(at: index, from: start, read: read) else {
                 // What a group has delivered from earlier streams must reach the client.
                 guard served > 0, read.group > 0 else {
                     return out.remove(from: replyStart, to: part.replyStart)
@@ -234,22 +238,22 @@ extension Call {
         }
         guard served == 0 else {
             let end = out.count
-            out.streams(served)
+            out.beginStreamsReply(served)
             return out.moveTail(from: end, to: replyStart)
         }
-        waitOrNothing(read.waitsMs, .log)
+        blockOrWriteNull(read.waitsMs, kind: .log)
         guard scratch.waits != nil else { return }
         // `$` must keep the meaning that it has now.
-        let head = (0..<read.keys.upperBound).map { bytes(at: $0) }
-        scratch.retriedWords = PackedCommand(head + starts.map(\.word))
+        let head = (0..<read.keys.upperBound).map { argumentBytes(at: $0) }
+        scratch.retriedArguments = PackedCommand(head + starts.map(\.argument))
     }
 
-    /// Writes one stream's key and entries. False: it has nothing to say. nil: the error has been
-    /// written.
-    private func readStream(at place: Int, from start: Start, _ read: StreamRead) -> Bool? {
-        guard let log = unsafe peekStream(at: place) else { return false }
+    /// Writes one stream's key and entries. False: there is nothing to report. nil: the error has
+    /// been written.
+    private func readStream(at index: Int, from start: Start, read: StreamRead) -> Bool? {
+        guard let log = unsafe uncheckedStream(at: index) else { return false }
         if out.version == 2 { out.beginArray(2) }
-        out.writeBulk(words[place])
+        out.writeBulk(arguments[index])
         let listStart = out.count
         let budget = budget(of: read)
         let count: Int?
@@ -260,9 +264,10 @@ extension Call {
                 after = id
                 isHistory = true
             }
-            count = unsafe deliver(log, keyAt: place, pendingAfter: after, read, budget)
+            count = unsafe deliverToConsumer(
+                from: log, keyAt: index, pendingAfter: after, read: read, budget: budget)
         } else if case .after(let id) = start {
-            count = unsafe writeEntries(of: log, after: id, budget) { _ in }
+            count = unsafe writeEntries(of: log, after: id, budget: budget) { _ in }
         } else {
             count = 0
         }
@@ -272,25 +277,27 @@ extension Call {
     }
 
     /// Returns how many entries were written. nil: the error has been written.
-    func writeEntries(of log: Log, after id: LogID, _ budget: ReadBudget, _ each: (LogID) -> Void)
+    func writeEntries(of log: Log, after id: LogID, budget: ReadBudget, _ each: (LogID) -> Void)
         -> Int?
     {
         guard unsafe id < log.lastID else { return 0 }
-        var cursor = unsafe seek(log, .through(id))
+        var cursor = unsafe makeCursor(log, at: .through(id))
         var left = budget
         var count = 0
-        while left.isLeft, let entry = unsafe store.nextEntry(&cursor) {
-            unsafe out.entry(entry)
+        while left.hasRemaining, let entry = unsafe store.nextEntry(&cursor) {
+            unsafe out.writeStreamEntry(entry)
             left.spend(unsafe entry.bytes.count)
             each(entry.id)
             count += 1
         }
-        return count > 0 || isWhole(cursor) ? count : nil
+        return count > 0 || checkCursorComplete(cursor) ? count : nil
     }
 
     /// The key's log. This does not check the client's access.
-    func peekStream(at place: Int) -> Log? {
-        guard let value = unsafe peek(words[place], context.table), value.kind == .log else {
+    func uncheckedStream(at index: Int) -> Log? {
+        guard let value = unsafe uncheckedValue(arguments[index], in: context.table),
+            value.kind == .log
+        else {
             return nil
         }
         return unsafe Log(value.bytes)

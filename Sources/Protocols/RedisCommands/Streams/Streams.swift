@@ -18,8 +18,8 @@ extension Call {
     }
 
     @inline(__always)
-    func lookStream(at place: Int) -> FoundStream {
-        switch look(words[place]) {
+    func lookUpStream(at index: Int) -> FoundStream {
+        switch lookUp(arguments[index]) {
         case .refused: return .refused
         case .missing: return .missing
         case .record(let record):
@@ -30,28 +30,28 @@ extension Call {
     }
 
     /// The same for a command that may write. It is refused even where it would change nothing.
-    func lookStreamToChange(at place: Int) -> FoundStream {
-        guard mayOverwrite(words[place]) else {
+    func lookUpStreamForWrite(at index: Int) -> FoundStream {
+        guard mayOverwrite(arguments[index]) else {
             out.writeError(RedisError.noPermission)
             return .refused
         }
-        return lookStream(at: place)
+        return lookUpStream(at: index)
     }
 
     static var missingPage: StaticString {
         "TRYAGAIN a part of the stream has not reached this node yet"
     }
 
-    /// The most deleted entries that a user's command passes in one search. Its streams share them.
+    /// The most deleted entries that a user's command skips in one search. Its streams share them.
     private static var holesMax: Int { 1_000_000 }
 
     /// A cursor for a reader that wants no entry beyond `bound`.
-    func seek(_ log: Log, _ place: LogSeekTarget, bound: LogID? = nil) -> LogCursor {
-        var cursor = unsafe store.seek(log, to: place)
+    func makeCursor(_ log: Log, at position: LogSeekTarget, bound: LogID? = nil) -> LogCursor {
+        var cursor = unsafe store.seek(log, to: position)
         cursor.boundID = bound
         if context.caller.isOrdinaryUser {
             cursor.holesLeft =
-                Self.holesMax / (facts.readsStreams ? max(1, words.count / 2 - 3) : 1)
+                Self.holesMax / (metadata.readsStreams ? max(1, arguments.count / 2 - 3) : 1)
         }
         return cursor
     }
@@ -63,42 +63,42 @@ extension Call {
     }
 
     /// Whether a cursor found all that it looked for. If not, the reply is now an error.
-    func isWhole(_ cursor: LogCursor) -> Bool {
+    func checkCursorComplete(_ cursor: LogCursor) -> Bool {
         if cursor.state == .ready { return true }
         out.replaceReply(from: replyStart, withError: Self.refusal(of: cursor))
         return false
     }
 
     /// The first or the last entry, if any. nil: the error has been written.
-    func outerEntry(of log: Log, isLast: Bool) -> LogEntry?? {
-        var cursor = unsafe seek(log, isLast ? .end : .start)
+    func firstOrLastEntry(of log: Log, isLast: Bool) -> LogEntry?? {
+        var cursor = unsafe makeCursor(log, at: isLast ? .end : .start)
         let entry = unsafe isLast ? store.previousEntry(&cursor) : store.nextEntry(&cursor)
-        return isWhole(cursor) ? .some(entry) : .none
+        return checkCursorComplete(cursor) ? .some(entry) : .none
     }
 
     /// The entry with an id, if any. nil: the error has been written.
     ///
     /// A search walks through a page, which may have a thousand entries. So for rising ids it
     /// continues where `lastSearch` ended.
-    func entry(_ id: LogID, of log: Log, _ lastSearch: inout LogCursor?) -> LogEntry?? {
+    func findEntry(_ id: LogID, of log: Log, lastSearch: inout LogCursor?) -> LogEntry?? {
         if let lastID = lastSearch?.boundID, id < lastID { lastSearch = nil }
-        var cursor = unsafe lastSearch?.advancedWithinPage(to: id) ?? seek(log, .from(id))
+        var cursor = unsafe lastSearch?.advancedWithinPage(to: id) ?? makeCursor(log, at: .from(id))
         cursor.boundID = id
         lastSearch = cursor
         let entry = unsafe store.nextEntry(&cursor)
-        return isWhole(cursor) ? .some(entry?.id == id ? entry : nil) : .none
+        return checkCursorComplete(cursor) ? .some(entry?.id == id ? entry : nil) : .none
     }
 
     /// nil: the error has been written.
-    func counts(of log: Log) -> StreamCounts? {
-        guard let first = unsafe outerEntry(of: log, isLast: false) else { return nil }
+    func streamCounts(of log: Log) -> StreamCounts? {
+        guard let first = unsafe firstOrLastEntry(of: log, isLast: false) else { return nil }
         return unsafe StreamCounts(
             length: Int64(log.count), added: Int64(clamping: log.addedCount),
             firstID: first?.id ?? .zero, lastID: log.lastID, deletedIDMax: log.deletedIDMax)
     }
 
-    func streamLength() {
-        switch lookStream(at: 1) {
+    func replyWithStreamLength() {
+        switch lookUpStream(at: 1) {
         case .refused: break
         case .missing: out.writeInteger(0)
         case .log(let log): unsafe out.writeInteger(log.count)
@@ -108,10 +108,10 @@ extension Call {
     // MARK: Writing
 
     @inline(__always)
-    func logWrite(at place: Int, creates: Bool = false) -> LogWrite {
-        let key = words[place]
+    func makeLogWrite(keyAt index: Int, creates: Bool = false) -> LogWrite {
+        let key = arguments[index]
         var write = unsafe LogWrite(
-            storeKey(key), by: context.caller.author,
+            makeStoreKey(key), by: context.caller.author,
             writableOwners: store.writeAccess(to: context.table, for: context.caller)
                 .writableOwners(at: key))
         write.creates = creates
@@ -121,9 +121,9 @@ extension Call {
     /// Holds the reply back until a write is durable. False: the write was refused, and the error has
     /// replaced the reply so far.
     @inline(__always)
-    func isDone(_ reply: LogReply) -> Bool {
+    func checkLogWrite(_ reply: LogReply) -> Bool {
         guard case .done = reply.status else {
-            refuse(log: reply.status)
+            refuseLogWrite(reply.status)
             return false
         }
         if reply.position > 0 { store.revealedWrite = reply.position }
@@ -131,10 +131,10 @@ extension Call {
     }
 
     @inline(never)
-    func refuse(log status: LogReply.Status) {
+    func refuseLogWrite(_ status: LogReply.Status) {
         let text: StaticString
         switch status {
-        case .refused(let why): return refuse(why)
+        case .refused(let reason): return refuseWrite(reason)
         case .done, .wrongKind: text = RedisError.wrongType
         case .closed: text = "ERR the stream is closed"
         case .missingPage: text = Self.missingPage
@@ -149,134 +149,136 @@ extension Call {
     }
 
     /// XADD.
-    func addEntry() {
-        var trimming = Trimming()
-        guard let idPlace = readTrimming(&trimming) else { return }
-        let count = words.count - idPlace - 1
-        if count < 0 { return out.wrongArity(.xadd) }
-        guard let id = newID(at: idPlace), isSound(trimming) else { return }
-        guard count > 0, count % 2 == 0 else { return out.wrongArity(.xadd) }
+    func addStreamEntry() {
+        var options = TrimOptions()
+        guard let idIndex = parseTrimOptions(&options) else { return }
+        let count = arguments.count - idIndex - 1
+        if count < 0 { return out.writeWrongArityError(.xadd) }
+        guard let id = parseNewEntryID(at: idIndex), validateTrimOptions(options) else { return }
+        guard count > 0, count % 2 == 0 else { return out.writeWrongArityError(.xadd) }
         if case .exactly(.zero) = id {
             return out.writeError("ERR The ID specified in XADD must be greater than 0-0")
         }
         var log: Log?
-        switch lookStream(at: 1) {
+        switch lookUpStream(at: 1) {
         case .refused: return
-        case .missing: if !trimming.creates { return out.writeNull() }
+        case .missing: if !options.creates { return out.writeNull() }
         case .log(let found): unsafe log = unsafe found
         }
         var bytes = 0
-        for place in (idPlace + 1)..<words.count { bytes += words[place].count }
+        for index in (idIndex + 1)..<arguments.count { bytes += arguments[index].count }
         guard bytes <= store.limits.valueBytesMax else {
             return out.writeError("ERR the fields of an entry must total at most --max-value bytes")
         }
-        let room = unsafe scratch.value.reserve(EntryFields.bytesMax(count: count, bytes: bytes))
-        let fields = unsafe EntryFields.write(count: count, to: room) {
-            unsafe words[idPlace + 1 + $0].unsafeBuffer
+        let buffer = unsafe scratch.value.reserve(EntryFields.bytesMax(count: count, bytes: bytes))
+        let fields = unsafe EntryFields.write(count: count, to: buffer) {
+            unsafe arguments[idIndex + 1 + $0].unsafeBuffer
         }
-        var write = logWrite(at: 1, creates: true)
-        if trimming.isAsked { write.trim = unsafe trim(trimming, of: log, adding: 1) }
+        var write = makeLogWrite(keyAt: 1, creates: true)
+        if options.isRequested { write.trim = unsafe makeLogTrim(options, of: log, adding: 1) }
         let reply = unsafe store.writeLog(write, UnwrittenLogEntry(fields, kind: .fields, id: id))
-        guard isDone(reply) else { return }
-        note(.xadd, words[1])
+        guard checkLogWrite(reply) else { return }
+        emitEvent(.xadd, key: arguments[1])
         // The entry is there, so its id is the reply even if the rest of a trim fails.
-        if trimming.isAsked { _ = unsafe finishTrim(write, after: reply) }
-        out.bulk(reply.lastID)
+        if options.isRequested { _ = unsafe finishTrim(write, after: reply) }
+        out.writeBulk(reply.lastID)
     }
 
-    private func newID(at place: Int) -> UnwrittenLogEntry.ID? {
-        if isWord(place, "*") { return .automatic }
-        let word = words[place]
-        if word.extracting(last: 2).equals("-*"),
-            let ms = ScanCursor.number(word.extracting(droppingLast: 2))
+    private func parseNewEntryID(at index: Int) -> UnwrittenLogEntry.ID? {
+        if isOption(at: index, "*") { return .automatic }
+        let argument = arguments[index]
+        if argument.extracting(last: 2).equals("-*"),
+            let ms = ScanCursor.parseUnsigned(argument.extracting(droppingLast: 2))
         {
             return .within(ms: ms)
         }
-        return id(at: place).map { .exactly($0) }
+        return parseStreamID(at: index).map { .exactly($0) }
     }
 
     /// XDEL.
-    func deleteEntries() {
-        let found = lookStreamToChange(at: 1)
+    func deleteStreamEntries() {
+        let found = lookUpStreamForWrite(at: 1)
         if case .missing = found { return out.writeInteger(0) }
-        guard case .log = found, let ids = ids(from: 2) else { return }
+        guard case .log = found, let ids = parseStreamIDs(from: 2) else { return }
         // Each id changes a page and the head. The limit keeps the admin's longer commands possible.
         guard store.hasJournalCapacity(changes: 2 * min(ids.count, 5000) + 2) else {
-            return refuse(.unwritable)
+            return refuseWrite(.unwritable)
         }
         var deleted = 0
         for id in ids {
-            let reply = unsafe store.deleteLogEntry(id, logWrite(at: 1))
-            guard isDone(reply) else { return }
+            let reply = unsafe store.deleteLogEntry(id, makeLogWrite(keyAt: 1))
+            guard checkLogWrite(reply) else { return }
             if reply.hasDeleted { deleted += 1 }
         }
-        if deleted > 0 { note(.xdel, words[1]) }
+        if deleted > 0 { emitEvent(.xdel, key: arguments[1]) }
         out.writeInteger(deleted)
     }
 
     /// XSETID.
-    func setStreamID() {
-        guard let lastID = id(at: 2) else { return }
+    func setLastStreamID() {
+        guard let lastID = parseStreamID(at: 2) else { return }
         var added: Int64?
         var deleted = LogID.zero
-        for place in stride(from: 3, to: words.count, by: 2) {
-            if place + 1 < words.count, isWord(place, "entriesadded") {
-                guard let number = integer(at: place + 1) else { return }
+        for index in stride(from: 3, to: arguments.count, by: 2) {
+            if index + 1 < arguments.count, isOption(at: index, "entriesadded") {
+                guard let number = parseInteger(at: index + 1) else { return }
                 guard number >= 0 else {
                     return out.writeError("ERR entries_added must be positive")
                 }
                 added = number
-            } else if place + 1 < words.count, isWord(place, "maxdeletedid") {
-                guard let id = id(at: place + 1) else { return }
+            } else if index + 1 < arguments.count, isOption(at: index, "maxdeletedid") {
+                guard let id = parseStreamID(at: index + 1) else { return }
                 guard id <= lastID else {
-                    return refuseID("smaller than the provided max_deleted_entry_id")
+                    return refuseSetID("smaller than the provided max_deleted_entry_id")
                 }
                 deleted = id
             } else {
                 return out.writeError(RedisError.syntax)
             }
         }
-        let found = lookStreamToChange(at: 1)
+        let found = lookUpStreamForWrite(at: 1)
         if case .missing = found { return out.writeError("ERR no such key") }
         guard case .log(let log) = found else { return }
         // If the last entry is deleted, the write itself compares the ids.
-        var cursor = unsafe seek(log, .end, bound: .max)
+        var cursor = unsafe makeCursor(log, at: .end, bound: .max)
         let last = unsafe store.previousEntry(&cursor)
         if unsafe lastID < log.deletedIDMax {
-            return refuseID("smaller than current max_deleted_entry_id")
+            return refuseSetID("smaller than current max_deleted_entry_id")
         }
-        if let last, lastID < last.id { return refuseID("smaller than the target stream top item") }
+        if let last, lastID < last.id {
+            return refuseSetID("smaller than the target stream top item")
+        }
         if let added, unsafe added < log.count {
             return out.writeError(
                 "ERR The entries_added specified in XSETID is smaller than the target stream length"
             )
         }
-        var write = logWrite(at: 1)
+        var write = makeLogWrite(keyAt: 1)
         write.lastID = lastID
         if let added { write.addedCount = .init(added) }
         if deleted != .zero { write.deletedIDMax = deleted }
-        guard unsafe isDone(store.writeLog(write)) else { return }
-        note(.xsetid, words[1])
+        guard unsafe checkLogWrite(store.writeLog(write)) else { return }
+        emitEvent(.xsetid, key: arguments[1])
         out.writeOK()
     }
 
-    private func refuseID(_ why: StaticString) {
+    private func refuseSetID(_ reason: StaticString) {
         out.beginError("ERR The ID specified in XSETID is ")
-        out.writeRaw(why)
+        out.writeRaw(reason)
         out.endLine()
     }
 
     // MARK: Trimming
 
     /// The options of XADD and XTRIM.
-    private struct Trimming {
+    private struct TrimOptions {
         var length: Int?
         var firstID: LogID?
-        var isRough = false
+        var isApproximate = false
         var limit: Int?
         var creates = true
 
-        var isAsked: Bool { length != nil || firstID != nil }
+        var isRequested: Bool { length != nil || firstID != nil }
     }
 
     /// The most entries that `MINID ~` looks at, whatever LIMIT says.
@@ -287,18 +289,18 @@ extension Call {
 
     /// XTRIM.
     func trimStream() {
-        var trimming = Trimming()
-        guard let end = readTrimming(&trimming) else { return }
-        guard end == words.count else { return out.writeError(RedisError.syntax) }
-        guard isSound(trimming) else { return }
-        let found = lookStreamToChange(at: 1)
+        var options = TrimOptions()
+        guard let end = parseTrimOptions(&options) else { return }
+        guard end == arguments.count else { return out.writeError(RedisError.syntax) }
+        guard validateTrimOptions(options) else { return }
+        let found = lookUpStreamForWrite(at: 1)
         if case .missing = found { return out.writeInteger(0) }
         guard case .log(let log) = found else { return }
-        var write = logWrite(at: 1)
-        write.trim = unsafe trim(trimming, of: log, adding: 0)
+        var write = makeLogWrite(keyAt: 1)
+        write.trim = unsafe makeLogTrim(options, of: log, adding: 0)
         guard write.trim != nil else { return out.writeInteger(0) }
         let (removed, last) = unsafe finishTrim(write, after: store.writeLog(write))
-        if isDone(last) { out.writeInteger(removed) }
+        if checkLogWrite(last) { out.writeInteger(removed) }
     }
 
     /// One write trims a few megabytes. This makes the others, and announces the event.
@@ -314,58 +316,58 @@ extension Call {
             store.revealedWrite = max(store.revealedWrite, reply.position)
             scratch.hasWorkedLong = true
         }
-        if removed > 0 { note(.xtrim, words[1]) }
+        if removed > 0 { emitEvent(.xtrim, key: arguments[1]) }
         return (removed, reply)
     }
 
-    /// Reads options, and returns the index of the first word that is none.
-    private func readTrimming(_ trimming: inout Trimming) -> Int? {
-        var place = 2
-        while place < words.count, !isWord(place, "*") {
-            let more = words.count - place - 1
-            let isLength = isWord(place, "maxlen")
-            if more > 0, isLength || isWord(place, "minid") {
-                guard !trimming.isAsked else {
-                    return failed(
+    /// Parses the options, and returns the index of the first argument that is not an option.
+    private func parseTrimOptions(_ options: inout TrimOptions) -> Int? {
+        var index = 2
+        while index < arguments.count, !isOption(at: index, "*") {
+            let more = arguments.count - index - 1
+            let isLength = isOption(at: index, "maxlen")
+            if more > 0, isLength || isOption(at: index, "minid") {
+                guard !options.isRequested else {
+                    return fail(
                         "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
                     )
                 }
-                place += 1
-                trimming.isRough = more > 1 && isWord(place, "~")
-                if trimming.isRough || more > 1 && isWord(place, "=") { place += 1 }
+                index += 1
+                options.isApproximate = more > 1 && isOption(at: index, "~")
+                if options.isApproximate || more > 1 && isOption(at: index, "=") { index += 1 }
                 if isLength {
-                    guard let length = integer(at: place) else { return nil }
+                    guard let length = parseInteger(at: index) else { return nil }
                     guard length >= 0 else {
-                        return failed("ERR The MAXLEN argument must be >= 0.")
+                        return fail("ERR The MAXLEN argument must be >= 0.")
                     }
-                    trimming.length = Int(length)
+                    options.length = Int(length)
                 } else {
-                    guard let id = id(at: place) else { return nil }
-                    trimming.firstID = id
+                    guard let id = parseStreamID(at: index) else { return nil }
+                    options.firstID = id
                 }
-            } else if more > 0, isWord(place, "limit") {
-                place += 1
-                guard let limit = integer(at: place) else { return nil }
-                guard limit >= 0 else { return failed("ERR The LIMIT argument must be >= 0.") }
-                trimming.limit = Int(limit)
-            } else if facts.command == .xadd, isWord(place, "nomkstream") {
-                trimming.creates = false
+            } else if more > 0, isOption(at: index, "limit") {
+                index += 1
+                guard let limit = parseInteger(at: index) else { return nil }
+                guard limit >= 0 else { return fail("ERR The LIMIT argument must be >= 0.") }
+                options.limit = Int(limit)
+            } else if metadata.command == .xadd, isOption(at: index, "nomkstream") {
+                options.creates = false
             } else {
                 break
             }
-            place += 1
+            index += 1
         }
-        return place
+        return index
     }
 
     /// Whether the options go together. If not, the error has been written.
-    private func isSound(_ trimming: Trimming) -> Bool {
-        if !trimming.isAsked, trimming.limit ?? 0 > 0 {
+    private func validateTrimOptions(_ options: TrimOptions) -> Bool {
+        if !options.isRequested, options.limit ?? 0 > 0 {
             out.writeError(
                 "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
-        } else if !trimming.isAsked, facts.command == .xtrim {
+        } else if !options.isRequested, metadata.command == .xtrim {
             out.writeError("ERR syntax error, XTRIM must be called with a trimming strategy")
-        } else if trimming.limit != nil, !trimming.isRough {
+        } else if options.limit != nil, !options.isApproximate {
             out.writeError("ERR syntax error, LIMIT cannot be used without the special ~ option")
         } else {
             return true
@@ -375,18 +377,18 @@ extension Call {
 
     /// What to drop after `adding` more entries; nil: nothing. With `~`, entries go in runs of
     /// `stream-node-max-entries`, so most appends drop nothing.
-    private func trim(_ trimming: Trimming, of log: Log?, adding: Int) -> LogTrim? {
-        guard trimming.isRough else {
-            if let length = trimming.length { return LogTrim(count: length) }
-            return trimming.firstID.map { LogTrim(before: $0) }
+    private func makeLogTrim(_ options: TrimOptions, of log: Log?, adding: Int) -> LogTrim? {
+        guard options.isApproximate else {
+            if let length = options.length { return LogTrim(count: length) }
+            return options.firstID.map { LogTrim(before: $0) }
         }
         let tuned = store.shared.streamTrimStep.load(ordering: .relaxed)
         let step = min(max(1, tuned), Self.countedEntriesMax)
-        let limit = trimming.limit == 0 ? .max : trimming.limit ?? 100 * step
+        let limit = options.limit == 0 ? .max : options.limit ?? 100 * step
         let count = unsafe (log?.count ?? 0) + adding
-        var excess = count - (trimming.length ?? count)
-        if let firstID = trimming.firstID, let log = unsafe log {
-            var cursor = unsafe seek(log, .start, bound: firstID)
+        var excess = count - (options.length ?? count)
+        if let firstID = options.firstID, let log = unsafe log {
+            var cursor = unsafe makeCursor(log, at: .start, bound: firstID)
             cursor.holesLeft = LogCursor.holesPerStep
             while excess < min(limit, Self.countedEntriesMax),
                 let entry = unsafe store.nextEntry(&cursor),
@@ -394,7 +396,7 @@ extension Call {
             {
                 excess += 1
             }
-            // The deleted entries go too, so that the next command does not pass them again.
+            // The deleted entries go too, so that the next command does not skip them again.
             if cursor.state == .paused { return LogTrim(count: count - excess) }
         }
         excess = min(excess, limit)

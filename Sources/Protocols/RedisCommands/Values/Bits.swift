@@ -12,27 +12,28 @@ extension Call {
     /// Looks up a string for reading, on this shard or lent by another. Empty if the key does not
     /// exist; nil when the error has been written. Valid until the next text is read.
     @unsafe @_lifetime(immortal)
-    func lookText(
-        _ key: RawSpan, isThere: inout Bool, wrongType: StaticString = RedisError.wrongType
+    func lookUpText(
+        _ key: RawSpan, exists: inout Bool, wrongType: StaticString = RedisError.wrongType
     ) -> RawSpan? {
-        if let block = unsafe scratch.lent?.block(of: key) {
-            isThere = block.count > 0
-            guard isThere else { return RawSpan() }
+        if let block = unsafe scratch.lent?.recordBlock(of: key) {
+            exists = block.count > 0
+            guard exists else { return RawSpan() }
             let (value, _) = unsafe RecordBlock.read(block)
             guard value.kind.isString else {
                 out.writeError(wrongType)
                 return nil
             }
-            let text = unsafe value.kind == .json ? scratch.jsonText(value.bytes) : value.bytes
+            let text =
+                unsafe value.kind == .json ? scratch.decodeJSONString(value.bytes) : value.bytes
             return unsafe RawSpan(unsafeBuffer: text)
         }
-        isThere = false
-        switch look(key) {
+        exists = false
+        switch lookUp(key) {
         case .refused: return nil
         case .missing: return RawSpan()
         case .record(let record) where unsafe record.kind.isString:
-            isThere = true
-            return unsafe text(record)
+            exists = true
+            return unsafe stringValue(of: record)
         case .record:
             out.writeError(wrongType)
             return nil
@@ -41,17 +42,17 @@ extension Call {
 
     /// The bytes of a string that SETRANGE, SETBIT or BITFIELD touches. nil: this is another
     /// command, or it fails.
-    public func touchedBytes() -> Range<Int>? {
-        switch facts.command {
+    public func touchedByteRange() -> Range<Int>? {
+        switch metadata.command {
         case .setrange, .setbit:
-            guard let offset = RESPNumber.parseInteger(words[2]), offset >= 0,
-                case let start = Int(facts.command == .setbit ? offset >> 3 : offset),
+            guard let offset = RESPNumber.parseInteger(arguments[2]), offset >= 0,
+                case let start = Int(metadata.command == .setbit ? offset >> 3 : offset),
                 start < store.limits.valueBytesMax
             else { return nil }
-            return start..<start + words[3].count
+            return start..<start + arguments[3].count
         case .bitfield, .bitfieldRO:
-            let places = (fieldWork() ?? []).map { $0.offset >> 3 }
-            guard let first = places.min(), let last = places.max() else { return nil }
+            let offsets = (parseBitFieldOperations() ?? []).map { $0.offset >> 3 }
+            guard let first = offsets.min(), let last = offsets.max() else { return nil }
             return first..<last + 1
         default: return nil
         }
@@ -60,15 +61,16 @@ extension Call {
     // MARK: One bit
 
     /// The offset of a bit; nil when the error has been written.
-    private func bitOffset(_ word: RawSpan, field: Int? = nil) -> Int? {
-        var digits = word
+    private func parseBitOffset(_ argument: RawSpan, fieldBits: Int? = nil) -> Int? {
+        var digits = argument
         var scale: Int64 = 1
-        if let field, word.first == UInt8(ascii: "#") {
-            digits = word.extracting(1...)
-            scale = Int64(field)
+        if let fieldBits, argument.first == UInt8(ascii: "#") {
+            digits = argument.extracting(1...)
+            scale = Int64(fieldBits)
         }
         guard let number = RESPNumber.parseInteger(digits), number >= 0,
-            case let (offset, isOver) = number.multipliedReportingOverflow(by: scale), !isOver,
+            case let (offset, overflows) = number.multipliedReportingOverflow(by: scale),
+            !overflows,
             offset >> 3 < Int64(store.limits.valueBytesMax)
         else {
             out.writeError(Self.badOffset)
@@ -78,34 +80,35 @@ extension Call {
     }
 
     func setBit() {
-        guard let offset = bitOffset(words[2]) else { return }
-        guard let on = RESPNumber.parseInteger(words[3]), on == 0 || on == 1 else {
+        guard let offset = parseBitOffset(arguments[2]) else { return }
+        guard let on = RESPNumber.parseInteger(arguments[3]), on == 0 || on == 1 else {
             return out.writeError("ERR bit is not an integer or out of range")
         }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
-        let text = unsafe text(orNothing: record)
+        let text = unsafe stringValueOrEmpty(of: record)
         let at = offset >> 3
-        let mark = UInt8(0x80) >> UInt8(offset & 7)
+        let mask = UInt8(0x80) >> UInt8(offset & 7)
         let before = at < text.count ? text[at] : 0
-        if at >= text.count || (before & mark != 0) != (on == 1) {
-            var byte = on == 1 ? before | mark : before & ~mark
+        if at >= text.count || (before & mask != 0) != (on == 1) {
+            var byte = on == 1 ? before | mask : before & ~mask
             let end = text.count
             let count = unsafe withUnsafeBytes(of: &byte) {
-                unsafe write($0.bytes, at: at, of: record, end: end, words[1], .setbit)
+                unsafe overwriteBytes(
+                    with: $0.bytes, at: at, of: record, end: end, key: arguments[1], event: .setbit)
             }
             if count == nil { return }
-        } else if !mayOverwrite(words[1]) {
+        } else if !mayOverwrite(arguments[1]) {
             return out.writeError(RedisError.noPermission)
         }
-        out.writeInteger(before & mark == 0 ? 0 : 1)
+        out.writeInteger(before & mask == 0 ? 0 : 1)
     }
 
     func getBit() {
-        var isThere = false
-        guard let offset = bitOffset(words[2]),
-            let text = unsafe lookText(words[1], isThere: &isThere)
+        var exists = false
+        guard let offset = parseBitOffset(arguments[2]),
+            let text = unsafe lookUpText(arguments[1], exists: &exists)
         else { return }
         let at = offset >> 3
         let byte = at < text.count ? text[at] : 0
@@ -116,21 +119,21 @@ extension Call {
 
     /// Parses `start end [BYTE|BIT]` as a range of bits; nil when the error has been written. Redis
     /// checks the unit last for BITCOUNT, and before `end` for BITPOS.
-    private func bitRange(from place: Int, of text: RawSpan, isCount: Bool) -> Range<
+    private func parseBitRange(from index: Int, of text: RawSpan, isCount: Bool) -> Range<
         Int
     >? {
-        guard var first = integer(words[place]) else { return nil }
-        let hasUnit = words.count > place + 2
-        let isBits = hasUnit && words[place + 2].equalsOption("bit")
-        let isUnit = !hasUnit || isBits || words[place + 2].equalsOption("byte")
+        guard var first = parseInteger(arguments[index]) else { return nil }
+        let hasUnit = arguments.count > index + 2
+        let isBits = hasUnit && arguments[index + 2].equalsOption("bit")
+        let isUnit = !hasUnit || isBits || arguments[index + 2].equalsOption("byte")
         if !isCount, !isUnit {
             out.writeError(RedisError.syntax)
             return nil
         }
         let count = Int64(text.count) * (isBits ? 8 : 1)
         var last = count - 1
-        if words.count > place + 1 {
-            guard let number = integer(words[place + 1]) else { return nil }
+        if arguments.count > index + 1 {
+            guard let number = parseInteger(arguments[index + 1]) else { return nil }
             last = number
             if isCount, first < 0, last < 0, first > last { return 0..<0 }
         }
@@ -146,14 +149,16 @@ extension Call {
     }
 
     func countBits() {
-        var isThere = false
-        guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
-        guard isThere else { return out.writeInteger(0) }
-        guard words.count != 3, words.count <= 5 else { return out.writeError(RedisError.syntax) }
+        var exists = false
+        guard let text = unsafe lookUpText(arguments[1], exists: &exists) else { return }
+        guard exists else { return out.writeInteger(0) }
+        guard arguments.count != 3, arguments.count <= 5 else {
+            return out.writeError(RedisError.syntax)
+        }
         var range = 0..<text.count * 8
-        if words.count > 3 {
-            guard let asked = bitRange(from: 2, of: text, isCount: true) else { return }
-            range = asked
+        if arguments.count > 3 {
+            guard let requested = parseBitRange(from: 2, of: text, isCount: true) else { return }
+            range = requested
         }
         var count = 0
         var at = range.lowerBound
@@ -170,25 +175,25 @@ extension Call {
     }
 
     func findBit() {
-        guard let bit = integer(words[2]) else { return }
+        guard let bit = parseInteger(arguments[2]) else { return }
         guard bit == 0 || bit == 1 else {
             return out.writeError("ERR The bit argument must be 1 or 0.")
         }
-        var isThere = false
-        guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
-        guard isThere else { return out.writeInteger(bit == 1 ? -1 : 0) }
-        guard words.count <= 6 else { return out.writeError(RedisError.syntax) }
+        var exists = false
+        guard let text = unsafe lookUpText(arguments[1], exists: &exists) else { return }
+        guard exists else { return out.writeInteger(bit == 1 ? -1 : 0) }
+        guard arguments.count <= 6 else { return out.writeError(RedisError.syntax) }
         var range = 0..<text.count * 8
-        if words.count > 3 {
-            guard let asked = bitRange(from: 3, of: text, isCount: false) else { return }
-            range = asked
+        if arguments.count > 3 {
+            guard let requested = parseBitRange(from: 3, of: text, isCount: false) else { return }
+            range = requested
         }
         // Skip whole bytes that do not contain the wanted bit.
-        let dull: UInt8 = bit == 1 ? 0 : 255
+        let skippedByte: UInt8 = bit == 1 ? 0 : 255
         var at = range.lowerBound
         while at < range.upperBound {
             let byte = text[at >> 3]
-            if at & 7 == 0, byte == dull, range.upperBound - at >= 8 {
+            if at & 7 == 0, byte == skippedByte, range.upperBound - at >= 8 {
                 at += 8
                 continue
             }
@@ -196,8 +201,8 @@ extension Call {
             at += 1
         }
         // Without an explicit end, the string counts as padded with zeros.
-        let goesOn = bit == 0 && words.count < 5 && !range.isEmpty
-        out.writeInteger(goesOn ? range.upperBound : -1)
+        let isZeroPadded = bit == 0 && arguments.count < 5 && !range.isEmpty
+        out.writeInteger(isZeroPadded ? range.upperBound : -1)
     }
 
     // MARK: BITOP
@@ -205,47 +210,48 @@ extension Call {
     /// The most bytes that one BITOP may process. It runs in one turn, while other clients wait.
     private static var combinedBytesMax: Int { 64 << 20 }
 
-    func combineBits() {
-        let name = words[1]
+    func applyBitOperation() {
+        let name = arguments[1]
         let isAnd = name.equalsOption("and")
         let isXor = name.equalsOption("xor")
         let isNot = name.equalsOption("not")
         guard isAnd || isXor || isNot || name.equalsOption("or") else {
             return out.writeError(RedisError.syntax)
         }
-        guard !isNot || words.count == 4 else {
+        guard !isNot || arguments.count == 4 else {
             return out.writeError("ERR BITOP NOT must be called with a single source key.")
         }
         var result: [UInt8] = []
-        for place in 3..<words.count {
-            var isThere = false
-            guard let text = unsafe lookText(words[place], isThere: &isThere) else { return }
-            if place == 3 {
+        for index in 3..<arguments.count {
+            var exists = false
+            guard let text = unsafe lookUpText(arguments[index], exists: &exists) else { return }
+            if index == 3 {
                 result = Array(text)
-                if isNot { Self.combine(&result, text) { byte, _ in ~byte } }
+                if isNot { Self.combineBytes(&result, with: text) { byte, _ in ~byte } }
                 continue
             }
-            guard (words.count - 3) * max(text.count, result.count) <= Self.combinedBytesMax else {
+            guard (arguments.count - 3) * max(text.count, result.count) <= Self.combinedBytesMax
+            else {
                 return out.writeError("ERR BITOP combines at most 64 MiB: name fewer keys at once")
             }
             result += repeatElement(0, count: max(0, text.count - result.count))
             if isAnd {
-                Self.combine(&result, text) { $0 & $1 }
+                Self.combineBytes(&result, with: text) { $0 & $1 }
                 let rest = text.count..<result.count
                 result.replaceSubrange(rest, with: repeatElement(0, count: rest.count))
             } else if isXor {
-                Self.combine(&result, text) { $0 ^ $1 }
+                Self.combineBytes(&result, with: text) { $0 ^ $1 }
             } else {
-                Self.combine(&result, text) { $0 | $1 }
+                Self.combineBytes(&result, with: text) { $0 | $1 }
             }
         }
-        storeResult(result, words[2])
+        storeStringResult(result, key: arguments[2])
     }
 
     /// Combines `text` into the first bytes of `result`, eight at a time.
     @inline(__always)
-    private static func combine(
-        _ result: inout [UInt8], _ text: RawSpan, _ by: (UInt64, UInt64) -> UInt64
+    private static func combineBytes(
+        _ result: inout [UInt8], with text: RawSpan, using by: (UInt64, UInt64) -> UInt64
     ) {
         unsafe result.withUnsafeMutableBytes { bytes in
             let whole = text.count & ~7
@@ -263,20 +269,22 @@ extension Call {
 
     /// Stores the result of a command as a string and replies with its length. An empty result
     /// deletes the key.
-    private func storeResult(_ result: [UInt8], _ key: RawSpan) {
+    private func storeStringResult(_ result: [UInt8], key: RawSpan) {
         guard !result.isEmpty else {
-            if isThere(key), !delete(key, event: .del) {
+            if writableKeyExists(key), !delete(key, event: .del) {
                 return
             }
             return out.writeInteger(0)
         }
-        if put(key, .bytes, result.bytes, event: .set) { out.writeInteger(result.count) }
+        if put(key, kind: .bytes, bytes: result.bytes, event: .set) {
+            out.writeInteger(result.count)
+        }
     }
 
     // MARK: BITFIELD
 
-    private struct FieldWork {
-        enum Kind { case get, set, increase }
+    private struct BitFieldOperation {
+        enum Kind { case get, set, increment }
 
         var kind: Kind
         var field: BitField
@@ -285,102 +293,104 @@ extension Call {
         var overflow: BitField.Overflow
     }
 
-    private func fieldWork() -> [FieldWork]? {
-        var work: [FieldWork] = []
+    private func parseBitFieldOperations() -> [BitFieldOperation]? {
+        var operations: [BitFieldOperation] = []
         var overflow = BitField.Overflow.wrap
-        var place = 2
-        while place < words.count {
-            let left = words.count - place - 1
-            let name = words[place]
-            var kind = FieldWork.Kind.get
+        var index = 2
+        while index < arguments.count {
+            let left = arguments.count - index - 1
+            let name = arguments[index]
+            var kind = BitFieldOperation.Kind.get
             if name.equalsOption("overflow"), left >= 1 {
-                let word = words[place + 1]
-                if word.equalsOption("wrap") {
+                let argument = arguments[index + 1]
+                if argument.equalsOption("wrap") {
                     overflow = .wrap
-                } else if word.equalsOption("sat") {
+                } else if argument.equalsOption("sat") {
                     overflow = .saturate
-                } else if word.equalsOption("fail") {
+                } else if argument.equalsOption("fail") {
                     overflow = .fail
                 } else {
                     out.writeError("ERR Invalid OVERFLOW type specified")
                     return nil
                 }
-                place += 2
+                index += 2
                 continue
             } else if name.equalsOption("set"), left >= 3 {
                 kind = .set
             } else if name.equalsOption("incrby"), left >= 3 {
-                kind = .increase
+                kind = .increment
             } else if !name.equalsOption("get") || left < 2 {
                 out.writeError(RedisError.syntax)
                 return nil
             }
-            guard let field = BitField(words[place + 1]) else {
+            guard let field = BitField(arguments[index + 1]) else {
                 out.writeError(
                     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
                 )
                 return nil
             }
-            guard let offset = bitOffset(words[place + 2], field: field.bits) else {
+            guard let offset = parseBitOffset(arguments[index + 2], fieldBits: field.bits) else {
                 return nil
             }
-            var one = FieldWork(kind: kind, field: field, offset: offset, overflow: overflow)
+            var one = BitFieldOperation(
+                kind: kind, field: field, offset: offset, overflow: overflow)
             if kind != .get {
-                guard let value = integer(words[place + 3]) else { return nil }
+                guard let value = parseInteger(arguments[index + 3]) else { return nil }
                 one.value = value
             }
-            work.append(one)
-            place += kind == .get ? 3 : 4
+            operations.append(one)
+            index += kind == .get ? 3 : 4
         }
-        if facts.command == .bitfieldRO, work.contains(where: { $0.kind != .get }) {
+        if metadata.command == .bitfieldRO, operations.contains(where: { $0.kind != .get }) {
             out.writeError("ERR BITFIELD_RO only supports the GET subcommand")
             return nil
         }
-        return work
+        return operations
     }
 
-    func bitField() {
-        guard let work = fieldWork() else { return }
+    func runBitFieldOperations() {
+        guard let operations = parseBitFieldOperations() else { return }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = unsafe lookUpString(arguments[1], isRefused: &isRefused)
         if isRefused { return }
-        let text = unsafe text(orNothing: record)
+        let text = unsafe stringValueOrEmpty(of: record)
         let end = text.count
         // Only the bytes that contain the fields are read and written.
-        let first = work.map { $0.offset >> 3 }.min() ?? 0
-        let last = work.map { ($0.offset + $0.field.bits - 1) >> 3 }.max() ?? 0
+        let first = operations.map { $0.offset >> 3 }.min() ?? 0
+        let last = operations.map { ($0.offset + $0.field.bits - 1) >> 3 }.max() ?? 0
         let lastWritten =
-            work.filter { $0.kind != .get }.map { ($0.offset + $0.field.bits - 1) >> 3 }.max()
+            operations.filter { $0.kind != .get }.map { ($0.offset + $0.field.bits - 1) >> 3 }.max()
         var window = first < end ? Array(text.extracting(first..<min(end, last + 1))) : []
         window += [UInt8](repeating: 0, count: last + 1 - first - window.count)
         let before = window
 
-        out.beginArray(work.count)
-        for one in work {
+        out.beginArray(operations.count)
+        for one in operations {
             let at = one.offset - first * 8
             let old = one.field.read(window, at: at)
             let new: Int64? =
                 switch one.kind {
                 case .get: old
                 case .set: one.field.applyingOverflow(to: one.value, overflow: one.overflow)
-                case .increase: one.field.sum(old, one.value, overflow: one.overflow)
+                case .increment: one.field.sum(old, one.value, overflow: one.overflow)
                 }
             guard let new else {
                 out.writeNull()
                 continue
             }
             if one.kind != .get { one.field.write(new, to: &window, at: at) }
-            out.writeInteger(one.kind == .increase ? new : old)
+            out.writeInteger(one.kind == .increment ? new : old)
         }
         guard let lastWritten else { return }
         guard lastWritten >= end || window != before else {
-            if !mayOverwrite(words[1]) {
-                refuse(.notOwner)
+            if !mayOverwrite(arguments[1]) {
+                refuseWrite(.notOwner)
             }
             return
         }
         let changed = window.bytes.extracting(...(lastWritten - first))
-        _ = unsafe write(changed, at: first, of: record, end: end, words[1], .setbit)
+        _ = unsafe overwriteBytes(
+            with: changed, at: first, of: record, end: end, key: arguments[1], event: .setbit)
 
     }
 }

@@ -7,25 +7,26 @@ import Wire
 /// Geographic positions, stored as members of a sorted set: GEOADD, GEOSEARCH and others.
 extension Call {
     /// Longitude and latitude; nil when the error has been written.
-    private func point(at place: Int) -> Geohash.Point? {
-        guard let longitude = RESPNumber.parseDouble(words[place]),
-            let latitude = RESPNumber.parseDouble(words[place + 1])
+    private func parseGeoPoint(at index: Int) -> Geohash.Point? {
+        guard let longitude = RESPNumber.parseDouble(arguments[index]),
+            let latitude = RESPNumber.parseDouble(arguments[index + 1])
         else {
             out.writeError(RedisError.notFloat)
             return nil
         }
         let point = Geohash.Point(longitude: longitude, latitude: latitude)
         guard point.isOnMap else {
-            out.error(
+            out.writeError(
                 "ERR invalid longitude,latitude pair ",
-                Self.decimal(longitude, digits: 6) + "," + Self.decimal(latitude, digits: 6))
+                Self.formatDecimal(longitude, digits: 6) + ","
+                    + Self.formatDecimal(latitude, digits: 6))
             return nil
         }
         return point
     }
 
     /// A number with `digits` decimal places.
-    private static func decimal(_ value: Double, digits: Int) -> String {
+    private static func formatDecimal(_ value: Double, digits: Int) -> String {
         var scale = 1.0
         for _ in 0..<digits { scale *= 10 }
         let scaled = (value * scale).rounded(.toNearestOrEven)
@@ -37,52 +38,52 @@ extension Call {
     }
 
     /// How many meters a unit has; nil when the error has been written.
-    private func unitM(_ word: RawSpan) -> Double? {
-        if word.equalsOption("m") { return 1 }
-        if word.equalsOption("km") { return 1000 }
-        if word.equalsOption("ft") { return 0.3048 }
-        if word.equalsOption("mi") { return 1609.34 }
+    private func parseUnitMeters(_ argument: RawSpan) -> Double? {
+        if argument.equalsOption("m") { return 1 }
+        if argument.equalsOption("km") { return 1000 }
+        if argument.equalsOption("ft") { return 0.3048 }
+        if argument.equalsOption("mi") { return 1609.34 }
         out.writeError("ERR unsupported unit provided. please use M, KM, FT, MI")
         return nil
     }
 
-    // MARK: Single places
+    // MARK: Single locations
 
-    func addPlaces() {
+    func addGeoMembers() {
         var first = 2
         var onlyNew = false
-        var onlyThere = false
-        while first < words.count {
-            let word = words[first]
-            if word.equalsOption("nx") {
+        var onlyExisting = false
+        while first < arguments.count {
+            let argument = arguments[first]
+            if argument.equalsOption("nx") {
                 onlyNew = true
-            } else if word.equalsOption("xx") {
-                onlyThere = true
-            } else if !word.equalsOption("ch") {
+            } else if argument.equalsOption("xx") {
+                onlyExisting = true
+            } else if !argument.equalsOption("ch") {
                 break
             }
             first += 1
         }
-        guard (words.count - first) % 3 == 0, !(onlyNew && onlyThere) else {
+        guard (arguments.count - first) % 3 == 0, !(onlyNew && onlyExisting) else {
             return out.writeError(RedisError.syntax)
         }
         // GEOADD runs as the equivalent ZADD.
         var added = [Array("zadd".utf8)]
-        for place in 1..<first { added.append(Array(words[place])) }
-        for place in stride(from: first, to: words.count, by: 3) {
-            guard let point = point(at: place) else { return }
+        for index in 1..<first { added.append(Array(arguments[index])) }
+        for index in stride(from: first, to: arguments.count, by: 3) {
+            guard let point = parseGeoPoint(at: index) else { return }
             added.append(Array("\(UInt64(Geohash.score(of: point)))".utf8))
-            added.append(Array(words[place + 2]))
+            added.append(Array(arguments[index + 2]))
         }
-        PackedCommand(added).withWords { with($0).addScores() }
+        PackedCommand(added).withArguments { withArguments($0).addSortedSetMembers() }
     }
 
-    func showPlaces() {
-        guard let members = lookMembers(words[1], .sortedSet) else { return }
-        out.beginArray(words.count - 2)
-        for place in 2..<max(2, words.count) {
-            let score = unsafe members.score(of: words[place])
-            if facts.command == .geohash {
+    func replyWithGeoPositions() {
+        guard let members = lookUpMembers(arguments[1], .sortedSet) else { return }
+        out.beginArray(arguments.count - 2)
+        for index in 2..<max(2, arguments.count) {
+            let score = unsafe members.score(of: arguments[index])
+            if metadata.command == .geohash {
                 guard let score else {
                     out.writeNull()
                     continue
@@ -108,25 +109,25 @@ extension Call {
         }
     }
 
-    func placesDistance() {
+    func replyWithGeoDistance() {
         var meters = 1.0
-        if words.count == 5 {
-            guard let unit = unitM(words[4]) else { return }
+        if arguments.count == 5 {
+            guard let unit = parseUnitMeters(arguments[4]) else { return }
             meters = unit
-        } else if words.count > 5 {
+        } else if arguments.count > 5 {
             return out.writeError(RedisError.syntax)
         }
-        guard let members = lookMembers(words[1], .sortedSet) else { return }
-        guard let one = unsafe members.score(of: words[2]),
-            let other = unsafe members.score(of: words[3])
+        guard let members = lookUpMembers(arguments[1], .sortedSet) else { return }
+        guard let one = unsafe members.score(of: arguments[2]),
+            let other = unsafe members.score(of: arguments[3])
         else { return out.writeNull() }
         let distance = Geohash.point(ofScore: one).distance(to: Geohash.point(ofScore: other))
-        out.writeBulk(Self.decimal(distance / meters, digits: 4))
+        out.writeBulk(Self.formatDecimal(distance / meters, digits: 4))
     }
 
     // MARK: Searching
 
-    fileprivate struct PlaceSearch {
+    fileprivate struct GeoSearch {
         var center: Geohash.Point? = nil
         var extent: GeoShape.Extent? = nil
         var unitM = 1.0
@@ -138,28 +139,29 @@ extension Call {
         var isAscending: Bool? = nil
         var count = 0
         var isAny = false
-        /// The position of the destination key among the words.
+        /// The position of the destination key among the arguments.
         var target: Int? = nil
         var storesDistance = false
     }
 
-    @unsafe private struct FoundPlace {
+    @unsafe private struct GeoMatch {
         var name: UnsafeRawBufferPointer
         var score: Double
         var point: Geohash.Point
         var distanceM: Double
     }
 
-    func searchPlaces() {
-        let source = words[facts.command == .geosearchstore ? 2 : 1]
-        guard let members = lookSource(source, .sortedSet) else { return }
+    func searchGeoMembers() {
+        let source = arguments[metadata.command == .geosearchstore ? 2 : 1]
+        guard let members = lookUpSource(source, .sortedSet) else { return }
         // Another shard may have lent a plain set, which other commands accept as a sorted set.
         guard members.kind == .sortedSet else { return out.writeError(RedisError.wrongType) }
-        guard let search = unsafe placeSearch(members) else { return }
-        var found: [FoundPlace] = unsafe []
+        guard let search = unsafe parseGeoSearch(members) else { return }
+        var found: [GeoMatch] = unsafe []
         if let center = search.center, let extent = search.extent {
             let shape = GeoShape(center: center, extent: extent)
-            unsafe found = placesFound(members, shape, search.isAny ? search.count : .max)
+            unsafe found = findGeoMatches(
+                in: members, within: shape, limit: search.isAny ? search.count : .max)
         }
         let isSorted = search.isAscending != nil || search.count > 0 && !search.isAny
         if isSorted {
@@ -172,26 +174,27 @@ extension Call {
             unsafe found.removeLast(found.count - search.count)
         }
         let bytes = unsafe found.reduce(0) { unsafe $0 + $1.name.count }
-        guard ensureRoomToCopy(bytes) else { return }
+        guard ensureMemoryToCopy(bytes) else { return }
         guard let target = search.target else {
-            return unsafe write(found, search)
+            return unsafe writeGeoMatches(found, for: search)
         }
         scratch.members.reset(to: .sortedSet, seed: Randomness.uint64())
-        for place in unsafe found.indices {
-            let one = unsafe found[place]
+        for index in unsafe found.indices {
+            let one = unsafe found[index]
             let score = unsafe search.storesDistance ? one.distanceM / search.unitM : one.score
             unsafe scratch.members.put(one.name.bytes, score: score)
         }
-        let event: KeyEvent = facts.command == .geosearchstore ? .geosearchstore : .georadiusstore
+        let event: KeyEvent =
+            metadata.command == .geosearchstore ? .geosearchstore : .georadiusstore
         var walk = MembersWalk()
-        _ = storeMembers(&walk, words[target], event)
+        _ = storeGatheredMembers(&walk, key: arguments[target], event: event)
     }
 
-    /// Estimates the microseconds of a search by the places near its area.
-    func effortOfSearch() -> Int {
-        let source = words[facts.command == .geosearchstore ? 2 : 1]
-        guard let members = peekMembers(source, context.table), members.kind == .sortedSet,
-            let search = unsafe placeSearch(members),
+    /// Estimates the microseconds of a search by the members near its area.
+    func geoSearchEffortUs() -> Int {
+        let source = arguments[metadata.command == .geosearchstore ? 2 : 1]
+        guard let members = uncheckedMembers(source, in: context.table), members.kind == .sortedSet,
+            let search = unsafe parseGeoSearch(members),
             let center = search.center, let extent = search.extent
         else { return 1 }
         var near = 0
@@ -204,18 +207,20 @@ extension Call {
         return near + found * ((isPlain ? 0 : 5) + members.bytes / members.count / 256) + 1
     }
 
-    private func placesFound(_ members: Members, _ shape: GeoShape, _ most: Int) -> [FoundPlace] {
-        var found: [FoundPlace] = unsafe []
-        for scores in shape.scoreRanges where unsafe found.count < most {
+    private func findGeoMatches(in members: Members, within shape: GeoShape, limit: Int)
+        -> [GeoMatch]
+    {
+        var found: [GeoMatch] = unsafe []
+        for scores in shape.scoreRanges where unsafe found.count < limit {
             let first = unsafe members.count(before: scores.lowerBound, inclusive: false)
             let last = unsafe members.count(before: scores.upperBound, inclusive: false)
             guard first < last else { continue }
             unsafe members.forEach(first..<last) { member in
-                guard unsafe found.count < most else { return }
+                guard unsafe found.count < limit else { return }
                 let point = Geohash.point(ofScore: member.score)
                 guard let distance = shape.distance(to: point) else { return }
                 unsafe found.append(
-                    FoundPlace(
+                    GeoMatch(
                         name: member.name.unsafeBuffer, score: member.score, point: point,
                         distanceM: distance))
             }
@@ -223,15 +228,15 @@ extension Call {
         return unsafe found
     }
 
-    private func write(_ found: [FoundPlace], _ search: PlaceSearch) {
+    private func writeGeoMatches(_ found: [GeoMatch], for search: GeoSearch) {
         let more = [search.withDistance, search.withHash, search.withPoint].count { $0 }
         unsafe out.beginArray(found.count)
-        for place in unsafe found.indices {
-            let one = unsafe found[place]
+        for index in unsafe found.indices {
+            let one = unsafe found[index]
             if more > 0 { out.beginArray(1 + more) }
             unsafe out.writeBulk(one.name)
             if search.withDistance {
-                unsafe out.writeBulk(Self.decimal(one.distanceM / search.unitM, digits: 4))
+                unsafe out.writeBulk(Self.formatDecimal(one.distanceM / search.unitM, digits: 4))
             }
             if search.withHash { unsafe out.writeInteger(Int64(one.score)) }
             if search.withPoint { unsafe write(one.point) }
@@ -240,9 +245,9 @@ extension Call {
 
     // MARK: Options
 
-    /// Parses `radius unit`. False: the error has been written.
-    private func radius(at place: Int, _ search: inout PlaceSearch) -> Bool {
-        guard let radius = RESPNumber.parseDouble(words[place]) else {
+    /// Parses a radius and its unit. False: the error has been written.
+    private func parseRadius(at index: Int, into search: inout GeoSearch) -> Bool {
+        guard let radius = RESPNumber.parseDouble(arguments[index]) else {
             out.writeError("ERR need numeric radius")
             return false
         }
@@ -250,18 +255,18 @@ extension Call {
             out.writeError("ERR radius cannot be negative")
             return false
         }
-        guard let unit = unitM(words[place + 1]) else { return false }
+        guard let unit = parseUnitMeters(arguments[index + 1]) else { return false }
         search.unitM = unit
         search.extent = .circle(radiusM: radius * unit)
         return true
     }
 
-    private func box(at place: Int, _ search: inout PlaceSearch) -> Bool {
-        guard let width = RESPNumber.parseDouble(words[place]) else {
+    private func parseBox(at index: Int, into search: inout GeoSearch) -> Bool {
+        guard let width = RESPNumber.parseDouble(arguments[index]) else {
             out.writeError("ERR need numeric width")
             return false
         }
-        guard let height = RESPNumber.parseDouble(words[place + 1]) else {
+        guard let height = RESPNumber.parseDouble(arguments[index + 1]) else {
             out.writeError("ERR need numeric height")
             return false
         }
@@ -269,7 +274,7 @@ extension Call {
             out.writeError("ERR height or width cannot be negative")
             return false
         }
-        guard let unit = unitM(words[place + 2]) else { return false }
+        guard let unit = parseUnitMeters(arguments[index + 2]) else { return false }
         search.unitM = unit
         search.extent = .box(widthM: width * unit, heightM: height * unit)
         return true
@@ -277,7 +282,9 @@ extension Call {
 
     /// Centers the search on a member. False: the member does not exist, and the error has been
     /// written.
-    @unsafe private func center(_ name: RawSpan, _ members: Members, _ search: inout PlaceSearch)
+    @unsafe private func centerSearch(
+        onMember name: RawSpan, of members: Members, search: inout GeoSearch
+    )
         -> Bool
     {
         // The options are validated even if the key does not exist.
@@ -290,35 +297,37 @@ extension Call {
         return true
     }
 
-    @unsafe private func placeSearch(_ members: Members) -> PlaceSearch? {
-        var search = PlaceSearch()
-        var place: Int
+    @unsafe private func parseGeoSearch(_ members: Members) -> GeoSearch? {
+        var search = GeoSearch()
+        var index: Int
         var mayStore = false
-        switch facts.command {
+        switch metadata.command {
         case .georadius, .georadiusRO:
-            guard let center = point(at: 2),
-                radius(at: 4, &search)
+            guard let center = parseGeoPoint(at: 2),
+                parseRadius(at: 4, into: &search)
             else { return nil }
             search.center = center
-            place = 6
-            mayStore = facts.command == .georadius
+            index = 6
+            mayStore = metadata.command == .georadius
         case .georadiusbymember, .georadiusbymemberRO:
             if !members.isEmpty {
-                guard unsafe center(words[2], members, &search), radius(at: 3, &search) else {
+                guard unsafe centerSearch(onMember: arguments[2], of: members, search: &search),
+                    parseRadius(at: 3, into: &search)
+                else {
                     return nil
                 }
             }
-            place = 5
-            mayStore = facts.command == .georadiusbymember
+            index = 5
+            mayStore = metadata.command == .georadiusbymember
         case .geosearchstore:
             search.target = 1
-            place = 3
-        default: place = 2
+            index = 3
+        default: index = 2
         }
-        let isSearch = facts.command == .geosearch || facts.command == .geosearchstore
-        while place < words.count {
-            let option = words[place]
-            let left = words.count - place - 1
+        let isSearch = metadata.command == .geosearch || metadata.command == .geosearchstore
+        while index < arguments.count {
+            let option = arguments[index]
+            let left = arguments.count - index - 1
             if option.equalsOption("withdist") {
                 search.withDistance = true
             } else if option.equalsOption("withhash") {
@@ -332,47 +341,53 @@ extension Call {
             } else if option.equalsOption("desc") {
                 search.isAscending = false
             } else if left >= 1, option.equalsOption("count") {
-                guard let count = integer(words[place + 1]) else { return nil }
+                guard let count = parseInteger(arguments[index + 1]) else { return nil }
                 guard count > 0 else {
                     out.writeError("ERR COUNT must be > 0")
                     return nil
                 }
                 search.count = Int(count)
-                place += 1
+                index += 1
             } else if mayStore, left >= 1,
                 option.equalsOption("store") || option.equalsOption("storedist")
             {
-                search.target = place + 1
+                search.target = index + 1
                 search.storesDistance = option.equalsOption("storedist")
-                place += 1
-            } else if facts.command == .geosearchstore, option.equalsOption("storedist") {
+                index += 1
+            } else if metadata.command == .geosearchstore, option.equalsOption("storedist") {
                 search.storesDistance = true
             } else if isSearch, left >= 1, !search.fromPoint, option.equalsOption("frommember") {
-                guard unsafe center(words[place + 1], members, &search) else { return nil }
+                guard
+                    unsafe centerSearch(
+                        onMember: arguments[index + 1], of: members, search: &search)
+                else { return nil }
                 search.fromMember = true
-                place += 1
+                index += 1
             } else if isSearch, left >= 2, !search.fromMember, option.equalsOption("fromlonlat") {
-                guard let center = point(at: place + 1) else { return nil }
+                guard let center = parseGeoPoint(at: index + 1) else { return nil }
                 search.center = center
                 search.fromPoint = true
-                place += 2
+                index += 2
             } else if isSearch, left >= 2, !search.isBox, option.equalsOption("byradius") {
-                guard radius(at: place + 1, &search) else { return nil }
-                place += 2
+                guard parseRadius(at: index + 1, into: &search) else { return nil }
+                index += 2
             } else if isSearch, left >= 3, !search.isCircle, option.equalsOption("bybox") {
-                guard box(at: place + 1, &search) else { return nil }
-                place += 3
+                guard parseBox(at: index + 1, into: &search) else { return nil }
+                index += 3
             } else {
                 out.writeError(RedisError.syntax)
                 return nil
             }
-            place += 1
+            index += 1
         }
-        return isWhole(search, facts.command, isSearch) ? search : nil
+        return validateGeoSearch(search, command: metadata.command, isSearch: isSearch)
+            ? search : nil
     }
 
     /// Whether the options are compatible; if not, the error has been written.
-    private func isWhole(_ search: PlaceSearch, _ command: RESPCommand, _ isSearch: Bool) -> Bool {
+    private func validateGeoSearch(_ search: GeoSearch, command: RESPCommand, isSearch: Bool)
+        -> Bool
+    {
         if search.target != nil, search.withDistance || search.withHash || search.withPoint {
             out.writeError(
                 isSearch
@@ -391,13 +406,13 @@ extension Call {
         } else {
             return true
         }
-        out.writePrintable(words[0])
+        out.writePrintable(arguments[0])
         out.endLine()
         return false
     }
 }
 
-extension Call.PlaceSearch {
+extension Call.GeoSearch {
     fileprivate var isBox: Bool { if case .box = extent { true } else { false } }
     fileprivate var isCircle: Bool { if case .circle = extent { true } else { false } }
 }

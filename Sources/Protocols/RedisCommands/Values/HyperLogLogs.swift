@@ -6,16 +6,16 @@ import Wire
 
 /// Counts distinct elements without storing them: PFADD, PFCOUNT, PFMERGE.
 extension Call {
-    func countUnion() {
-        if let all = unite() { out.writeInteger(Int64(all.estimate)) }
+    func countHyperLogLogUnion() {
+        if let all = unionOfHyperLogLogs() { out.writeInteger(Int64(all.estimate)) }
     }
 
-    func mergeEstimates() {
-        guard var all = unite() else { return }
-        if store(&all, words[1]) { out.writeOK() }
+    func mergeHyperLogLogs() {
+        guard var all = unionOfHyperLogLogs() else { return }
+        if storeHyperLogLog(&all, key: arguments[1]) { out.writeOK() }
     }
 
-    private func refuse(_ damage: HyperLogLog.DecodingError) {
+    private func refuseInvalidHyperLogLog(_ damage: HyperLogLog.DecodingError) {
         out.writeError(
             damage == .otherValue
                 ? "WRONGTYPE Key is not a valid HyperLogLog string value."
@@ -23,53 +23,57 @@ extension Call {
     }
 
     /// Parses a string as a HyperLogLog; nil when the error has been written.
-    private func estimate(_ text: RawSpan) -> HyperLogLog? {
+    private func parseHyperLogLog(_ text: RawSpan) -> HyperLogLog? {
         do throws(HyperLogLog.DecodingError) {
             return try HyperLogLog(text)
         } catch {
-            refuse(error)
+            refuseInvalidHyperLogLog(error)
             return nil
         }
     }
 
-    private func store(_ one: inout HyperLogLog, _ key: RawSpan, estimate: UInt64? = nil) -> Bool {
+    private func storeHyperLogLog(_ one: inout HyperLogLog, key: RawSpan, estimate: UInt64? = nil)
+        -> Bool
+    {
         let value = one.encode(estimate: estimate)
-        return put(key, .bytes, value.bytes, expiry: .keep, event: .pfadd)
+        return put(key, kind: .bytes, bytes: value.bytes, expiry: .keep, event: .pfadd)
     }
 
-    func addToEstimate() {
-        var isThere = false
-        guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
+    func addToHyperLogLog() {
+        var exists = false
+        guard let text = unsafe lookUpText(arguments[1], exists: &exists) else { return }
         var one = HyperLogLog()
-        if isThere {
-            guard let kept = estimate(text) else { return }
+        if exists {
+            guard let kept = parseHyperLogLog(text) else { return }
             one = kept
         }
-        var isChanged = !isThere
-        for place in 2..<max(2, words.count) where one.add(words[place]) { isChanged = true }
-        guard isChanged else { return replyUnchanged(words[1]) }
-        if store(&one, words[1]) { out.writeInteger(1) }
+        var isChanged = !exists
+        for index in 2..<max(2, arguments.count) where one.add(arguments[index]) {
+            isChanged = true
+        }
+        guard isChanged else { return replyUnchanged(arguments[1]) }
+        if storeHyperLogLog(&one, key: arguments[1]) { out.writeInteger(1) }
     }
 
     /// Computes the estimate once after each change, and caches it in the value, as Redis does.
-    func countEstimate() {
-        var isThere = false
-        guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
-        guard isThere else { return out.writeInteger(0) }
-        guard HyperLogLog.hasValidHead(text) else { return refuse(.otherValue) }
+    func countHyperLogLog() {
+        var exists = false
+        guard let text = unsafe lookUpText(arguments[1], exists: &exists) else { return }
+        guard exists else { return out.writeInteger(0) }
+        guard HyperLogLog.hasValidHead(text) else { return refuseInvalidHyperLogLog(.otherValue) }
         if let kept = HyperLogLog.cachedEstimate(in: text) { return out.writeInteger(Int64(kept)) }
-        guard let one = estimate(text) else { return }
+        guard let one = parseHyperLogLog(text) else { return }
         let count = one.estimate
         out.writeInteger(Int64(count))
         // The count is not cached inside a transaction, where a read must not write. A client that
         // may not change the key still gets the count.
         guard !context.ownsLocks, !scratch.isInTransaction,
-            mayOverwrite(words[1]),
-            unsafe stored(words[1])?.kind == .bytes
+            mayOverwrite(arguments[1]),
+            unsafe uncheckedRecord(arguments[1])?.kind == .bytes
         else { return }
         var littleEndian = count.littleEndian
         unsafe withUnsafeBytes(of: &littleEndian) { bytes in
-            var kept = unsafe command(.splice, words[1])
+            var kept = unsafe makeCommand(.splice, arguments[1])
             unsafe kept.value.kind = .bytes
             kept.splice = unsafe ListSplice(offset: 8, removed: 8, inserted: bytes, countChange: 0)
             let reply = unsafe store.execute(kept)
@@ -78,34 +82,36 @@ extension Call {
     }
 
     /// The most HyperLogLogs in one command. They are merged in one turn, while other clients wait.
-    private static var unitedEstimatesMax: Int { 1024 }
+    private static var mergedHyperLogLogsMax: Int { 1024 }
 
     /// Merges all HyperLogLogs that a command names; nil when the error has been written.
-    private func unite() -> HyperLogLog? {
-        guard words.count - 1 <= Self.unitedEstimatesMax else {
+    private func unionOfHyperLogLogs() -> HyperLogLog? {
+        guard arguments.count - 1 <= Self.mergedHyperLogLogsMax else {
             out.writeError("ERR PFCOUNT and PFMERGE take at most 1024 keys")
             return nil
         }
         var all = HyperLogLog()
-        for place in 1..<words.count {
-            var isThere = false
-            guard let text = unsafe lookText(words[place], isThere: &isThere) else { return nil }
-            guard isThere else { continue }
-            guard let one = estimate(text) else { return nil }
+        for index in 1..<arguments.count {
+            var exists = false
+            guard let text = unsafe lookUpText(arguments[index], exists: &exists) else {
+                return nil
+            }
+            guard exists else { continue }
+            guard let one = parseHyperLogLog(text) else { return nil }
             // The first key is the target of PFMERGE, and the result keeps its header.
-            if place == 1 { all = one } else { all.merge(one) }
+            if index == 1 { all = one } else { all.merge(one) }
         }
         return all
     }
 
     // MARK: Looking inside
 
-    func debugEstimate() {
-        var isThere = false
-        guard let text = unsafe lookText(words[2], isThere: &isThere) else { return }
-        guard isThere else { return out.writeError("ERR The specified key does not exist") }
-        guard var one = estimate(text) else { return }
-        let name = words[1]
+    func debugHyperLogLog() {
+        var exists = false
+        guard let text = unsafe lookUpText(arguments[2], exists: &exists) else { return }
+        guard exists else { return out.writeError("ERR The specified key does not exist") }
+        guard var one = parseHyperLogLog(text) else { return }
+        let name = arguments[1]
         if name.equalsOption("encoding") {
             out.writeSimpleString(one.isDense ? "dense" : "sparse")
         } else if name.equalsOption("decode") {
@@ -123,14 +129,14 @@ extension Call {
             guard !one.isDense else { return out.writeInteger(0) }
             one.makeDense()
             let kept = HyperLogLog.cachedEstimate(in: text)
-            if store(&one, words[2], estimate: kept) { out.writeInteger(1) }
+            if storeHyperLogLog(&one, key: arguments[2], estimate: kept) { out.writeInteger(1) }
         } else {
-            out.error("ERR Unknown PFDEBUG subcommand '", word: name, "'")
+            out.writeError("ERR Unknown PFDEBUG subcommand '", quoting: name, tail: "'")
         }
     }
 
     /// PFSELFTEST: checks that the estimates are accurate enough.
-    func testEstimates() {
+    func runHyperLogLogSelfTest() {
         var one = HyperLogLog()
         var next = 10
         for number in 1...10_000 {

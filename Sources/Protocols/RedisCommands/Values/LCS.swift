@@ -8,39 +8,39 @@ extension Call {
     /// shard for about 10 ms.
     private static var commonCellsMax: Int { 4 << 20 }
 
-    func longestCommonSubsequence() {
+    func replyWithLongestCommonSubsequence() {
         var texts: [[UInt8]] = []
-        for place in 1...2 {
-            var isThere = false
-            let text = unsafe lookText(
-                words[place], isThere: &isThere,
+        for index in 1...2 {
+            var exists = false
+            let text = unsafe lookUpText(
+                arguments[index], exists: &exists,
                 wrongType: "ERR The specified keys must contain string values")
             guard let text = text else { return }
             texts.append(Array(text))
         }
         var onlyCount = false
-        var withPlaces = false
+        var withIndices = false
         var withCounts = false
         var countMin: Int64 = 0
-        var place = 3
-        while place < words.count {
-            let option = words[place]
+        var index = 3
+        while index < arguments.count {
+            let option = arguments[index]
             if option.equalsOption("idx") {
-                withPlaces = true
+                withIndices = true
             } else if option.equalsOption("len") {
                 onlyCount = true
             } else if option.equalsOption("withmatchlen") {
                 withCounts = true
-            } else if place + 1 < words.count, option.equalsOption("minmatchlen") {
-                guard let number = integer(words[place + 1]) else { return }
+            } else if index + 1 < arguments.count, option.equalsOption("minmatchlen") {
+                guard let number = parseInteger(arguments[index + 1]) else { return }
                 countMin = max(0, number)
-                place += 1
+                index += 1
             } else {
                 return out.writeError(RedisError.syntax)
             }
-            place += 1
+            index += 1
         }
-        if onlyCount, withPlaces {
+        if onlyCount, withIndices {
             return out.writeError(
                 "ERR If you want both the length and indexes, please just use IDX.")
         }
@@ -50,10 +50,10 @@ extension Call {
             return out.writeError(
                 "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
         }
-        let common = CommonText(one, other)
+        let common = LCSTable(one, other)
         if onlyCount { return out.writeInteger(common.count) }
-        let (text, matches) = common.matches()
-        guard withPlaces else { return out.writeBulk(text) }
+        let (text, matches) = common.textAndMatches()
+        guard withIndices else { return out.writeBulk(text) }
         let shown = matches.filter { $0.count >= countMin }
         out.beginMap(2)
         out.writeBulk("matches")
@@ -74,7 +74,7 @@ extension Call {
 
 /// The longest common subsequence of two texts, by the usual table: for each pair of prefixes, the
 /// length of their common subsequence.
-private struct CommonText {
+private struct LCSTable {
     struct Match {
         var one: Int
         var other: Int
@@ -104,7 +104,7 @@ private struct CommonText {
     var count: Int { Int(table[table.count - 1]) }
 
     /// The common text and the positions of its contiguous matches, from the last to the first.
-    func matches() -> ([UInt8], [Match]) {
+    func textAndMatches() -> ([UInt8], [Match]) {
         var text: [UInt8] = []
         var matches: [Match] = []
         var open: Match? = nil

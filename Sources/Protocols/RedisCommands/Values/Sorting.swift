@@ -7,26 +7,27 @@ import Wire
 /// SORT and SORT_RO: sort a list, a set or a sorted set, and return its elements or the values of
 /// keys derived from them.
 extension Call {
-    func sort() {
-        guard let asked = sorting(), let found = elements(of: words[1]) else { return }
+    func sortElements() {
+        guard let options = parseSortOptions(), let found = lookUpSortableElements(of: arguments[1])
+        else { return }
         var budget = sortBudget
-        let order = SortOrder(asked, found.elements.count, isSet: found.kind == .set)
+        let order = SortOrder(options, count: found.elements.count, isSet: found.kind == .set)
         guard
-            let sorted = order.isKept
-                ? order.kept(found.elements)
-                : self.sorted(found.elements, asked, order, &budget)
+            let sorted = order.keepsOrder
+                ? order.sliceWithoutSorting(found.elements)
+                : self.sorted(found.elements, options: options, order: order, budget: &budget)
         else { return }
         var results: [[UInt8]?] = []
         for element in sorted {
-            if asked.gets.isEmpty { results.append(element) }
-            for pattern in asked.gets {
-                guard let value = look(pattern, element, &budget) else {
+            if options.gets.isEmpty { results.append(element) }
+            for pattern in options.gets {
+                guard let value = lookUpPattern(pattern, element: element, budget: &budget) else {
                     return
                 }
                 results.append(value.bytes)
             }
         }
-        guard let target = asked.target else {
+        guard let target = options.target else {
             out.beginArray(results.count)
             for one in results {
                 if let one {
@@ -37,29 +38,33 @@ extension Call {
             }
             return
         }
-        storeList(results.map { $0 ?? [] }, words[target])
+        storeList(results.map { $0 ?? [] }, key: arguments[target])
     }
 
     private var sortBudget: SortBudget { SortBudget(valueBytesMax: store.limits.valueBytesMax) }
 
     /// The elements of a key that can be sorted; nil when the error has been written.
-    private func elements(of key: RawSpan) -> (elements: [[UInt8]], kind: ValueKind)? {
-        if let block = unsafe scratch.lent?.block(of: key) {
+    private func lookUpSortableElements(of key: RawSpan) -> (elements: [[UInt8]], kind: ValueKind)?
+    {
+        if let block = unsafe scratch.lent?.recordBlock(of: key) {
             guard block.count > 0 else { return ([], .list) }
             let (value, _) = unsafe RecordBlock.read(block)
-            return unsafe sortable(value.kind, value.bytes)
+            return unsafe decodeSortableElements(value.kind, value.bytes)
         }
-        switch look(key) {
+        switch lookUp(key) {
         case .refused: return nil
         case .missing: return ([], .list)
-        case .record(let record): return unsafe sortable(record.kind, record.value)
+        case .record(let record): return unsafe decodeSortableElements(record.kind, record.value)
         }
     }
 
-    private func sortable(_ kind: ValueKind, _ value: UnsafeRawBufferPointer) -> (
+    private func decodeSortableElements(_ kind: ValueKind, _ value: UnsafeRawBufferPointer) -> (
         elements: [[UInt8]], kind: ValueKind
     )? {
-        guard let elements = unsafe SortOrder.elements(kind, value, sortBudget) else {
+        guard
+            let elements = unsafe SortOrder.decodeElements(
+                kind: kind, value: value, budget: sortBudget)
+        else {
             out.writeError(
                 [.list, .set, .sortedSet].contains(kind) ? SortBudget.refusal : RedisError.wrongType
             )
@@ -68,30 +73,30 @@ extension Call {
         return (elements, kind)
     }
 
-    private func storeList(_ elements: [[UInt8]], _ key: RawSpan) {
+    private func storeList(_ elements: [[UInt8]], key: RawSpan) {
         guard !elements.isEmpty else {
-            if isThere(key), !delete(key, event: .del) {
+            if writableKeyExists(key), !delete(key, event: .del) {
                 return
             }
             return out.writeInteger(0)
         }
         let used = elements.reduce(0) { $0 + ListEncoding.elementBytes($1.count) }
-        let room = unsafe scratch.value.reserve(ListEncoding.headBytes + used)
+        let buffer = unsafe scratch.value.reserve(ListEncoding.headBytes + used)
         unsafe ListEncoding.writeHead(
             count: elements.count, front: ListEncoding.headBytes, used: used,
-            to: room.baseAddress.unsafelyUnwrapped)
+            to: buffer.baseAddress.unsafelyUnwrapped)
         var at = ListEncoding.headBytes
         for element in elements {
-            unsafe at += ListEncoding.write(element.bytes.unsafeBuffer, to: room, at: at)
+            unsafe at += ListEncoding.write(element.bytes.unsafeBuffer, to: buffer, at: at)
         }
-        if unsafe put(key, .list, room.bytes, event: .sortstore) {
+        if unsafe put(key, kind: .list, bytes: buffer.bytes, event: .sortstore) {
             out.writeInteger(elements.count)
         }
     }
 
     // MARK: Sorting
 
-    private struct Weighed {
+    private struct SortItem {
         var element: [UInt8]
         var number = 0.0
         var text: [UInt8]? = nil
@@ -99,22 +104,22 @@ extension Call {
 
     /// Sorts the elements. nil: the error has been written.
     private func sorted(
-        _ elements: [[UInt8]], _ asked: Sorting, _ order: SortOrder, _ budget: inout SortBudget
+        _ elements: [[UInt8]], options: SortOptions, order: SortOrder, budget: inout SortBudget
     ) -> [[UInt8]]? {
-        var all: [Weighed] = []
+        var all: [SortItem] = []
         all.reserveCapacity(elements.count)
         let pattern = order.by
         for element in elements {
-            var one = Weighed(element: element)
+            var one = SortItem(element: element)
             var weight: [UInt8]? = element
             if let pattern {
-                guard let value = look(pattern, element, &budget) else {
+                guard let value = lookUpPattern(pattern, element: element, budget: &budget) else {
                     return nil
                 }
                 weight = value.bytes
             }
             if order.isText {
-                one.text = asked.target == nil ? weight.map(SortOrder.beforeZero) : weight
+                one.text = options.target == nil ? weight.map(SortOrder.prefixBeforeNUL) : weight
             } else if let weight {
                 guard let number = RESPNumber.parseDouble(weight.bytes) else {
                     // C parses an empty string as 0.
@@ -130,7 +135,7 @@ extension Call {
             all.append(one)
         }
         let isText = order.isText
-        func comes(_ one: Weighed, _ other: Weighed) -> Bool {
+        func precedes(_ one: SortItem, _ other: SortItem) -> Bool {
             if isText {
                 guard let left = one.text, let right = other.text else {
                     return one.text == nil && other.text != nil
@@ -140,14 +145,16 @@ extension Call {
             if one.number != other.number { return one.number < other.number }
             return SortOrder.precedes(one.element, other.element)
         }
-        if asked.isDescending { all.sort { comes($1, $0) } } else { all.sort(by: comes) }
+        if options.isDescending { all.sort { precedes($1, $0) } } else { all.sort(by: precedes) }
         return all[order.range].map(\.element)
     }
 
-    private func look(_ pattern: SortPattern, _ element: [UInt8], _ budget: inout SortBudget) -> (
-        bytes: [UInt8]?, ()
-    )? {
-        guard let value = look(pattern, element) else { return nil }
+    private func lookUpPattern(_ pattern: SortPattern, element: [UInt8], budget: inout SortBudget)
+        -> (
+            bytes: [UInt8]?, ()
+        )?
+    {
+        guard let value = lookUpPattern(pattern, element: element) else { return nil }
         if budget.spend((value.bytes?.count ?? 0) + (pattern.field?.count ?? 0)) { return value }
         out.writeError(SortBudget.refusal)
         return nil
@@ -155,24 +162,24 @@ extension Call {
 
     /// Looks up the value that a pattern names: a string, or a field of a hash. nil when the error
     /// has been written.
-    private func look(_ pattern: SortPattern, _ element: [UInt8]) -> (bytes: [UInt8]?, ())? {
+    private func lookUpPattern(_ pattern: SortPattern, element: [UInt8]) -> (bytes: [UInt8]?, ())? {
         if pattern.isElement { return (element, ()) }
         guard let key = pattern.key(for: element) else { return (nil, ()) }
-        if let block = unsafe scratch.lent?.block(of: key.bytes) {
+        if let block = unsafe scratch.lent?.recordBlock(of: key.bytes) {
             guard block.count > 0 else { return (nil, ()) }
             let (value, _) = unsafe RecordBlock.read(block)
-            return unsafe (patternValue(pattern, value.kind, value.bytes), ())
+            return unsafe (patternValue(pattern, kind: value.kind, value: value.bytes), ())
         }
-        switch look(key.bytes) {
+        switch lookUp(key.bytes) {
         case .refused: return nil
         case .missing: return (nil, ())
         case .record(let record):
-            return unsafe (patternValue(pattern, record.kind, record.value), ())
+            return unsafe (patternValue(pattern, kind: record.kind, value: record.value), ())
         }
     }
 
     private func patternValue(
-        _ pattern: SortPattern, _ kind: ValueKind, _ value: UnsafeRawBufferPointer
+        _ pattern: SortPattern, kind: ValueKind, value: UnsafeRawBufferPointer
     ) -> [UInt8]? {
         if let field = pattern.field {
             guard kind == .hash else { return nil }
@@ -180,47 +187,47 @@ extension Call {
             return Array(found.value)
         }
         guard kind.isString else { return nil }
-        return unsafe Array(kind == .json ? scratch.jsonText(value) : value)
+        return unsafe Array(kind == .json ? scratch.decodeJSONString(value) : value)
     }
 
     // MARK: Options
 
     /// Parses the options of SORT. nil: the error has been written.
-    private func sorting() -> Sorting? {
-        var asked = Sorting()
-        var place = 2
-        while place < words.count {
-            let option = words[place]
-            let left = words.count - place - 1
+    private func parseSortOptions() -> SortOptions? {
+        var options = SortOptions()
+        var index = 2
+        while index < arguments.count {
+            let option = arguments[index]
+            let left = arguments.count - index - 1
             if option.equalsOption("asc") {
-                asked.isDescending = false
+                options.isDescending = false
             } else if option.equalsOption("desc") {
-                asked.isDescending = true
+                options.isDescending = true
             } else if option.equalsOption("alpha") {
-                asked.isText = true
+                options.isText = true
             } else if left >= 2, option.equalsOption("limit") {
-                guard let offset = integer(words[place + 1]),
-                    let count = integer(words[place + 2])
+                guard let offset = parseInteger(arguments[index + 1]),
+                    let count = parseInteger(arguments[index + 2])
                 else { return nil }
-                asked.offset = offset
-                asked.count = count
-                place += 2
-            } else if left >= 1, facts.command == .sort, option.equalsOption("store") {
-                asked.target = place + 1
-                place += 1
+                options.offset = offset
+                options.count = count
+                index += 2
+            } else if left >= 1, metadata.command == .sort, option.equalsOption("store") {
+                options.target = index + 1
+                index += 1
             } else if left >= 1, option.equalsOption("by") {
-                asked.by = SortPattern(words[place + 1])
-                place += 1
+                options.by = SortPattern(arguments[index + 1])
+                index += 1
             } else if left >= 1, option.equalsOption("get") {
-                asked.gets.append(SortPattern(words[place + 1]))
-                place += 1
+                options.gets.append(SortPattern(arguments[index + 1]))
+                index += 1
             } else {
                 out.writeError(RedisError.syntax)
                 return nil
             }
-            place += 1
+            index += 1
         }
-        return asked
+        return options
     }
 
 }
@@ -247,14 +254,14 @@ public struct SortBudget {
 }
 
 /// The options of SORT.
-struct Sorting {
+struct SortOptions {
     var isDescending = false
     var isText = false
     var offset: Int64 = 0
     var count: Int64 = -1
     var by: SortPattern? = nil
     var gets: [SortPattern] = []
-    /// The position of the destination key among the words.
+    /// The position of the destination key among the arguments.
     var target: Int? = nil
 }
 
@@ -267,8 +274,8 @@ public struct SortPattern {
     /// A pattern without `*` names no key.
     let hasStar: Bool
 
-    public init(_ word: RawSpan) {
-        let text = Array(word)
+    public init(_ argument: RawSpan) {
+        let text = Array(argument)
         isElement = text == Array("#".utf8)
         guard let star = text.firstIndex(of: UInt8(ascii: "*")) else {
             field = nil
@@ -296,41 +303,41 @@ public struct SortPattern {
 /// How to sort the elements, and which range of them to return.
 public struct SortOrder {
     /// The elements keep their order: the `BY` pattern has no star.
-    let isKept: Bool
+    let keepsOrder: Bool
     let isText: Bool
     let by: SortPattern?
     let range: Range<Int>
     private let isDescending: Bool
     private let isSet: Bool
 
-    init(_ asked: Sorting, _ count: Int, isSet: Bool) {
+    init(_ options: SortOptions, count: Int, isSet: Bool) {
         self.isSet = isSet
-        isDescending = asked.isDescending
-        var isKept = asked.by.map { !$0.hasStar } ?? false
-        var isText = asked.isText
-        var by = asked.by
-        if isKept, isSet, asked.target != nil {
+        isDescending = options.isDescending
+        var keepsOrder = options.by.map { !$0.hasStar } ?? false
+        var isText = options.isText
+        var by = options.by
+        if keepsOrder, isSet, options.target != nil {
             // A set has no order of its own, and the stored result should be deterministic.
-            isKept = false
+            keepsOrder = false
             isText = true
             by = nil
         }
-        self.isKept = isKept
+        self.keepsOrder = keepsOrder
         self.isText = isText
         self.by = by
-        let start = min(max(asked.offset, 0), Int64(count))
-        let wanted = min(max(asked.count, -1), Int64(count))
+        let start = min(max(options.offset, 0), Int64(count))
+        let wanted = min(max(options.count, -1), Int64(count))
         let end = wanted < 0 ? Int64(count) : min(Int64(count), start + wanted)
         range = Int(start)..<Int(max(start, end))
     }
 
-    func kept(_ elements: [[UInt8]]) -> [[UInt8]] {
+    func sliceWithoutSorting(_ elements: [[UInt8]]) -> [[UInt8]] {
         isDescending && !isSet ? Array(elements.reversed()[range]) : Array(elements[range])
     }
 
     /// The elements of a collection; nil: it is of another kind, or too long.
-    public static func elements(
-        _ kind: ValueKind, _ value: UnsafeRawBufferPointer, _ budget: SortBudget
+    public static func decodeElements(
+        kind: ValueKind, value: UnsafeRawBufferPointer, budget: SortBudget
     )
         -> [[UInt8]]?
     {
@@ -366,7 +373,7 @@ public struct SortOrder {
 
     /// The text before its first zero byte. Without STORE, Redis compares with `strcoll`, which
     /// stops there.
-    static func beforeZero(_ text: [UInt8]) -> [UInt8] {
+    static func prefixBeforeNUL(_ text: [UInt8]) -> [UInt8] {
         text.firstIndex(of: 0).map { Array(text[..<$0]) } ?? text
     }
 }

@@ -4,8 +4,8 @@ import Keyspace
 /// Clients blocked in BLPOP, BZPOPMIN and similar commands, kept on the shard of their keys.
 ///
 /// A waiting client needs no thread, timer or message. Each key has a queue of clients in arrival
-/// order. A change to such a key is noted, and its queue is served once the command that made the
-/// change is done.
+/// order. A change to such a key is recorded, and its queue is served once the command that made
+/// the change is done.
 struct WaitingClients {
     struct WaitingKey: Hashable {
         var table: TableNumber
@@ -34,7 +34,7 @@ struct WaitingClients {
         /// XREADGROUP: the consumer group.
         var group: [UInt8]? = nil
         /// The client's shard has been woken and has not answered yet.
-        var isCalled = false
+        var isWoken = false
 
         var onlyReads: Bool { kind == .log && group == nil }
     }
@@ -44,25 +44,25 @@ struct WaitingClients {
     /// A blocked command that takes no more memory than this is never refused.
     static let shortBytesMax = 8 * 1024
     /// A client with more keys leaves its queues in a later turn, because thousands of clients may
-    /// leave at once. A turn takes about `tidiedKeysPerTurn` keys out.
+    /// leave at once. A turn takes about `purgedKeysPerTurn` keys out.
     private static let fewKeysMax = 16
-    static let tidiedKeysPerTurn = 1024
+    static let purgedKeysPerTurn = 1024
 
     private var clients: [UInt64: Client] = [:]
-    /// The clients' numbers for each key. They ascend, so a binary search finds one.
+    /// The clients' IDs for each key. They ascend, so a binary search finds one.
     private var queues: [WaitingKey: [UInt64]] = [:]
-    /// Clients that are gone, and whose numbers are still in `queues`.
-    private var leaving: [(number: UInt64, client: Client)] = []
-    private var numbers: [Place: UInt64] = [:]
-    private var nextNumber: UInt64 = 0
+    /// Clients that are gone, and whose IDs are still in `queues`.
+    private var departed: [(id: UInt64, client: Client)] = []
+    private var ids: [ReplyAddress: UInt64] = [:]
+    private var nextID: UInt64 = 0
     /// Deadlines, the latest first, so that expired ones are removed from the end.
-    private var dues: [(ms: UInt64, number: UInt64)] = []
+    private var deadlines: [(ms: UInt64, id: UInt64)] = []
     /// Keys that have changed since the queues were served.
     private var changed: [WaitingKey] = []
     /// Changed keys for which a turn had no time.
     private var postponed: [WaitingKey] = []
 
-    private struct Place: Hashable {
+    private struct ReplyAddress: Hashable {
         var caller: Int
         var ticket: UInt64
     }
@@ -71,121 +71,123 @@ struct WaitingClients {
     var all: some Sequence<Client> { clients.values }
     var hasChanged: Bool { !changed.isEmpty }
     var hasPostponed: Bool { !postponed.isEmpty }
-    var hasLeaving: Bool { !leaving.isEmpty }
+    var hasDeparted: Bool { !departed.isEmpty }
 
-    subscript(number: UInt64) -> Client? { clients[number] }
+    subscript(id: UInt64) -> Client? { clients[id] }
 
     /// Adds a client. A client that was woken but got no element keeps its position in the queue.
     mutating func add(_ client: Client) {
-        let place = Place(caller: client.caller, ticket: client.ticket)
-        if let number = numbers[place] {
-            clients[number]?.isCalled = false
+        let address = ReplyAddress(caller: client.caller, ticket: client.ticket)
+        if let id = ids[address] {
+            clients[id]?.isWoken = false
             return
         }
-        // Otherwise clients could come and go faster than the turns tidy up.
-        tidy(keyCount: client.keys.count)
-        let number = nextNumber
-        nextNumber += 1
-        numbers[place] = number
-        clients[number] = client
-        for key in client.keys where queues[key]?.last != number {
-            queues[key, default: []].append(number)
+        // Otherwise clients could come and go faster than the turns purge them.
+        purgeDepartedClients(keysMax: client.keys.count)
+        let id = nextID
+        nextID += 1
+        ids[address] = id
+        clients[id] = client
+        for key in client.keys where queues[key]?.last != id {
+            queues[key, default: []].append(id)
         }
         guard client.untilMs > 0 else { return }
-        let due = (client.untilMs, number)
-        dues.insert(due, at: dues.firstPlace { $0 <= due })
+        let deadline = (client.untilMs, id)
+        deadlines.insert(deadline, at: deadlines.partitionPoint { $0 <= deadline })
     }
 
     @discardableResult
     mutating func remove(caller: Int, ticket: UInt64) -> Client? {
-        guard let number = numbers[Place(caller: caller, ticket: ticket)] else { return nil }
-        return remove(number)
+        guard let id = ids[ReplyAddress(caller: caller, ticket: ticket)] else { return nil }
+        return remove(id: id)
     }
 
     @discardableResult
-    mutating func remove(_ number: UInt64) -> Client? {
-        guard let client = clients.removeValue(forKey: number) else { return nil }
-        numbers[Place(caller: client.caller, ticket: client.ticket)] = nil
+    mutating func remove(id: UInt64) -> Client? {
+        guard let client = clients.removeValue(forKey: id) else { return nil }
+        ids[ReplyAddress(caller: client.caller, ticket: client.ticket)] = nil
         if client.untilMs > 0 {
-            dues.remove(at: dues.firstPlace { $0 <= (client.untilMs, number) })
+            deadlines.remove(at: deadlines.partitionPoint { $0 <= (client.untilMs, id) })
         }
         if client.keys.count > Self.fewKeysMax {
-            leaving.append((number, client))
+            departed.append((id, client))
         } else {
-            leaveQueues(number, client)
+            removeFromQueues(id: id, client: client)
         }
         return client
     }
 
     /// Takes clients that are gone out of their queues, until about `keyCount` keys are done.
-    mutating func tidy(keyCount: Int) {
+    mutating func purgeDepartedClients(keysMax keyCount: Int) {
         var left = keyCount
-        while left > 0, let (number, client) = leaving.popLast() {
-            leaveQueues(number, client)
+        while left > 0, let (id, client) = departed.popLast() {
+            removeFromQueues(id: id, client: client)
             left -= client.keys.count
         }
     }
 
-    private mutating func leaveQueues(_ number: UInt64, _ client: Client) {
+    private mutating func removeFromQueues(id: UInt64, client: Client) {
         for key in client.keys {
             guard let index = queues.index(forKey: key) else { continue }
-            Self.remove(number, from: &queues.values[index])
+            Self.remove(id: id, from: &queues.values[index])
             if queues.values[index].isEmpty {
                 queues.remove(at: index)
-            } else if client.isCalled {
+            } else if client.isWoken {
                 // The element that this client was woken for may now go to another client.
                 changed.append(key)
             }
         }
     }
 
-    private static func remove(_ number: UInt64, from queue: inout [UInt64]) {
-        let place = queue.firstPlace { $0 >= number }
+    private static func remove(id: UInt64, from queue: inout [UInt64]) {
+        let index = queue.partitionPoint { $0 >= id }
         // A command may name a key twice.
-        guard place < queue.count, queue[place] == number else { return }
-        queue.remove(at: place)
+        guard index < queue.count, queue[index] == id else { return }
+        queue.remove(at: index)
         // The clients that stay do not pay for the memory of a queue that was long.
         if queue.capacity > 8 * (queue.count + 1) { queue = queue.map { $0 } }
     }
 
-    mutating func call(_ number: UInt64) { clients[number]?.isCalled = true }
+    mutating func markWoken(id: UInt64) { clients[id]?.isWoken = true }
 
     // MARK: Keys
 
-    /// Notes that a key has changed.
-    mutating func note(_ key: WaitingKey) {
+    /// Records that a key has changed.
+    mutating func markChanged(_ key: WaitingKey) {
         guard queues[key] != nil, changed.last != key else { return }
         changed.append(key)
     }
 
-    mutating func noteAll() { changed = Array(queues.keys) }
+    mutating func markAllChanged() { changed = Array(queues.keys) }
 
-    mutating func nextChanged() -> WaitingKey? { changed.isEmpty ? nil : changed.removeFirst() }
+    mutating func popChangedKey() -> WaitingKey? { changed.isEmpty ? nil : changed.removeFirst() }
 
-    /// Sets the changed keys aside until `resumePostponed`.
-    mutating func postponeChanged() { postponed += exchange(&changed, with: []) }
+    /// Sets the changed keys aside until `resumePostponedKeys`.
+    mutating func postponeChangedKeys() { postponed += exchange(&changed, with: []) }
 
     /// A key that is postponed in every turn must not pile up.
-    mutating func resumePostponed() {
+    mutating func resumePostponedKeys() {
         var seen = Set<WaitingKey>()
-        for key in exchange(&postponed, with: []) where seen.insert(key).inserted { note(key) }
+        for key in exchange(&postponed, with: []) where seen.insert(key).inserted {
+            markChanged(key)
+        }
     }
 
-    func queue(_ key: WaitingKey) -> [UInt64] { queues[key] ?? [] }
+    func clientIDs(waitingFor key: WaitingKey) -> [UInt64] { queues[key] ?? [] }
 
     /// Whether all clients of a key only read, as XREAD does.
     func hasOnlyReaders(_ key: WaitingKey) -> Bool {
-        queue(key).allSatisfy { clients[$0]?.onlyReads != false }
+        clientIDs(waitingFor: key).allSatisfy { clients[$0]?.onlyReads != false }
     }
 
     // MARK: Time
 
-    var dueMs: UInt64? { dues.last?.ms }
+    var nextDeadlineMs: UInt64? { deadlines.last?.ms }
 
     /// Removes and returns the next client that has timed out.
-    mutating func nextDue(at nowMs: UInt64) -> Client? {
-        guard let last = dues.last, last.ms <= nowMs else { return nil }
-        return remove(last.number)
+    mutating func popTimedOutClient(at nowMs: UInt64) -> Client? {
+        guard let last = deadlines.last, last.ms <= nowMs else { return nil }
+        return remove(id: last.id)
     }
 }
 
@@ -196,18 +198,18 @@ struct ParkedCommand {
     let shards: [Int]
     /// The deadline; 0: none.
     let untilMs: UInt64
-    /// The client memory for the command, and for its places in the queues of all shards.
+    /// The client memory for the command, and for its entries in the queues of all shards.
     let held: HeldBytes?
 }
 
 extension Array {
     /// The first index whose element passes the test, or `count`. All later elements must pass too.
-    fileprivate func firstPlace(where passes: (Element) -> Bool) -> Int {
+    fileprivate func partitionPoint(where predicate: (Element) -> Bool) -> Int {
         var low = 0
         var high = count
         while low < high {
             let middle = (low + high) / 2
-            if passes(self[middle]) { high = middle } else { low = middle + 1 }
+            if predicate(self[middle]) { high = middle } else { low = middle + 1 }
         }
         return low
     }

@@ -22,14 +22,14 @@ struct Broadcast {
 
     var laggingCount: Int { lagging.values.reduce(0, +) }
 
-    mutating func addLagging(of payer: Tenant, hasPattern: Bool) {
-        lagging[payer, default: 0] += 1
+    mutating func addLaggingSubscriber(of tenant: Tenant, hasPattern: Bool) {
+        lagging[tenant, default: 0] += 1
         if hasPattern { hasLaggingPattern = true }
     }
 
     /// Any user may subscribe to a channel. So another user counts once, however many connections
     /// it opens to slow the publisher.
-    func laggingCount(against publisher: Tenant) -> Int {
+    func laggingSubscriberCount(forPublisher publisher: Tenant) -> Int {
         lagging.reduce(0) { sum, entry in
             let isTrusted = entry.key == .backend || entry.key == publisher
             return sum + (isTrusted ? entry.value : 1)

@@ -35,59 +35,62 @@ final class ClientTracking {
     var hasCachingOverride = false
     /// The connection that `options.redirect` names is gone.
     var isRedirectBroken = false
-    private(set) var wantsAll = false
+    private(set) var tracksAllKeys = false
     /// Hashes of the keys that the client has read since their last notification.
-    private var read: Set<UInt64> = []
-    /// The most keys that `read` has had. A set keeps its memory when keys leave.
+    private var readKeyHashes: Set<UInt64> = []
+    /// The most keys that `readKeyHashes` has had. A set keeps its memory when keys leave.
     private var countedKeys = 0
     private let held: HeldBytes
 
     init(heldBy held: HeldBytes) { self.held = held }
 
-    var mayHaveCached: Bool { wantsAll || !read.isEmpty }
+    var mayHaveCached: Bool { tracksAllKeys || !readKeyHashes.isEmpty }
 
     /// Whether the client caches the reply to its next command.
     var cachesNext: Bool { (options.mode == .optIn) == hasCachingOverride }
 
     /// Replaces the options. The new ones must include the earlier prefixes. False: client memory
     /// is full.
-    func adopt(_ options: TrackingOptions) -> Bool {
+    func apply(_ options: TrackingOptions) -> Bool {
         let more = options.bytes - self.options.bytes
         guard more == 0 || held.tryGrow(by: more) else { return false }
         self.options = options
         hasCachingOverride = false
         isRedirectBroken = false
-        if options.mode == .broadcast { wantAll() }
+        if options.mode == .broadcast { trackAllKeys() }
         return true
     }
 
-    func remember(_ hash: UInt64) {
-        guard !wantsAll, read.insert(hash).inserted, read.count > countedKeys else { return }
-        guard read.count <= Self.keysMax, held.tryGrow(by: Self.keyBytes) else { return wantAll() }
+    func trackKey(hash: UInt64) {
+        guard !tracksAllKeys, readKeyHashes.insert(hash).inserted, readKeyHashes.count > countedKeys
+        else { return }
+        guard readKeyHashes.count <= Self.keysMax, held.tryGrow(by: Self.keyBytes) else {
+            return trackAllKeys()
+        }
         countedKeys += 1
     }
 
-    func wants(_ key: [UInt8], hash: UInt64) -> Bool {
-        guard wantsAll else { return read.contains(hash) }
+    func isTracking(_ key: [UInt8], hash: UInt64) -> Bool {
+        guard tracksAllKeys else { return readKeyHashes.contains(hash) }
         return options.prefixes.isEmpty || options.prefixes.contains { key.starts(with: $0) }
     }
 
-    func wantAll() {
-        wantsAll = true
-        forgetAll()
+    func trackAllKeys() {
+        tracksAllKeys = true
+        clearTrackedKeyHashes()
     }
 
-    func forget(_ hash: UInt64) { read.remove(hash) }
+    func untrackKey(hash: UInt64) { readKeyHashes.remove(hash) }
 
-    func forgetAll() {
-        read = []
+    func clearTrackedKeyHashes() {
+        readKeyHashes = []
         held.shrink(by: countedKeys * Self.keyBytes)
         countedKeys = 0
     }
 }
 
 /// The shard, slot and user of a RESP connection.
-struct ClientPlace {
+struct ClientLocation {
     let shard: Int
     let connection: UInt32
     let user: RecordOwner

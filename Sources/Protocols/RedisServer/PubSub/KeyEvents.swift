@@ -11,7 +11,7 @@ import Wire
 enum KeyEvents {
     /// Sets `notify-keyspace-events` and stores it for later restarts. False: the text has a letter
     /// that Redis does not know.
-    static func setNotifiedEvents(_ text: String, on shard: inout Shard) -> Bool {
+    static func setNotifyKeyspaceEvents(_ text: String, on shard: inout Shard) -> Bool {
         guard let classes = KeyEventClasses(text) else { return false }
         shard.store.shared.keyEvents.store(classes.rawValue, ordering: .relaxed)
         shard.putInternalRecord(
@@ -20,11 +20,11 @@ enum KeyEvents {
         return true
     }
 
-    static func notify(_ event: KeyEvent, _ changed: ChangedKey, on shard: inout Shard) {
+    static func publishKeyEvent(_ event: KeyEvent, for changed: ChangedKey, on shard: inout Shard) {
         guard let database = shard.store.selectArgument(of: changed.table) else { return }
         if shard.store.mapView != nil {
-            let place = shard.store.location(of: changed.key.bytes, in: changed.table)
-            guard place == .here else { return }
+            let location = shard.store.location(of: changed.key.bytes, in: changed.table)
+            guard location == .here else { return }
         }
         let name = Array(event.rawValue.utf8)
         var context = RESPContext(table: changed.table)
@@ -32,26 +32,29 @@ enum KeyEvents {
         context.step = .keyEvent
         let chosen = shard.store.keyEvents
         if chosen.contains(.keyspace) {
-            announce(
-                Array("__keyspace@\(database)__:".utf8) + changed.key, name, context, on: &shard)
+            publishToAllShards(
+                channel: Array("__keyspace@\(database)__:".utf8) + changed.key, message: name,
+                context: context, on: &shard)
         }
         if chosen.contains(.keyevent) {
-            announce(
-                Array("__keyevent@\(database)__:".utf8) + name, changed.key, context, on: &shard)
+            publishToAllShards(
+                channel: Array("__keyevent@\(database)__:".utf8) + name, message: changed.key,
+                context: context, on: &shard)
         }
     }
 
     /// Delivers a message to the subscribers of all shards. The other shards send no reply: nobody
     /// needs the number of receivers.
-    private static func announce(
-        _ channel: [UInt8], _ message: [UInt8], _ context: RESPContext, on shard: inout Shard
+    private static func publishToAllShards(
+        channel: [UInt8], message: [UInt8], context: RESPContext, on shard: inout Shard
     ) {
-        guard let facts = shard[.redis].facts(of: .publish) else { return }
-        PackedCommand([Array("publish".utf8), channel, message]).withWords { words in
+        guard let metadata = shard[.redis].metadata(of: .publish) else { return }
+        PackedCommand([Array("publish".utf8), channel, message]).withArguments { arguments in
             for other in 0..<shard.shardCount where other != shard.shardIndex {
-                CommandMail.post(facts, words, context, to: other, ticket: 0, on: &shard)
+                CommandMail.postCommand(
+                    metadata, arguments, context: context, to: other, ticket: 0, on: &shard)
             }
-            PubSub.deliverKeyEvent(words, context, on: &shard)
+            PubSub.deliverKeyEvent(arguments, context, on: &shard)
         }
     }
 }

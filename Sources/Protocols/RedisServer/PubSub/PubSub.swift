@@ -22,84 +22,89 @@ enum PubSub {
     private static var subscriptionsMax: Int { 16_384 }
     /// The most patterns per connection that are not of the form `prefix*`. Each may have to be
     /// matched against every published channel.
-    private static var comparedMax: Int { 1024 }
+    private static var globPatternsMax: Int { 1024 }
     /// How many subscriptions of closed connections are removed in one turn: this takes half a
     /// millisecond.
-    private static var endedPerTurn: Int { 1024 }
+    private static var purgedPerTurn: Int { 1024 }
 
     // MARK: Subscribing
 
-    static func subscription(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func handleSubscriptionCommand(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) {
-        shard[.redis].confirms = true
+        shard[.redis].wroteConfirmation = true
         let kind: Channels.Kind =
-            switch facts.command {
+            switch metadata.command {
             case .psubscribe, .punsubscribe: .pattern
             case .ssubscribe, .sunsubscribe: .sharded
             default: .channel
             }
-        if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
+        if [.subscribe, .psubscribe, .ssubscribe].contains(metadata.command) {
             if !shard.admitSubscriber(connection, as: shard.tenant(of: connection)) {
                 connection.flags.insert(.closeAfterReply)
                 return shard[.redis].out.writeError("ERR max number of clients reached")
             }
-            for place in 1..<max(1, words.count) {
-                addSubscription(connection, session, words[place], kind, on: &shard)
+            for index in 1..<max(1, arguments.count) {
+                addSubscription(connection, session, name: arguments[index], kind: kind, on: &shard)
             }
             return
         }
-        for place in 1..<max(1, words.count) {
-            removeSubscription(session, words[place], kind, on: &shard)
-            confirm(session, facts.command, words[place], on: &shard)
+        for index in 1..<max(1, arguments.count) {
+            removeSubscription(session, name: arguments[index], kind: kind, on: &shard)
+            writeConfirmation(
+                for: session, command: metadata.command, name: arguments[index], on: &shard)
         }
-        guard words.count == 1 else { return }
-        let own = subscriptions(of: session, kind, on: shard)
-        if own.count == 0 { confirm(session, facts.command, nil, on: &shard) }
-        while let name = shard[.redis].channels.firstName(of: own.subscriber) {
-            removeSubscription(session, name.bytes, kind, on: &shard)
-            confirm(session, facts.command, name.bytes, on: &shard)
+        guard arguments.count == 1 else { return }
+        let state = subscriptions(of: session, kind: kind, on: shard)
+        if state.count == 0 {
+            writeConfirmation(for: session, command: metadata.command, name: nil, on: &shard)
+        }
+        while let name = shard[.redis].channels.firstName(of: state.subscriber) {
+            removeSubscription(session, name: name.bytes, kind: kind, on: &shard)
+            writeConfirmation(for: session, command: metadata.command, name: name.bytes, on: &shard)
         }
     }
 
     private static func addSubscription(
-        _ connection: Connection, _ session: RESPSessionID, _ name: RawSpan, _ kind: Channels.Kind,
+        _ connection: Connection, _ session: RESPSessionID, name: RawSpan, kind: Channels.Kind,
         on shard: inout Shard
     ) {
-        var own = subscriptions(of: session, kind, on: shard)
-        let isCompared = kind == .pattern && !Channels.isBeginning(name)
-        let cost = shard[.redis].channels.cost(of: own.subscriber, name, kind: kind)
+        var state = subscriptions(of: session, kind: kind, on: shard)
+        let isGlobPattern = kind == .pattern && !Channels.isPrefixPattern(name)
+        let cost = shard[.redis].channels.subscriptionCost(
+            for: state.subscriber, name: name, kind: kind)
         if let cost {
             let count = shard[.sessions][session].subscriptionCount
-            guard count < subscriptionsMax, own.compared < comparedMax || !isCompared
+            guard count < subscriptionsMax,
+                state.globPatternCount < globPatternsMax || !isGlobPattern
             else {
                 return shard[.redis].out.writeError("ERR Too many subscriptions")
             }
             let held =
                 shard[.sessions][session].subscriptionMemory
-                ?? Sessions.memory(forRedis: connection, on: &shard)
+                ?? Sessions.makeMemoryReservation(for: connection, on: &shard)
             shard[.sessions][session].subscriptionMemory = held
             shard.replyMemory.dropUnusedTexts(for: cost)
             guard held.tryGrow(by: cost) else {
                 if !held.isOverShare { shard.replyMemory.signalMemoryPressure() }
-                return shard[.redis].out.writeError(RedisError.outOfRoom)
+                return shard[.redis].out.writeError(RedisError.outOfClientMemory)
             }
             let user = shard[.sessions][session].context.caller
-            if isCompared, user.isOrdinaryUser,
-                !shard[.redis].channels.add(pattern: name, for: user.principal)
+            if isGlobPattern, user.isOrdinaryUser,
+                !shard[.redis].channels.reserveGlobPattern(name, for: user.principal)
             {
                 held.shrink(by: cost)
                 return shard[.redis].out.writeError(
                     "ERR Too many patterns for one user: those of the form prefix* do not count")
             }
-            if own.subscriber == .null {
-                own.subscriber = shard[.redis].channels.addSubscriber(connection.number)
+            if state.subscriber == .null {
+                state.subscriber = shard[.redis].channels.addSubscriber(connection.number)
             }
-            shard[.redis].channels.subscribe(own.subscriber, to: name, kind: kind)
-            own.count += 1
-            if isCompared { own.compared += 1 }
-            keep(own, kind, session, on: &shard)
+            shard[.redis].channels.subscribe(state.subscriber, to: name, kind: kind)
+            state.count += 1
+            if isGlobPattern { state.globPatternCount += 1 }
+            storeSubscriptions(state, kind: kind, in: session, on: &shard)
         }
         let command: RESPCommand =
             switch kind {
@@ -107,34 +112,35 @@ enum PubSub {
             case .pattern: .psubscribe
             case .sharded: .ssubscribe
             }
-        confirm(session, command, name, on: &shard)
+        writeConfirmation(for: session, command: command, name: name, on: &shard)
     }
 
     private static func removeSubscription(
-        _ session: RESPSessionID, _ name: RawSpan, _ kind: Channels.Kind, on shard: inout Shard
+        _ session: RESPSessionID, name: RawSpan, kind: Channels.Kind, on shard: inout Shard
     ) {
-        var own = subscriptions(of: session, kind, on: shard)
-        let freed = shard[.redis].channels.unsubscribe(own.subscriber, from: name, kind: kind)
+        var state = subscriptions(of: session, kind: kind, on: shard)
+        let freed = shard[.redis].channels.unsubscribe(state.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
         shard[.sessions][session].subscriptionMemory?.shrink(by: freed)
-        own.count -= 1
-        if kind == .pattern, !Channels.isBeginning(name) { own.compared -= 1 }
-        keep(own, kind, session, on: &shard)
+        state.count -= 1
+        if kind == .pattern, !Channels.isPrefixPattern(name) { state.globPatternCount -= 1 }
+        storeSubscriptions(state, kind: kind, in: session, on: &shard)
     }
 
-    private static func keep(
-        _ own: Channels.Own, _ kind: Channels.Kind, _ session: RESPSessionID, on shard: inout Shard
+    private static func storeSubscriptions(
+        _ state: Channels.SessionSubscriptions, kind: Channels.Kind, in session: RESPSessionID,
+        on shard: inout Shard
     ) {
         switch kind {
-        case .channel: shard[.sessions][session].channels = own
-        case .pattern: shard[.sessions][session].patterns = own
-        case .sharded: shard[.sessions][session].shardedChannels = own
+        case .channel: shard[.sessions][session].channels = state
+        case .pattern: shard[.sessions][session].patterns = state
+        case .sharded: shard[.sessions][session].shardedChannels = state
         }
     }
 
     private static func subscriptions(
-        of session: RESPSessionID, _ kind: Channels.Kind, on shard: borrowing Shard
-    ) -> Channels.Own {
+        of session: RESPSessionID, kind: Channels.Kind, on shard: borrowing Shard
+    ) -> Channels.SessionSubscriptions {
         switch kind {
         case .channel: shard[.sessions][session].channels
         case .pattern: shard[.sessions][session].patterns
@@ -145,24 +151,25 @@ enum PubSub {
     /// Ends all subscriptions of a connection. Nothing is delivered from now on, but thousands of
     /// subscriptions are removed over the following turns.
     static func dropSubscriptions(_ session: RESPSessionID, on shard: inout Shard) {
-        shard[.redis].channels.leave(shard[.sessions][session].channels.subscriber)
-        shard[.redis].channels.leave(shard[.sessions][session].patterns.subscriber)
-        shard[.sessions][session].channels = Channels.Own()
-        shard[.sessions][session].patterns = Channels.Own()
-        shard[.redis].channels.leave(shard[.sessions][session].shardedChannels.subscriber)
-        shard[.sessions][session].shardedChannels = Channels.Own()
+        shard[.redis].channels.detachSubscriber(shard[.sessions][session].channels.subscriber)
+        shard[.redis].channels.detachSubscriber(shard[.sessions][session].patterns.subscriber)
+        shard[.sessions][session].channels = Channels.SessionSubscriptions()
+        shard[.sessions][session].patterns = Channels.SessionSubscriptions()
+        shard[.redis].channels.detachSubscriber(
+            shard[.sessions][session].shardedChannels.subscriber)
+        shard[.sessions][session].shardedChannels = Channels.SessionSubscriptions()
         shard[.sessions][session].subscriptionMemory = nil
-        endSubscriptions(on: &shard)
+        purgeClosedSubscriptions(on: &shard)
     }
 
     /// Removes some of the subscriptions whose connections are closed.
-    static func endSubscriptions(on shard: inout Shard) {
-        guard shard[.redis].channels.hasLeaving else { return }
-        shard[.redis].channels.takeApart(most: endedPerTurn)
+    static func purgeClosedSubscriptions(on shard: inout Shard) {
+        guard shard[.redis].channels.hasDetached else { return }
+        shard[.redis].channels.purgeDetachedSubscriptions(limit: purgedPerTurn)
     }
 
-    private static func confirm(
-        _ session: RESPSessionID, _ command: RESPCommand, _ name: RawSpan?, on shard: inout Shard
+    private static func writeConfirmation(
+        for session: RESPSessionID, command: RESPCommand, name: RawSpan?, on shard: inout Shard
     ) {
         shard[.redis].out.version = shard[.sessions][session].context.version
         shard[.redis].out.beginPush(3)
@@ -185,24 +192,25 @@ enum PubSub {
     /// place of replies, so only a few commands are allowed. False: the error has been written, or
     /// the reply to PING.
     static func isAllowedWhileSubscribed(
-        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        switch facts.command {
+        switch metadata.command {
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe,
             .quit, .reset:
             return true
         case .ping:
             shard[.redis].out.beginArray(2)
             shard[.redis].out.writeBulk("pong")
-            if words.count > 1 {
-                shard[.redis].out.writeBulk(words[1])
+            if arguments.count > 1 {
+                shard[.redis].out.writeBulk(arguments[1])
             } else {
                 shard[.redis].out.writeBulk("")
             }
         default:
-            shard[.redis].out.error(
-                "ERR Can't execute '", facts.command.rawValue,
-                "': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+            shard[.redis].out.writeError(
+                "ERR Can't execute '", metadata.command.rawValue,
+                tail:
+                    "': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )
         }
         return false
@@ -211,47 +219,53 @@ enum PubSub {
     // MARK: Publishing
 
     /// Delivers a message to this shard's subscribers, and replies with their number.
-    static func publish(
-        _ words: RESPArguments, _ context: RESPContext, into out: inout RESPWriter,
+    static func publishOnThisShard(
+        _ arguments: RESPArguments, _ context: RESPContext, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        if TopicChannels.isTopicChannel(words[1]) {
-            return TopicChannels.publishToTopic(words, context, into: &out, on: &shard)
+        if TopicChannels.isTopicChannel(arguments[1]) {
+            return TopicChannels.publishToTopic(arguments, context, into: &out, on: &shard)
         }
-        let broadcast = deliverToSubscribers(words[1], words[2], on: &shard) { _, _ in true }
-        slowPublisher(context.caller, of: words, after: broadcast, on: &shard)
+        let broadcast = deliverToSubscribers(
+            channel: arguments[1], message: arguments[2], on: &shard
+        ) { _, _ in true }
+        throttlePublisher(context.caller, of: arguments, after: broadcast, on: &shard)
         out.writeInteger(broadcast.subscriberCount)
         // Every shard runs this, so only one of them forwards the message to the other nodes.
         if shard.shardIndex == 0 {
-            unsafe publishToNodes(
-                words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: false, on: &shard)
+            unsafe forwardToOtherNodes(
+                channel: arguments[1].unsafeBuffer, message: arguments[2].unsafeBuffer,
+                isSharded: false, on: &shard)
         }
     }
 
     /// Delivers a message that was published on another node.
-    static func deliverPublished(
-        _ channel: RawSpan, _ message: RawSpan, isSharded: Bool, on shard: inout Shard
+    static func deliverFromOtherNode(
+        channel: RawSpan, message: RawSpan, isSharded: Bool, on shard: inout Shard
     ) {
         // Nobody has checked the sender's right to a topic. Such messages come as a `TopicMessage`.
         guard isSharded || !TopicChannels.isTopicChannel(channel) else { return }
         if isSharded {
-            _ = deliverSharded(channel, message, on: &shard)
+            _ = deliverSharded(channel: channel, message: message, on: &shard)
         } else {
-            _ = deliverToSubscribers(channel, message, on: &shard) { _, _ in true }
+            _ = deliverToSubscribers(channel: channel, message: message, on: &shard) { _, _ in true
+            }
         }
     }
 
     /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
     /// number. Patterns never match.
-    static func publishSharded(
-        _ words: RESPArguments, by caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+    static func publishShardedOnThisShard(
+        _ arguments: RESPArguments, by caller: Caller, into out: inout RESPWriter,
+        on shard: inout Shard
     ) {
-        let broadcast = deliverSharded(words[1], words[2], on: &shard)
-        slowPublisher(caller, of: words, after: broadcast, on: &shard)
+        let broadcast = deliverSharded(channel: arguments[1], message: arguments[2], on: &shard)
+        throttlePublisher(caller, of: arguments, after: broadcast, on: &shard)
         out.writeInteger(broadcast.subscriberCount)
         if shard.shardIndex == 0 {
-            unsafe publishToNodes(
-                words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: true, on: &shard)
+            unsafe forwardToOtherNodes(
+                channel: arguments[1].unsafeBuffer, message: arguments[2].unsafeBuffer,
+                isSharded: true, on: &shard)
         }
     }
 
@@ -261,19 +275,20 @@ enum PubSub {
     }
 
     /// In Redis, PUBLISH never waits. Here it does only before memory would run out.
-    private static func slowPublisher(
-        _ caller: Caller, of words: RESPArguments, after broadcast: Broadcast, on shard: inout Shard
+    private static func throttlePublisher(
+        _ caller: Caller, of arguments: RESPArguments, after broadcast: Broadcast,
+        on shard: inout Shard
     ) {
-        let count = broadcast.laggingCount(against: Tenant(caller))
+        let count = broadcast.laggingSubscriberCount(forPublisher: Tenant(caller))
         guard count > 0, !hasMemoryForBacklogs(on: shard) else { return }
-        let bytes = count * Bandwidth.wireBytes(forPayload: words[1].count + words[2].count)
-        let channel = broadcast.hasLaggingPattern ? nil : Array(words[1])
+        let bytes = count * Bandwidth.wireBytes(forPayload: arguments[1].count + arguments[2].count)
+        let channel = broadcast.hasLaggingPattern ? nil : Array(arguments[1])
         shard.streamServer.throttle(
             caller.author, in: .channel(channel), forBytes: bytes, on: &shard)
     }
 
     private static func deliverSharded(
-        _ channel: RawSpan, _ message: RawSpan, on shard: inout Shard
+        channel: RawSpan, message: RawSpan, on shard: inout Shard
     ) -> Broadcast {
         let start = Clock.cycleCount()
         defer { shard.excludeTimeFromCharges(since: start) }
@@ -293,19 +308,19 @@ enum PubSub {
     /// Delivers a keyspace notification to those of this shard's subscribers that may read the
     /// record.
     static func deliverKeyEvent(
-        _ words: RESPArguments, _ context: RESPContext, on shard: inout Shard
+        _ arguments: RESPArguments, _ context: RESPContext, on shard: inout Shard
     ) {
         let rules = shard.store.rules(of: context.table)
         let owner = context.caller.principal
         // A client whose credential names topics gets no keyspace notifications, because they cover
         // all keys.
-        _ = deliverToSubscribers(words[1], words[2], on: &shard) {
+        _ = deliverToSubscribers(channel: arguments[1], message: arguments[2], on: &shard) {
             rules.readableOwners(for: $1).allowsAccess(toRecordOf: owner, for: $1, isNamed: false)
         }
     }
 
     static func deliverToSubscribers(
-        _ channel: RawSpan, _ message: RawSpan, on shard: inout Shard,
+        channel: RawSpan, message: RawSpan, on shard: inout Shard,
         where mayRead: (inout Shard, Caller) -> Bool
     ) -> Broadcast {
         var broadcast = Broadcast()
@@ -322,11 +337,11 @@ enum PubSub {
         guard shard[.redis].channels.patternCount > 0 else { return broadcast }
         shard.turn.isClockDue = true
         var patterns: [Channels.NameID] = []
-        shard[.redis].channels.findPatterns(for: channel, into: &patterns)
-        for number in patterns {
-            let pattern = shard[.redis].channels.pattern(number)
+        shard[.redis].channels.findCandidatePatterns(for: channel, into: &patterns)
+        for patternID in patterns {
+            let pattern = shard[.redis].channels.patternText(of: patternID)
             guard Glob.matches(pattern.bytes, channel) else { continue }
-            let first = shard[.redis].channels.firstSubscription(ofPattern: number)
+            let first = shard[.redis].channels.firstSubscription(ofPattern: patternID)
             deliver(&broadcast, from: first, isPattern: true, on: &shard, where: mayRead) { out in
                 out.beginPush(4)
                 out.writeBulk("pmessage")
@@ -355,7 +370,8 @@ enum PubSub {
             guard mayRead(&shard, reader) else { continue }
             broadcast.subscriberCount += 1
             if isLagging(connection, on: &shard) {
-                broadcast.addLagging(of: shard.tenant(of: connection), hasPattern: isPattern)
+                broadcast.addLaggingSubscriber(
+                    of: shard.tenant(of: connection), hasPattern: isPattern)
             }
             push(to: connection, sharing: &copies, on: &shard, write)
             shard.turn.isClockDue = true
@@ -408,12 +424,12 @@ enum PubSub {
             return push(
                 text.span, to: connection, sharing: &copies[isRESP3: version == 3], on: &shard)
         }
-        shard[.redis].pushed.version = version
-        write(&shard[.redis].pushed)
+        shard[.redis].pushBuffer.version = version
+        write(&shard[.redis].pushBuffer)
         unsafe push(
-            shard[.redis].pushed.written.bytes, to: connection,
+            shard[.redis].pushBuffer.written.bytes, to: connection,
             sharing: &copies[isRESP3: version == 3], on: &shard)
-        shard[.redis].pushed.removeAll()
+        shard[.redis].pushBuffer.removeAll()
     }
 
     private static func isTooSlow(_ connection: Connection, on shard: inout Shard) -> Bool {
@@ -443,7 +459,7 @@ enum PubSub {
         }
         let copyCost = copy == nil ? SharedMessage.cost(ofBytes: text.count) : 0
         guard
-            admitsMessage(
+            admitMessage(
                 ofCost: MessageBacklog.entryBytes + copyCost, orDisconnect: connection, on: &shard)
         else { return }
         let message = copy ?? SharedMessage(copying: text, countedIn: shard.clientMemory)
@@ -454,8 +470,8 @@ enum PubSub {
     }
 
     /// Redis' protocol can't say that a message was left out. So a subscriber that reads may go a
-    /// little beyond client memory, while the largest holder gives way.
-    private static func admitsMessage(
+    /// little beyond client memory, while the largest holder is made to free some.
+    private static func admitMessage(
         ofCost bytes: Int, orDisconnect connection: Connection, on shard: inout Shard
     ) -> Bool {
         shard.replyMemory.dropUnusedTexts(for: bytes)
@@ -472,17 +488,17 @@ enum PubSub {
 
     // MARK: PUBSUB
 
-    static func pubsubCommand(
-        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    static func handlePubSubCommand(
+        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        guard let row = out.subcommand(of: .pubsub, words) else { return }
+        guard let row = out.requireSubcommand(of: .pubsub, arguments) else { return }
         switch row.name {
         case "channels", "shardchannels":
             let start = out.count
             var count = 0
             let kind: Channels.Kind = row.name == "channels" ? .channel : .sharded
             shard[.redis].channels.forEachChannel(kind: kind) { channel in
-                guard words.count < 3 || Glob.matches(words[2], channel) else {
+                guard arguments.count < 3 || Glob.matches(arguments[2], channel) else {
                     return
                 }
                 out.writeBulk(channel)
@@ -491,10 +507,11 @@ enum PubSub {
             out.insertArrayHead(count, at: start)
         case "numsub", "shardnumsub":
             let kind: Channels.Kind = row.name == "numsub" ? .channel : .sharded
-            out.beginArray((words.count - 2) * 2)
-            for place in 2..<max(2, words.count) {
-                out.writeBulk(words[place])
-                out.writeInteger(shard[.redis].channels.listenerCount(of: words[place], kind: kind))
+            out.beginArray((arguments.count - 2) * 2)
+            for index in 2..<max(2, arguments.count) {
+                out.writeBulk(arguments[index])
+                out.writeInteger(
+                    shard[.redis].channels.subscriberCount(of: arguments[index], kind: kind))
             }
         case "numpat":
             guard shard.shardCount > 1 else {
@@ -504,13 +521,15 @@ enum PubSub {
             // the same pattern.
             out.beginArray(shard[.redis].channels.patternCount)
             shard[.redis].channels.forEachChannel(kind: .pattern) { out.writeBulk($0) }
-        default: out.help(.pubsub)
+        default: out.writeHelp(for: .pubsub)
         }
     }
 
     /// Combines the replies of all shards to PUBSUB.
-    static func joinedChannels(_ parts: [RESPTransaction.Part], _ words: RESPArguments) -> [UInt8] {
-        let name = words[1]
+    static func mergePubSubReplies(_ parts: [RESPTransaction.Part], _ arguments: RESPArguments)
+        -> [UInt8]
+    {
+        let name = arguments[1]
         if name.equalsOption("numpat") {
             let names = parts.map { part in
                 RESPText.splitElements(part.reply)
@@ -527,12 +546,12 @@ enum PubSub {
         if name.equalsOption("numsub") || name.equalsOption("shardnumsub"), let first = lists.first
         {
             var reply = RESPText.arrayHead(count: first.count)
-            for place in stride(from: 0, to: first.count, by: 2) {
+            for index in stride(from: 0, to: first.count, by: 2) {
                 let sum = lists.reduce(Int64(0)) { sum, list in
                     sum
-                        + (RESPText.parseInteger(list[place + 1]) ?? 0)
+                        + (RESPText.parseInteger(list[index + 1]) ?? 0)
                 }
-                reply += first[place] + RESPText.integer(sum)
+                reply += first[index] + RESPText.integer(sum)
             }
             return reply
         }
@@ -541,8 +560,8 @@ enum PubSub {
 
     /// Forwards a published message to the other nodes. The reply to the publisher counts only this
     /// node's subscribers.
-    static func publishToNodes(
-        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool,
+    static func forwardToOtherNodes(
+        channel: UnsafeRawBufferPointer, message: UnsafeRawBufferPointer, isSharded: Bool,
         on shard: inout Shard
     ) {
         guard shard.store.pendingChanges.isReplicating else { return }
@@ -553,10 +572,11 @@ enum PubSub {
     }
 
     /// Publishes the message of a strong script here and on the other nodes.
-    static func publishEverywhere(_ one: StrongScripts.DraftedMessage, on shard: inout Shard) {
+    static func publishToCluster(_ message: StrongScripts.DraftedMessage, on shard: inout Shard) {
         shard.peers.exchange.deliverToShards(
-            channel: one.channel, message: one.text, isSharded: one.isSharded)
+            channel: message.channel, message: message.text, isSharded: message.isSharded)
         shard.peers.exchange.sendToThread(
-            .published(channel: one.channel, message: one.text, isSharded: one.isSharded))
+            .published(
+                channel: message.channel, message: message.text, isSharded: message.isSharded))
     }
 }

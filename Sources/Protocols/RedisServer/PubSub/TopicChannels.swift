@@ -7,7 +7,7 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// The channels `__topic__:table/key`, which Redis clients share with the listeners of a key. The
+/// The channels `__topic__:table/key`, which Redis clients share with the subscribers of a key. The
 /// table's rules hold for them.
 enum TopicChannels {
     private static var topicPrefix: StaticString { "__topic__:" }
@@ -21,17 +21,18 @@ enum TopicChannels {
         return RecordPath(Array(channel.extracting(droppingFirst: topicPrefix.utf8CodeUnitCount)))
     }
 
-    /// Runs a client's PUBLISH or SPUBLISH once its channel has room. A topic refuses it after a
-    /// second. Any other channel never does, as in Redis. False: the command is tried again later.
+    /// Runs a client's PUBLISH or SPUBLISH once its channel has capacity. A topic refuses it after
+    /// a second. Any other channel never does, as in Redis. False: the command is tried again
+    /// later.
     @inline(never)
-    static func publishInTurn(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func publishWithBackpressure(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let caller = shard[.sessions][session].context.caller
         let delay =
-            facts.command == .publish ? messageDelay(of: words, by: caller, on: &shard) : nil
-        let isSlowed = shard.streamServer.isThrottled(caller.author, in: words[1], on: &shard)
+            metadata.command == .publish ? messageDelay(of: arguments, by: caller, on: &shard) : nil
+        let isSlowed = shard.streamServer.isThrottled(caller.author, in: arguments[1], on: &shard)
         let waitMs =
             delay == nil
             ? ShardSettings.publisherPauseNsMax / 1_000_000 : ShardSettings.messageWaitMs
@@ -54,24 +55,25 @@ enum TopicChannels {
         }
         if let delay {
             shard.streamServer.countRefusal(of: caller, after: delay, on: &shard)
-            shard[.redis].out.writeError(topicIsFull)
+            shard[.redis].out.writeError(topicFullError)
             return true
         }
         shard[.sessions][session].context.hasWaited = true
         defer { shard[.sessions][session].context.hasWaited = false }
-        return Dispatch.runAnywhere(connection, session, facts, words, on: &shard)
+        return Dispatch.routeGeneralCommand(
+            connection, session, metadata: metadata, arguments: arguments, on: &shard)
     }
 
-    private static var topicIsFull: StaticString {
+    private static var topicFullError: StaticString {
         "TRYAGAIN too many messages are queued for this topic"
     }
 
     private static func messageDelay(
-        of words: RESPArguments, by caller: Caller, on shard: inout Shard
+        of arguments: RESPArguments, by caller: Caller, on shard: inout Shard
     )
         -> MessageDelay?
     {
-        guard !shard.isLoading, let path = topic(ofChannel: words[1]),
+        guard !shard.isLoading, let path = topic(ofChannel: arguments[1]),
             let table = shard.store.resolveTable(path.table.bytes, for: caller, writes: true)
         else { return nil }
         return unsafe path.key.withUnsafeBytes { key in
@@ -79,25 +81,27 @@ enum TopicChannels {
                 kind: .publish, caller: caller, table: table,
                 hash: shard.store.keyspace.hasher.hash(table, key.bytes), key: key)
             return unsafe shard.streamServer.publishDelayReason(
-                of: work, by: caller.author, valueBytes: words[2].count, on: &shard)
+                of: work, by: caller.author, valueBytes: arguments[2].count, on: &shard)
         }
     }
 
     /// PUBLISH, which every shard runs. The key's shard sends the message, and each shard counts its
     /// own subscribers.
     static func publishToTopic(
-        _ words: RESPArguments, _ context: RESPContext, into out: inout RESPWriter,
+        _ arguments: RESPArguments, _ context: RESPContext, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         let caller = context.caller
-        guard let path = topic(ofChannel: words[1])
+        guard let path = topic(ofChannel: arguments[1])
         else { return out.writeError("ERR the channel name must be __topic__:TABLE/KEY") }
         guard !shard.isLoading else { return out.writeError("LOADING the node is still loading") }
         let table = shard.store.resolveTable(path.table.bytes, for: caller, writes: true)
         guard let table else { return out.writeError(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
-            _ = unsafe PubSub.deliverToSubscribers(words[1], key.bytes, on: &shard) {
+            _ = unsafe PubSub.deliverToSubscribers(
+                channel: arguments[1], message: key.bytes, on: &shard
+            ) {
                 shard, reader in
                 if unsafe shard.store.readAccess(to: table, for: reader).permits(
                     key.bytes, ownedBy: caller.author)
@@ -117,7 +121,7 @@ enum TopicChannels {
                 kind: .check, caller: caller, table: table,
                 hash: shard.store.keyspace.hasher.hash(table, key.bytes), key: key)
             var outcome = unsafe shard.runWork(work)
-            unsafe work.value = words[2].unsafeBuffer
+            unsafe work.value = arguments[2].unsafeBuffer
             if outcome.status == .ok {
                 outcome = unsafe shard.streamServer.publish(
                     work, isJSON: false, hasWaited: context.hasWaited, on: &shard)
@@ -125,7 +129,7 @@ enum TopicChannels {
             switch outcome.status {
             case .accepted: out.writeInteger(count)
             case .contentTooLarge: out.writeError("ERR a message to a topic must be at most 64 KiB")
-            case .serviceUnavailable: out.writeError(topicIsFull)
+            case .serviceUnavailable: out.writeError(topicFullError)
             default: out.writeError(RedisError.noPermission)
             }
         }
@@ -139,8 +143,9 @@ enum TopicChannels {
         let start = Array("\(topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
         let key = message.key
         let channel = start + key
-        let broadcast = PubSub.deliverToSubscribers(channel.bytes, message.value.bytes, on: &shard)
-        {
+        let broadcast = PubSub.deliverToSubscribers(
+            channel: channel.bytes, message: message.value.bytes, on: &shard
+        ) {
             unsafe $0.store.readAccess(to: table, for: $1).permits(key.bytes, ownedBy: owner)
         }
         guard broadcast.laggingCount > 0,

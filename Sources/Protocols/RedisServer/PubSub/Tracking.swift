@@ -27,7 +27,7 @@ struct InvalidatedKeys {
     private(set) var isAll = false
     /// The one connection that these keys are redirected to; nil: they go to every client that
     /// tracks them.
-    var receiver: (id: UInt64, place: ClientPlace)? = nil
+    var receiver: (id: UInt64, location: ClientLocation)? = nil
 
     var isEmpty: Bool { entries.isEmpty && !isAll }
 
@@ -81,7 +81,7 @@ final class InvalidatedBox {
 /// that client has read. The notification leaves at the end of the turn, after all replies made
 /// before the change.
 enum Tracking {
-    static func invalidate(_ changed: ChangedKey, writer: UInt64, on shard: inout Shard) {
+    static func queueInvalidation(_ changed: ChangedKey, writer: UInt64, on shard: inout Shard) {
         guard Databases.mayBeCached(changed.table, on: &shard) else { return }
         let hash = trackedHash(changed.key.bytes, on: shard)
         shard[.redis].invalidated.append(changed, hash: hash, writer: writer)
@@ -96,23 +96,23 @@ enum Tracking {
 
     /// Remembers the keys that a command or a transaction is about to read.
     static func trackReads(
-        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) {
-        guard let tracking = shard[.sessions][session].tracking, facts.command != .client,
-            facts.command != .multi
+        guard let tracking = shard[.sessions][session].tracking, metadata.command != .client,
+            metadata.command != .multi
         else { return }
-        if let queue = shard[.sessions][session].queue, facts.command != .discard {
-            guard facts.command == .exec else { return }
+        if let queue = shard[.sessions][session].queue, metadata.command != .discard {
+            guard metadata.command == .exec else { return }
             // CLIENT CACHING may be one of the queued commands.
-            let mayCache = queue.entries.contains { $0.facts.command == .client }
-            for number in queue.entries.indices where mayCache || tracking.cachesNext {
-                queue.withWords(number) {
-                    remember(queue.entries[number].facts, $0, tracking, on: &shard)
+            let mayCache = queue.entries.contains { $0.metadata.command == .client }
+            for index in queue.entries.indices where mayCache || tracking.cachesNext {
+                queue.withArguments(at: index) {
+                    trackKeys(queue.entries[index].metadata, $0, in: tracking, on: &shard)
                 }
             }
         } else if tracking.cachesNext {
-            remember(facts, words, tracking, on: &shard)
+            trackKeys(metadata, arguments, in: tracking, on: &shard)
         }
         tracking.hasCachingOverride = false
     }
@@ -120,27 +120,29 @@ enum Tracking {
     /// Remembers the keys that a script's command reads. `ticket` identifies the connection.
     @inline(never)
     static func trackReads(
-        ofScript ticket: UInt64, _ facts: CommandMetadata, _ words: RESPArguments,
+        ofScript ticket: UInt64, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) {
         guard let session = shard.connection(ofTicket: ticket)?.resp,
             let tracking = shard[.sessions][session].tracking
         else { return }
-        remember(facts, words, tracking, on: &shard)
+        trackKeys(metadata, arguments, in: tracking, on: &shard)
     }
 
-    private static func remember(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ tracking: ClientTracking,
+    private static func trackKeys(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, in tracking: ClientTracking,
         on shard: inout Shard
     ) {
         // In a cluster a script may run in a draft on another shard, so track its declared keys.
         let reads =
-            facts.command.runsScript ? shard.store.isInCluster : facts.flags.contains(.readonly)
-        guard reads, !tracking.wantsAll
+            metadata.command.runsScript
+            ? shard.store.isInCluster : metadata.flags.contains(.readonly)
+        guard reads, !tracking.tracksAllKeys
         else { return }
-        guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
-        for place in facts.keyIndices(in: words) where words[place].count <= Key.bytesMax {
-            tracking.remember(trackedHash(words[place], on: shard))
+        guard arguments.count <= ClientTracking.keysMax else { return tracking.trackAllKeys() }
+        for index in metadata.keyIndices(in: arguments) where arguments[index].count <= Key.bytesMax
+        {
+            tracking.trackKey(hash: trackedHash(arguments[index], on: shard))
         }
     }
 
@@ -148,25 +150,25 @@ enum Tracking {
 
     /// An admin has changed who may read what. A client may have cached that a key does not exist
     /// because it could not read the record, so this shard's clients must forget everything.
-    static func forgetTracked(on shard: inout Shard) {
-        if shard.store.hasTrackers { sendInvalidation(.everything, on: &shard) }
+    static func invalidateAllKeys(on shard: inout Shard) {
+        if shard.store.hasTrackers { notifyTrackingClients(.everything, on: &shard) }
     }
 
     /// Notifies the clients of all shards of the keys that changed in this turn.
     @inline(__always)
-    static func sendInvalidations(on shard: inout Shard) {
-        if !shard[.redis].invalidated.isEmpty { sendInvalidatedKeys(on: &shard) }
+    static func flushInvalidations(on shard: inout Shard) {
+        if !shard[.redis].invalidated.isEmpty { broadcastInvalidatedKeys(on: &shard) }
     }
 
     @inline(never)
-    private static func sendInvalidatedKeys(on shard: inout Shard) {
+    private static func broadcastInvalidatedKeys(on shard: inout Shard) {
         let keys = shard[.redis].invalidated
         shard[.redis].invalidated = InvalidatedKeys()
         let box = InvalidatedBox(keys)
         for other in 0..<shard.shardCount where other != shard.shardIndex {
             post(box, to: other, on: &shard)
         }
-        sendInvalidation(keys, on: &shard)
+        notifyTrackingClients(keys, on: &shard)
     }
 
     private static func post(_ box: InvalidatedBox, to target: Int, on shard: inout Shard) {
@@ -174,17 +176,18 @@ enum Tracking {
         shard.postMessage(message, to: target)
     }
 
-    static func receiveInvalidated(_ message: MessageView, on shard: inout Shard) {
+    static func receiveInvalidatedKeys(_ message: MessageView, on shard: inout Shard) {
         let box = unsafe message.head(as: Message.Invalidated.self).keys
         let keys = unsafe box.takeRetainedValue().keys
         if keys.receiver == nil {
-            sendInvalidation(keys, on: &shard)
+            notifyTrackingClients(keys, on: &shard)
         } else {
-            deliverRedirected(keys, on: &shard)
+            deliverRedirectedInvalidation(keys, on: &shard)
         }
     }
 
-    private static func sendInvalidation(_ invalidated: InvalidatedKeys, on shard: inout Shard) {
+    private static func notifyTrackingClients(_ invalidated: InvalidatedKeys, on shard: inout Shard)
+    {
         let trackers = shard[.redis].trackers
         for index in trackers {
             let connection = shard.transport.connection(index)
@@ -199,38 +202,40 @@ enum Tracking {
                 || !connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply])
             var keys = invalidated
             keys.entries = []
-            for entry in invalidated.entries where tracking.wants(entry.key, hash: entry.hash) {
+            for entry in invalidated.entries where tracking.isTracking(entry.key, hash: entry.hash)
+            {
                 // The key stays tracked, because the client may cache what it has written.
                 if tracking.options.hasNoLoop, entry.writer == context.client { continue }
-                guard mayLearn(context.caller, of: entry, on: &shard) else { continue }
+                guard mayNotify(context.caller, of: entry, on: &shard) else { continue }
                 keys.entries.append(entry)
-                if !isReading { tracking.forget(entry.hash) }
+                if !isReading { tracking.untrackKey(hash: entry.hash) }
             }
             if keys.isEmpty { continue }
-            if keys.isAll, !isReading { tracking.forgetAll() }
-            notify(connection, session, of: keys, on: &shard)
+            if keys.isAll, !isReading { tracking.clearTrackedKeyHashes() }
+            sendInvalidation(to: connection, session: session, keys: keys, on: &shard)
         }
     }
 
-    private static func notify(
-        _ connection: Connection, _ session: RESPSessionID, of keys: InvalidatedKeys,
+    private static func sendInvalidation(
+        to connection: Connection, session: RESPSessionID, keys: InvalidatedKeys,
         on shard: inout Shard
     ) {
         guard let tracking = shard[.sessions][session].tracking else { return }
         let context = shard[.sessions][session].context
         if tracking.options.redirect != 0 {
-            redirect(keys, of: connection, tracking, context, on: &shard)
-        } else if context.version == 3 || shard[.sessions][session].isGuest {
+            redirectInvalidation(
+                keys, of: connection, tracking: tracking, context: context, on: &shard)
+        } else if context.version == 3 || shard[.sessions][session].isProxied {
             // A RESP2 client could not tell the notification from a reply.
             PubSub.push(to: connection, on: &shard) {
                 $0.version = 3
-                write(keys, into: &$0)
+                writeInvalidation(keys, into: &$0)
             }
         }
     }
 
-    /// Hands a guest's notification on to its client. nil stands for all keys.
-    static func passInvalidation(
+    /// Hands a proxied session's notification on to its client. nil stands for all keys.
+    static func forwardInvalidation(
         _ notification: [UInt8]?, to connection: Connection, on shard: inout Shard
     ) {
         guard let session = connection.resp else { return }
@@ -238,7 +243,9 @@ enum Tracking {
         parser.feed(notification ?? [])
         guard case .reply(.push(let parts)) = parser.nextReply(),
             case .array(let names)? = parts.last
-        else { return notify(connection, session, of: .everything, on: &shard) }
+        else {
+            return sendInvalidation(to: connection, session: session, keys: .everything, on: &shard)
+        }
         let context = shard[.sessions][session].context
         var keys = InvalidatedKeys()
         for case .bulk(let key) in names {
@@ -247,18 +254,18 @@ enum Tracking {
                     key: key, hash: 0, table: context.table, owner: context.caller.principal,
                     writer: 0))
         }
-        notify(connection, session, of: keys, on: &shard)
+        sendInvalidation(to: connection, session: session, keys: keys, on: &shard)
     }
 
     /// A client that may not read a record must not learn that it changed.
-    private static func mayLearn(
+    private static func mayNotify(
         _ caller: Caller, of entry: InvalidatedKeys.Entry, on shard: inout Shard
     ) -> Bool {
         unsafe shard.store.readAccess(to: entry.table, for: caller).permits(
             entry.key.bytes, ownedBy: entry.owner)
     }
 
-    private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
+    private static func writeInvalidation(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
         if out.version == 3 {
             out.beginPush(2)
             out.writeBulk("invalidate")
@@ -275,19 +282,21 @@ enum Tracking {
     // MARK: REDIRECT
 
     /// Finds a connection of the same user. A client must not send anything to other users.
-    private static func ownClient(_ id: UInt64, of caller: Caller, on shard: borrowing Shard)
-        -> ClientPlace?
+    private static func locateClient(
+        _ id: UInt64, ownedBy caller: Caller, on shard: borrowing Shard
+    )
+        -> ClientLocation?
     {
-        let place = shard[.redis].shared.clients.withLock { $0[id] }
-        return place?.user == caller.principal ? place : nil
+        let location = shard[.redis].shared.clients.withLock { $0[id] }
+        return location?.user == caller.principal ? location : nil
     }
 
-    private static func redirect(
-        _ keys: InvalidatedKeys, of connection: Connection, _ tracking: ClientTracking,
-        _ context: RESPContext, on shard: inout Shard
+    private static func redirectInvalidation(
+        _ keys: InvalidatedKeys, of connection: Connection, tracking: ClientTracking,
+        context: RESPContext, on shard: inout Shard
     ) {
         let id = tracking.options.redirect
-        guard let place = ownClient(id, of: context.caller, on: shard) else {
+        guard let location = locateClient(id, ownedBy: context.caller, on: shard) else {
             tracking.isRedirectBroken = true
             guard context.version == 3 else { return }
             return PubSub.push(to: connection, on: &shard) { out in
@@ -299,36 +308,43 @@ enum Tracking {
         let held = shard.makeMemoryReservation(for: context.caller)
         let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
         var keys = held.tryGrow(by: bytes) ? keys : .everything
-        keys.receiver = (id, place)
-        if place.shard == shard.shardIndex { return deliverRedirected(keys, on: &shard) }
-        post(InvalidatedBox(keys, heldBy: held), to: place.shard, on: &shard)
+        keys.receiver = (id, location)
+        if location.shard == shard.shardIndex {
+            return deliverRedirectedInvalidation(keys, on: &shard)
+        }
+        post(InvalidatedBox(keys, heldBy: held), to: location.shard, on: &shard)
     }
 
-    private static func deliverRedirected(_ keys: InvalidatedKeys, on shard: inout Shard) {
-        guard let (id, place) = keys.receiver else { return }
-        let connection = shard.transport.connection(place.connection)
+    private static func deliverRedirectedInvalidation(
+        _ keys: InvalidatedKeys, on shard: inout Shard
+    ) {
+        guard let (id, location) = keys.receiver else { return }
+        let connection = shard.transport.connection(location.connection)
         // The connection may have closed or changed its user while the keys were in the mailbox.
         guard let session = Sessions.session(of: connection, withClientID: id, on: shard),
-            shard[.sessions][session].context.caller.principal == place.user,
+            shard[.sessions][session].context.caller.principal == location.user,
             shard[.sessions][session].context.version == 3 || shard[.sessions][session].isSubscribed
         else { return }
         // The receiver may have a weaker credential than the client that read the keys.
         let caller = shard[.sessions][session].context.caller
         let keys =
-            keys.entries.allSatisfy { mayLearn(caller, of: $0, on: &shard) } ? keys : .everything
-        PubSub.push(to: connection, on: &shard) { write(keys, into: &$0) }
+            keys.entries.allSatisfy { mayNotify(caller, of: $0, on: &shard) } ? keys : .everything
+        PubSub.push(to: connection, on: &shard) { writeInvalidation(keys, into: &$0) }
     }
 
     // MARK: Commands
 
-    static func track(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
+    static func handleClientTracking(
+        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
-        let isOn = words[2].equalsOption("on")
-        guard isOn || words[2].equalsOption("off") else { return out.writeError(RedisError.syntax) }
+        let isOn = arguments[2].equalsOption("on")
+        guard isOn || arguments[2].equalsOption("off") else {
+            return out.writeError(RedisError.syntax)
+        }
         let caller = shard[.sessions][session].context.caller
-        guard var options = trackingOptions(words, caller, into: &out, on: &shard) else { return }
+        guard var options = parseTrackingOptions(arguments, caller: caller, into: &out, on: &shard)
+        else { return }
         guard isOn else {
             stopTracking(connection, session, on: &shard)
             return out.writeOK()
@@ -348,18 +364,19 @@ enum Tracking {
                 <= TrackingOptions.prefixBytesMax
         else { return out.writeError("ERR The prefixes are too long") }
         let tracking =
-            before ?? ClientTracking(heldBy: Sessions.memory(forRedis: connection, on: &shard))
+            before
+            ?? ClientTracking(heldBy: Sessions.makeMemoryReservation(for: connection, on: &shard))
         shard.replyMemory.dropUnusedTexts(for: options.bytes)
-        guard tracking.adopt(options) else {
+        guard tracking.apply(options) else {
             shard.replyMemory.signalMemoryPressure()
-            return out.writeError(RedisError.outOfRoom)
+            return out.writeError(RedisError.outOfClientMemory)
         }
         if before == nil {
             // Tracking was off when EXEC began, so the transaction's reads were not remembered.
-            if shard[.sessions][session].lastCommand == .exec { tracking.wantAll() }
+            if shard[.sessions][session].lastCommand == .exec { tracking.trackAllKeys() }
             shard[.sessions][session].tracking = tracking
             shard[.redis].trackers.insert(connection.number)
-            countTrackers(1, on: shard)
+            adjustTrackerCount(by: 1, on: shard)
         }
         out.writeOK()
     }
@@ -370,47 +387,48 @@ enum Tracking {
         guard shard[.sessions][session].tracking != nil else { return }
         shard[.sessions][session].tracking = nil
         shard[.redis].trackers.remove(connection.number)
-        countTrackers(-1, on: shard)
+        adjustTrackerCount(by: -1, on: shard)
     }
 
     /// The lock keeps the flag in step with the count when two shards change them at once.
-    private static func countTrackers(_ change: Int, on shard: borrowing Shard) {
+    private static func adjustTrackerCount(by change: Int, on shard: borrowing Shard) {
         let shared = shard[.redis].sharedState
         shared.value.clients.withLock { _ in
             let count = shard.store.shared.trackers.add(change, ordering: .sequentiallyConsistent)
-            shared.value.set(.trackers, count.newValue > 0)
+            shared.value.setHooks(.trackers, enabled: count.newValue > 0)
         }
     }
 
     /// Parses the options after ON or OFF. nil: they are invalid, and the error has been written.
-    private static func trackingOptions(
-        _ words: RESPArguments, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+    private static func parseTrackingOptions(
+        _ arguments: RESPArguments, caller: Caller, into out: inout RESPWriter,
+        on shard: inout Shard
     ) -> TrackingOptions? {
         var tracking = TrackingOptions()
         var modes: [TrackingOptions.Mode] = []
-        var place = 3
-        while place < words.count {
-            let word = words[place]
-            place += 1
-            if word.equalsOption("bcast") {
+        var index = 3
+        while index < arguments.count {
+            let argument = arguments[index]
+            index += 1
+            if argument.equalsOption("bcast") {
                 modes.append(.broadcast)
-            } else if word.equalsOption("optin") {
+            } else if argument.equalsOption("optin") {
                 modes.append(.optIn)
-            } else if word.equalsOption("optout") {
+            } else if argument.equalsOption("optout") {
                 modes.append(.optOut)
-            } else if word.equalsOption("noloop") {
+            } else if argument.equalsOption("noloop") {
                 tracking.hasNoLoop = true
-            } else if word.equalsOption("prefix"), place < words.count {
-                tracking.prefixes.append(Array(words[place]))
-                place += 1
-            } else if word.equalsOption("redirect"), place < words.count {
-                guard let id = out.requireInteger(words[place]) else { return nil }
-                guard id > 0, ownClient(UInt64(id), of: caller, on: shard) != nil else {
+            } else if argument.equalsOption("prefix"), index < arguments.count {
+                tracking.prefixes.append(Array(arguments[index]))
+                index += 1
+            } else if argument.equalsOption("redirect"), index < arguments.count {
+                guard let id = out.requireInteger(arguments[index]) else { return nil }
+                guard id > 0, locateClient(UInt64(id), ownedBy: caller, on: shard) != nil else {
                     out.writeError("ERR The client ID you want redirect to does not exist")
                     return nil
                 }
                 tracking.redirect = UInt64(id)
-                place += 1
+                index += 1
             } else {
                 out.writeError(RedisError.syntax)
                 return nil
@@ -434,8 +452,8 @@ enum Tracking {
     }
 
     /// CLIENT CACHING says whether the next command's reads are tracked.
-    static func cache(
-        _ session: RESPSessionID, _ words: RESPArguments, into out: inout RESPWriter,
+    static func handleClientCaching(
+        _ session: RESPSessionID, _ arguments: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
         let tracking = shard[.sessions][session].tracking
@@ -445,14 +463,14 @@ enum Tracking {
                 "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
             )
         }
-        if words[2].equalsOption(mode == .optIn ? "yes" : "no") {
+        if arguments[2].equalsOption(mode == .optIn ? "yes" : "no") {
             // Inside a transaction, the override must not carry over to the command after EXEC.
             tracking?.hasCachingOverride = shard[.sessions][session].lastCommand != .exec
             out.writeOK()
-        } else if words[2].equalsOption("yes") {
+        } else if arguments[2].equalsOption("yes") {
             out.writeError(
                 "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.")
-        } else if words[2].equalsOption("no") {
+        } else if arguments[2].equalsOption("no") {
             out.writeError(
                 "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
         } else {
@@ -460,7 +478,7 @@ enum Tracking {
         }
     }
 
-    static func trackingInfo(
+    static func writeTrackingInfo(
         _ session: RESPSessionID, into out: inout RESPWriter, on shard: inout Shard
     ) {
         let tracking = shard[.sessions][session].tracking
@@ -481,7 +499,7 @@ enum Tracking {
         out.beginSet(flags.count)
         for flag in flags { out.writeBulk(flag) }
         out.writeBulk("redirect")
-        out.writeInteger(shard[.sessions][session].shownRedirect)
+        out.writeInteger(shard[.sessions][session].redirectID)
         out.writeBulk("prefixes")
         let prefixes = tracking?.options.prefixes ?? []
         out.beginArray(prefixes.count)

@@ -10,25 +10,33 @@ import Wire
 /// their commands, so they run like a local MULTI: without locks and messages. A script that needs
 /// more time or another shard takes its locks at that moment, and continues as a transaction.
 enum DirectScripts {
-    /// The most words in a directly run script command. Each key that the script uses is compared
-    /// with each declared key.
-    private static var directWordsMax: Int { 64 }
+    /// The most arguments in a directly run script command. Each key that the script uses is
+    /// compared with each declared key.
+    private static var directArgumentsMax: Int { 64 }
 
     /// Runs a script without locks. False: nothing has run, and the script needs a transaction from
     /// the start.
     @inline(never)
-    static func runDirectly(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func runWithoutLocks(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        guard allowsDirectRun(session, words, on: &shard) else { return false }
+        guard allowsDirectRun(session, arguments, on: &shard) else { return false }
         var context = shard[.sessions][session].context
         let shards = shard.shardCount
-        let needsAll = !Scripting.locksDeclaredKeys(facts, words, isAlone: true, on: &shard)
-        if needsAll ? shards > 1 : Dispatch.reach(of: facts, words, context, on: &shard) != .here {
+        let needsAllLocks = !Scripting.locksOnlyDeclaredKeys(
+            metadata, arguments, isAlone: true, on: &shard)
+        if needsAllLocks
+            ? shards > 1
+            : Dispatch.route(of: metadata, arguments: arguments, context: context, on: &shard)
+                != .here
+        {
             return false
         }
-        if shard.hasLocks, needsAll || CommandLocks.mustWait(facts, words, context, on: &shard) {
+        if shard.hasLocks,
+            needsAllLocks
+                || CommandLocks.mustWait(metadata, arguments, context: context, on: &shard)
+        {
             return false
         }
         let reservedBytes = TransactionEnd.encodedBytes(otherParticipants: shards - 1)
@@ -37,13 +45,15 @@ enum DirectScripts {
         let isAdmin = Dispatch.mayAdminister(session, on: &shard)
         guard
             case .success(let run) = Scripting.beginScript(
-                facts.command, words, context, mayAdminister: isAdmin, on: &shard)
+                metadata.command, arguments, context: context, mayAdminister: isAdmin, on: &shard)
         else {
             shard.store.releaseJournalSpace(reservedBytes)
             return false
         }
         shard.store.journalRange = JournalRange(transaction: context.transaction)
-        let event = runLocalCommands(of: run, facts, words, needsAll: needsAll, on: &shard)
+        let event = runLocalCommands(
+            of: run, metadata: metadata, arguments: arguments, needsAllLocks: needsAllLocks,
+            on: &shard)
         shard[.redis].out.version = context.version
         if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
             shard.store.releaseJournalSpace(reservedBytes)
@@ -51,18 +61,19 @@ enum DirectScripts {
             // A write to a strong table is durable only once the end record is synced.
             if shard.store.commitPoint.waitsForDisk { shard.store.holdRepliesUntilSynced() }
             unsafe shard[.redis].out.writeEncodedReply(run.machine.replyBytes.bytes)
-            shard[.redis].machines.give(run.machine)
-            Blocking.serveWaiting(on: &shard)
+            shard[.redis].machines.release(run.machine)
+            Blocking.serveBlockedClients(on: &shard)
         } else {
             run.unhandled = event
             var queue = CommandQueue()
-            queue.append(facts, context, words)
+            queue.append(metadata, context: context, arguments: arguments)
             let lockSet =
-                needsAll
+                needsAllLocks
                 ? KeyLocks.LockSet(isAll: true)
-                : CommandLocks.lockSet(facts, words, context, on: &shard)
+                : CommandLocks.lockSet(metadata, arguments, context: context, on: &shard)
             continueWithLocks(
-                run, connection, queue, lockSet, reservedBytes: reservedBytes, on: &shard)
+                run, for: connection, queue: queue, lockSet: lockSet, reservedBytes: reservedBytes,
+                on: &shard)
         }
         shard.endShareIfTimeIsUp(connection)
         return true
@@ -71,9 +82,10 @@ enum DirectScripts {
     /// Whether a script may run without locks. It must be able to become a transaction at any
     /// moment, and neither MONITOR nor CLIENT TRACKING may be watching it.
     private static func allowsDirectRun(
-        _ session: RESPSessionID, _ words: RESPArguments, on shard: inout Shard
+        _ session: RESPSessionID, _ arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        guard words.count <= directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
+        guard arguments.count <= directArgumentsMax,
+            arguments.packedBytes <= ReplyMemory.inlineBytesMax,
             shard.replySlots.hasFreeSlots(.request), !shard.store.commitPoint.waitsForDisk,
             !Scripting.hasOverdueScript(on: &shard),
             !shard.transactions.blocksLongWriters
@@ -84,84 +96,94 @@ enum DirectScripts {
 
     /// Runs a script until it ends, or until the first event that only a transaction can handle.
     private static func runLocalCommands(
-        of run: ScriptRun, _ facts: CommandMetadata, _ words: RESPArguments, needsAll: Bool,
+        of run: ScriptRun, metadata: CommandMetadata, arguments: RESPArguments, needsAllLocks: Bool,
         on shard: inout Shard
     ) -> ScriptMachine.Event {
         let machine = run.machine
         let table = run.context.table
         machine.beginSlice(ns: ScriptLimits.directNs)
-        var event = unsafe machine.run(run.text.bytes)
-        while event == .calls {
-            switch Scripting.verdict(run, on: &shard) {
-            case .answer(let reply): event = machine.run(reply: reply)
+        var event = unsafe machine.start(run.text.bytes)
+        while event == .callsCommand {
+            switch Scripting.verdictOnScriptCall(run, on: &shard) {
+            case .reply(let reply): event = machine.resume(reply: reply)
             case .command(let called):
-                let call = unsafe machine.words
-                guard isShortAndLocal(called, call, run.context, on: &shard) else { return event }
-                if !needsAll {
+                let call = unsafe machine.arguments
+                guard isShortAndLocal(called, call, context: run.context, on: &shard) else {
+                    return event
+                }
+                if !needsAllLocks {
                     let isDeclared = called.keyIndices(in: call).allSatisfy { key in
-                        facts.keyIndices(in: words).contains { words[$0].equals(call[key]) }
+                        metadata.keyIndices(in: arguments).contains {
+                            arguments[$0].equals(call[key])
+                        }
                     }
                     guard isDeclared, run.context.table == table,
                         !called.command.writesUnnamedRecords
                     else { return event }
                 }
-                event = executeAndResume(run, called, call, on: &shard)
+                event = executeAndResume(run, metadata: called, arguments: call, on: &shard)
             }
         }
         return event
     }
 
     private static func isShortAndLocal(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> Bool {
-        guard facts.hasKeys, !facts.flags.contains(.pubsub) else { return facts.command == .time }
+        guard metadata.hasKeys, !metadata.flags.contains(.pubsub) else {
+            return metadata.command == .time
+        }
         if shard.store.isInCluster,
-            StrongCommands.strongUse(facts, words, context, on: &shard) != .none
+            StrongCommands.consensusRequirement(metadata, arguments, context: context, on: &shard)
+                != .none
         {
             return false
         }
         if shard.store.usesConsensusForLogs,
-            StrongStreams.strongLogUse(facts, words, context, on: &shard) != .none
+            StrongStreams.consensusRequirement(metadata, arguments, context: context, on: &shard)
+                != .none
         {
             return false
         }
-        guard !KeyBatches.isDivided(facts, words),
-            Dispatch.reach(of: facts, words, context, on: &shard) == .here
+        guard !KeyBatches.needsBatches(metadata, arguments),
+            Dispatch.route(of: metadata, arguments: arguments, context: context, on: &shard)
+                == .here
         else {
             return false
         }
-        return !LongCommands.isLong(facts, words, context, on: &shard)
+        return !LongCommands.isLong(metadata, arguments, context: context, on: &shard)
     }
 
     /// Executes the script's command and resumes the script. The script reads the reply in place,
     /// after the client's replies in the output buffer.
     private static func executeAndResume(
-        _ run: ScriptRun, _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+        _ run: ScriptRun, metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
     ) -> ScriptMachine.Event {
         let state = unsafe shard.stateAddress(of: .redis)
         var context = run.context
         context.version = run.machine.version
-        if facts.flags.contains(.write) { run.noteWrite() }
+        if metadata.flags.contains(.write) { run.recordWrite() }
         let start = shard[.redis].out.count
         defer { shard[.redis].out.rewind(to: start) }
         shard[.redis].out.version = context.version
-        unsafe Execution.execute(facts, words, context, into: &state.pointee.out, on: &shard)
+        unsafe Execution.execute(
+            metadata, arguments, context: context, into: &state.pointee.out, on: &shard)
         let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
-        let parts = LongReplies.parts(shard[.redis].out, from: start)
-        if parts.isEmpty { return run.machine.run(replyBytes: reply) }
+        let parts = LongReplies.referencedParts(of: shard[.redis].out, from: start)
+        if parts.isEmpty { return run.machine.resume(replyBytes: reply) }
         let whole = LongText(Array(reply), parts).flattened(
             heldBy: shard.makeMemoryReservation(for: run.context.caller),
-            isNeeded: facts.flags.contains(.write))
+            isNeeded: metadata.flags.contains(.write))
         if whole == nil { shard.replyMemory.signalMemoryPressure() }
-        return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
+        return run.machine.resume(reply: whole ?? RESPTransaction.outOfClientMemory)
     }
 
     /// Makes a transaction of a direct run. This must not fail, because the script may have
     /// written. Its keys were free when it began, and no other request has run since.
     private static func continueWithLocks(
-        _ run: ScriptRun, _ connection: Connection, _ queue: CommandQueue,
-        _ lockSet: KeyLocks.LockSet, reservedBytes: Int, on shard: inout Shard
+        _ run: ScriptRun, for connection: Connection, queue: CommandQueue,
+        lockSet: KeyLocks.LockSet, reservedBytes: Int, on shard: inout Shard
     ) {
         let range = shard.store.journalRange
         shard.store.journalRange = JournalRange()
@@ -177,7 +199,7 @@ enum DirectScripts {
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
             heldReplies: shard.makeMemoryReservation(for: run.context.caller))
         transaction.reservedBytes = reservedBytes
-        transaction.isMuted = shard[.redis].mutes
+        transaction.isMuted = shard[.redis].isReplyMuted
         transaction.caller = run.context.caller
         transaction.lockSets = lockSet.isEmpty ? [] : [(shard.shardIndex, lockSet)]
         transaction.scanned.command = .max
@@ -185,10 +207,10 @@ enum DirectScripts {
         transaction.lockedSinceMs = shard.turn.nowMs
         transaction.script = run
         transaction.hasBegunWriting = run.hasWritten
-        if range.last > 0 { transaction.note(range.last, of: shard.shardIndex) }
+        if range.last > 0 { transaction.recordLastPosition(range.last, of: shard.shardIndex) }
         transaction.isLong = true
         Coordinator.register(transaction, on: &shard)
-        Weighing.beginWriter(transaction, on: &shard)
+        CostEstimate.registerWriter(transaction, on: &shard)
         ClusterCommands.pinLease(for: transaction, on: &shard)
         Coordinator.continueTransaction(transaction, on: &shard)
     }

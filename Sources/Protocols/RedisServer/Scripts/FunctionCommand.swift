@@ -10,24 +10,25 @@ import Wire
 
 /// FUNCTION: libraries of functions, which FCALL runs as EVAL runs scripts.
 enum FunctionCommand {
-    static func functionCommand(
-        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    static func handleFunctionCommand(
+        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        guard let row = out.subcommand(of: .function, words) else { return }
+        guard let row = out.requireSubcommand(of: .function, arguments) else { return }
         switch row.name {
-        case "flush" where words.count > 3, "restore" where words.count > 4:
+        case "flush" where arguments.count > 3, "restore" where arguments.count > 4:
             let text = "ERR unknown subcommand or wrong number of arguments for '\(row.name)'."
-            out.error("", text + " Try FUNCTION HELP.")
+            out.writeError("", text + " Try FUNCTION HELP.")
         case "load" where Monitors.isOverMemoryMax(on: &shard),
             "restore" where Monitors.isOverMemoryMax(on: &shard):
-            out.writeError(RedisError.refusal(.outOfMemory, isInCluster: shard.store.isInCluster))
+            out.writeError(
+                RedisError.message(for: .outOfMemory, isInCluster: shard.store.isInCluster))
         case "load":
-            let replaces = words.count == 4 && words[2].equalsOption("replace")
-            guard words.count == 3 || replaces else {
+            let replaces = arguments.count == 4 && arguments[2].equalsOption("replace")
+            guard arguments.count == 3 || replaces else {
                 return out.writeError("ERR Unknown option given")
             }
-            switch FunctionLibrary.read(
-                Array(words[words.count - 1]), countedIn: shard.clientMemory)
+            switch FunctionLibrary.load(
+                Array(arguments[arguments.count - 1]), countedIn: shard.clientMemory)
             {
             case .success(let library):
                 guard
@@ -36,20 +37,21 @@ enum FunctionCommand {
                     return
                 }
                 out.writeBulk(library.name)
-            case .failure(let mistake): out.error("", mistake.text)
+            case .failure(let error): out.writeError("", error.text)
             }
-        case "list": shard[.redis].shared.scripts.libraries.withLock { $0 }.list(words, into: &out)
+        case "list":
+            shard[.redis].shared.scripts.libraries.withLock { $0 }.writeList(arguments, into: &out)
         case "delete":
-            let name = Array(words[2])
+            let name = Array(arguments[2])
             let isDone = changeLibraries(into: &out, on: &shard) {
                 $0.remove(name) ? nil : "ERR Library not found"
             }
             if isDone { out.writeOK() }
         case "flush":
             guard
-                words.count == 2
-                    || words.count == 3
-                        && (words[2].equalsOption("sync") || words[2].equalsOption("async"))
+                arguments.count == 2
+                    || arguments.count == 3
+                        && (arguments[2].equalsOption("sync") || arguments[2].equalsOption("async"))
             else { return out.writeError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option") }
             let isDone =
                 libraryTexts(on: shard).isEmpty
@@ -58,17 +60,17 @@ enum FunctionCommand {
                     return nil
                 }
             guard isDone else { return }
-            shard[.redis].shared.scripts.forgotten.add(1, ordering: .relaxed)
+            shard[.redis].shared.scripts.generation.add(1, ordering: .relaxed)
             out.writeOK()
         case "dump":
             out.writeBulk(RDBPayload.encode(libraries: libraryTexts(on: shard)))
-        case "restore": restoreLibraries(words, into: &out, on: &shard)
+        case "restore": restoreLibraries(arguments, into: &out, on: &shard)
         case "kill": ScriptCommand.killScript(isFunction: true, into: &out, on: &shard)
         case "stats":
             let all = shard[.redis].shared.scripts.libraries.withLock { $0.all }
             out.beginMap(2)
             out.writeBulk("running_script")
-            describeRunning(into: &out, on: shard)
+            writeRunningFunction(into: &out, on: shard)
             out.writeBulk("engines")
             out.beginMap(1)
             out.writeBulk("LUA")
@@ -77,22 +79,23 @@ enum FunctionCommand {
             out.writeInteger(all.count)
             out.writeBulk("functions_count")
             out.writeInteger(all.reduce(0) { $0 + $1.functions.count })
-        default: out.help(.function)
+        default: out.writeHelp(for: .function)
         }
     }
 
     /// The function that has run for the longest time.
-    private static func describeRunning(into out: inout RESPWriter, on shard: borrowing Shard) {
+    private static func writeRunningFunction(into out: inout RESPWriter, on shard: borrowing Shard)
+    {
         let oldest = shard[.redis].shared.scripts.runningFunctions.withLock { all in
             all.values.min { $0.startedMs < $1.startedMs }
         }
         guard let oldest else { return out.writeNull() }
         out.beginMap(3)
         out.writeBulk("name")
-        out.writeBulk(oldest.words[1])
+        out.writeBulk(oldest.arguments[1])
         out.writeBulk("command")
-        out.beginArray(oldest.words.count)
-        for word in oldest.words { out.writeBulk(word) }
+        out.beginArray(oldest.arguments.count)
+        for argument in oldest.arguments { out.writeBulk(argument) }
         out.writeBulk("duration_ms")
         out.writeInteger(max(0, Int(shard.turn.nowMs) - Int(oldest.startedMs)))
     }
@@ -104,8 +107,8 @@ enum FunctionCommand {
     }
 
     /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
-    static func changesLibraries(_ words: RESPArguments) -> Bool {
-        let name = words[1]
+    static func changesLibraries(_ arguments: RESPArguments) -> Bool {
+        let name = arguments[1]
         return name.equalsOption("load") || name.equalsOption("delete")
             || name.equalsOption("flush")
             || name.equalsOption("restore")
@@ -125,7 +128,7 @@ enum FunctionCommand {
     ) -> Bool {
         var next = shard[.redis].shared.scripts.libraries.withLock { $0 }
         if let refusal = body(&next) {
-            out.error("", refusal)
+            out.writeError("", refusal)
             return false
         }
         // Journal the record outside any transaction, because other clients can call the function
@@ -147,7 +150,7 @@ enum FunctionCommand {
                     ))
                 guard reply.status == .created || reply.status == .updated else {
                     out.writeError(
-                        RedisError.refusal(reply.status, isInCluster: shard.store.isInCluster))
+                        RedisError.message(for: reply.status, isInCluster: shard.store.isInCluster))
                     return false
                 }
                 shard.store.revealedWrite = reply.position
@@ -160,26 +163,26 @@ enum FunctionCommand {
     }
 
     private static func restoreLibraries(
-        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        guard let texts = try? RDBPayload.decodeLibraries(words[2]) else {
+        guard let texts = try? RDBPayload.decodeLibraries(arguments[2]) else {
             return out.writeError("ERR DUMP payload version or checksum are wrong")
         }
-        let isFlushing = words.count == 4 && words[3].equalsOption("flush")
-        let isReplacing = words.count == 4 && words[3].equalsOption("replace")
+        let isFlushing = arguments.count == 4 && arguments[3].equalsOption("flush")
+        let isReplacing = arguments.count == 4 && arguments[3].equalsOption("replace")
         guard
-            words.count == 3
-                || words.count == 4
-                    && (isFlushing || isReplacing || words[3].equalsOption("append"))
+            arguments.count == 3
+                || arguments.count == 4
+                    && (isFlushing || isReplacing || arguments[3].equalsOption("append"))
         else {
             return out.writeError(
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
         }
         var read: [FunctionLibrary] = []
         for text in texts {
-            switch FunctionLibrary.read(text, countedIn: shard.clientMemory) {
+            switch FunctionLibrary.load(text, countedIn: shard.clientMemory) {
             case .success(let library): read.append(library)
-            case .failure(let mistake): return out.error("", mistake.text)
+            case .failure(let error): return out.writeError("", error.text)
             }
         }
         let isDone = changeLibraries(into: &out, on: &shard) { all in

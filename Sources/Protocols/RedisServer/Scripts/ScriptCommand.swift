@@ -8,48 +8,50 @@ import Wire
 
 /// SCRIPT: the scripts that the node knows.
 enum ScriptCommand {
-    static func scriptCommand(
-        _ words: RESPArguments, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+    static func handleScriptCommand(
+        _ arguments: RESPArguments, _ caller: Caller, into out: inout RESPWriter,
+        on shard: inout Shard
     ) {
-        guard let row = out.subcommand(of: .script, words) else { return }
+        guard let row = out.requireSubcommand(of: .script, arguments) else { return }
         switch row.name {
-        case "load": loadScript(words, caller, into: &out, on: &shard)
+        case "load": loadScript(arguments, caller, into: &out, on: &shard)
         case "exists":
-            out.beginArray(words.count - 2)
-            for place in 2..<words.count {
-                let name = ScriptName(words[place])
+            out.beginArray(arguments.count - 2)
+            for index in 2..<arguments.count {
+                let name = ScriptName(arguments[index])
                 let isKnown = shard[.redis].shared.scripts.texts.withLock { texts in
-                    name.map { texts.knows($0) } ?? false
+                    name.map { texts.contains($0) } ?? false
                 }
                 out.writeBoolean(isKnown)
             }
         case "flush":
             guard
-                words.count == 2
-                    || words.count == 3
-                        && (words[2].equalsOption("sync") || words[2].equalsOption("async"))
+                arguments.count == 2
+                    || arguments.count == 3
+                        && (arguments[2].equalsOption("sync") || arguments[2].equalsOption("async"))
             else { return out.writeError("ERR SCRIPT FLUSH only support SYNC|ASYNC option") }
             shard[.redis].shared.scripts.texts.withLock { $0.flush() }
-            shard[.redis].shared.scripts.forgotten.add(1, ordering: .relaxed)
+            shard[.redis].shared.scripts.generation.add(1, ordering: .relaxed)
             out.writeOK()
         case "kill": killScript(isFunction: false, into: &out, on: &shard)
-        default: out.help(.script)
+        default: out.writeHelp(for: .script)
         }
     }
 
     private static func loadScript(
-        _ words: RESPArguments, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+        _ arguments: RESPArguments, _ caller: Caller, into out: inout RESPWriter,
+        on shard: inout Shard
     ) {
-        let text = Array(words[2])
-        if let mistake = ScriptMachine.mistake(in: text) {
-            return out.error("ERR Error compiling script (new function): ", mistake)
+        let text = Array(arguments[2])
+        if let error = ScriptMachine.compileError(in: text) {
+            return out.writeError("ERR Error compiling script (new function): ", error)
         }
         // A user's script can be evicted, like one from EVAL. Otherwise one user could fill the
         // shared cache.
-        switch Scripting.addScript(text, isLoaded: !caller.isOrdinaryUser, on: &shard) {
+        switch Scripting.cacheScript(text, isLoaded: !caller.isOrdinaryUser, on: &shard) {
         case .success(let known): out.writeBulk(known.name.digits)
-        case .failure(let mistake):
-            out.error("", mistake.text)
+        case .failure(let error):
+            out.writeError("", error.text)
         }
     }
 

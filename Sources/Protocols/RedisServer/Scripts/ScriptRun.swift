@@ -16,7 +16,7 @@ final class ScriptRun {
     var slot: SpreadKeys.TableSlot? = nil
     let startedMs: UInt64
     /// The command that the script waits for, and whether it has been sent.
-    var calls: CommandMetadata? = nil
+    var pendingCommand: CommandMetadata? = nil
     var isSent = false
     /// The event that stopped a direct run. The transaction that takes over handles it first.
     var unhandled: ScriptMachine.Event? = nil
@@ -28,7 +28,7 @@ final class ScriptRun {
     private var isOverdue = false
 
     init(
-        _ machine: ScriptMachine, _ text: ScriptText, _ context: RESPContext, mayWrite: Bool,
+        _ machine: ScriptMachine, text: ScriptText, context: RESPContext, mayWrite: Bool,
         mayAdminister: Bool, atMs startedMs: UInt64, shared: Immortal<SharedRedisState>
     ) {
         self.machine = machine
@@ -50,7 +50,7 @@ final class ScriptRun {
         if isOverdue { shared.value.scripts.overdue.subtract(1, ordering: .relaxed) }
     }
 
-    func noteWrite() {
+    func recordWrite() {
         if isCounted, !hasWritten {
             shared.value.scripts.written.add(1, ordering: .relaxed)
         }
@@ -58,16 +58,16 @@ final class ScriptRun {
     }
 
     /// Why the script must end now; nil: it may go on.
-    func reasonToEnd(_ command: RESPCommand, _ words: RESPArguments, atMs nowMs: UInt64)
+    func reasonToAbort(_ command: RESPCommand, _ arguments: RESPArguments, atMs nowMs: UInt64)
         -> StaticString?
     {
         let ms = nowMs &- startedMs
-        guard ms >= ScriptLimits.notedMs else { return nil }
+        guard ms >= ScriptLimits.killableAfterMs else { return nil }
         if !isCounted {
             isCounted = true
             if command == .fcall || command == .fcallRO {
                 let call = RunningFunction(
-                    words, withArguments: mayAdminister, startedMs: startedMs)
+                    arguments, withArguments: mayAdminister, startedMs: startedMs)
                 let id = ObjectIdentifier(self)
                 shared.value.scripts.runningFunctions.withLock { $0[id] = call }
             }

@@ -24,32 +24,32 @@ enum Scripting {
 
     // MARK: Texts
 
-    /// Whether a script's words are well formed and its text is known; if not, the error has been
-    /// written.
-    static func hasScript(
-        _ facts: CommandMetadata, _ words: RESPArguments, into out: inout RESPWriter,
+    /// Whether a script's arguments are well formed and its text is known; if not, the error has
+    /// been written.
+    static func validateScriptCommand(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) -> Bool {
-        if let mistake = mistakeInKeyCount(facts.command, words) {
-            out.writeError(mistake)
+        if let error = keyCountError(metadata.command, arguments) {
+            out.writeError(error)
             return false
         }
-        switch findScript(facts.command, words, on: &shard) {
+        switch findScript(metadata.command, arguments, on: &shard) {
         case .success: return true
-        case .failure(let mistake):
-            out.error("", mistake.text)
+        case .failure(let error):
+            out.writeError("", error.text)
             return false
         }
     }
 
-    private static func mistakeInKeyCount(_ command: RESPCommand, _ words: RESPArguments)
+    private static func keyCountError(_ command: RESPCommand, _ arguments: RESPArguments)
         -> StaticString?
     {
-        guard let count = RESPNumber.parseInteger(words[2]) else {
+        guard let count = RESPNumber.parseInteger(arguments[2]) else {
             if command == .fcall || command == .fcallRO { return "ERR Bad number of keys provided" }
             return RedisError.notInteger
         }
-        if count > words.count - 3 {
+        if count > arguments.count - 3 {
             return "ERR Number of keys can't be greater than number of args"
         }
         if count < 0 { return "ERR Number of keys can't be negative" }
@@ -65,88 +65,90 @@ enum Scripting {
     }
 
     /// Whether a command runs a script that is not declared read-only.
-    static func writesByScript(
-        _ command: RESPCommand, _ words: RESPArguments, on shard: inout Shard
+    static func runsWritingScript(
+        _ command: RESPCommand, _ arguments: RESPArguments, on shard: inout Shard
     )
         -> Bool
     {
         guard command.mayWriteByScript else { return false }
-        guard case .success(let found) = findScript(command, words, on: &shard) else { return true }
+        guard case .success(let found) = findScript(command, arguments, on: &shard) else {
+            return true
+        }
         return found.mayWrite
     }
 
     private static func findScript(
-        _ command: RESPCommand, _ words: RESPArguments, on shard: inout Shard
-    ) -> Result<FoundScript, ScriptHeader.Mistake> {
+        _ command: RESPCommand, _ arguments: RESPArguments, on shard: inout Shard
+    ) -> Result<FoundScript, ScriptHeader.Failure> {
         guard command == .fcall || command == .fcallRO else {
-            return script(command, words, on: &shard).map { FoundScript(text: $0) }
+            return scriptText(command, arguments, on: &shard).map { FoundScript(text: $0) }
         }
-        let name = Array(words[1])
+        let name = Array(arguments[1])
         guard
             let (library, function) = shard[.redis].shared.scripts.libraries.withLock({
-                $0.find(name)
+                $0.findFunction(name)
             })
-        else { return .failure(ScriptHeader.Mistake("ERR Function not found")) }
+        else { return .failure(ScriptHeader.Failure("ERR Function not found")) }
         return .success(FoundScript(text: library.text, function: function))
     }
 
     /// The script that a command names or contains. The last script is cached, because clients
     /// often repeat it.
-    static func script(_ command: RESPCommand, _ words: RESPArguments, on shard: inout Shard)
-        -> Result<
-            ScriptText, ScriptHeader.Mistake
-        >
-    {
-        let word = words[1]
-        let forgotten = shard[.redis].shared.scripts.forgotten.load(ordering: .relaxed)
-        if let (last, known) = shard[.redis].lastScript, known == forgotten {
+    static func scriptText(
+        _ command: RESPCommand, _ arguments: RESPArguments, on shard: inout Shard
+    ) -> Result<
+        ScriptText, ScriptHeader.Failure
+    > {
+        let argument = arguments[1]
+        let generation = shard[.redis].shared.scripts.generation.load(ordering: .relaxed)
+        if let (last, known) = shard[.redis].lastScript, known == generation {
             let bytes = command.namesScript ? last.name.digits : last.bytes
-            if word.equals(bytes.bytes) {
+            if argument.equals(bytes.bytes) {
                 return .success(last)
             }
         }
         var found: ScriptText?
         if command.namesScript {
-            if let name = ScriptName(word) {
+            if let name = ScriptName(argument) {
                 found = shard[.redis].shared.scripts.texts.withLock { $0.find(name) }
             }
-            guard found != nil else { return .failure(ScriptHeader.Mistake("\(noScript)")) }
+            guard found != nil else { return .failure(ScriptHeader.Failure("\(noScript)")) }
         } else {
-            switch addScript(Array(word), isLoaded: false, on: &shard) {
+            switch cacheScript(Array(argument), isLoaded: false, on: &shard) {
             case .success(let text): found = text
-            case .failure(let mistake): return .failure(mistake)
+            case .failure(let error): return .failure(error)
             }
         }
-        guard let found else { return .failure(ScriptHeader.Mistake("\(noScript)")) }
-        let now = shard[.redis].shared.scripts.forgotten.load(ordering: .relaxed)
+        guard let found else { return .failure(ScriptHeader.Failure("\(noScript)")) }
+        let now = shard[.redis].shared.scripts.generation.load(ordering: .relaxed)
         shard[.redis].lastScript = (found, now)
         return .success(found)
     }
 
-    static func addScript(_ bytes: [UInt8], isLoaded: Bool, on shard: inout Shard) -> Result<
-        ScriptText, ScriptHeader.Mistake
+    static func cacheScript(_ bytes: [UInt8], isLoaded: Bool, on shard: inout Shard) -> Result<
+        ScriptText, ScriptHeader.Failure
     > {
         guard bytes.count <= ScriptLimits.textBytesMax else {
-            return .failure(ScriptHeader.Mistake("ERR a script must be at most 1 MiB"))
+            return .failure(ScriptHeader.Failure("ERR a script must be at most 1 MiB"))
         }
-        let name = ScriptMachine.name(of: bytes)
+        let name = ScriptMachine.sha1(of: bytes)
         if let known = shard[.redis].shared.scripts.texts.withLock({ $0.find(name) }), !isLoaded {
             return .success(known)
         }
         let header: ScriptHeader
-        switch ScriptHeader.read(bytes) {
+        switch ScriptHeader.parse(bytes) {
         case .success(let read): header = read
-        case .failure(let mistake): return .failure(ScriptHeader.Mistake("ERR " + mistake.text))
+        case .failure(let error): return .failure(ScriptHeader.Failure("ERR " + error.text))
         }
-        let text = ScriptText(name, bytes, header)
+        let text = ScriptText(name: name, bytes: bytes, header: header)
         let dropped = shard[.redis].shared.scripts.texts.withLock {
             $0.add(text, isLoaded: isLoaded)
         }
         if let dropped {
-            if dropped > 0 { shard[.redis].shared.scripts.forgotten.add(1, ordering: .relaxed) }
+            if dropped > 0 { shard[.redis].shared.scripts.generation.add(1, ordering: .relaxed) }
         } else if isLoaded {
             let refusal = "OOM the script cache is limited to 16 MiB; SCRIPT FLUSH empties it"
-            return .failure(ScriptHeader.Mistake(refusal))
+            return .failure(ScriptHeader.Failure(refusal))
         }
         return .success(text)
     }
@@ -155,43 +157,44 @@ enum Scripting {
 
     /// Whether a script locks the keys that it declares, and nothing else. A read-only script can
     /// restart if it needs more keys, unless it is part of a MULTI.
-    static func locksDeclaredKeys(
-        _ facts: CommandMetadata, _ words: RESPArguments, isAlone: Bool, on shard: inout Shard
+    static func locksOnlyDeclaredKeys(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, isAlone: Bool,
+        on shard: inout Shard
     ) -> Bool {
-        guard mistakeInKeyCount(facts.command, words) == nil else { return true }
-        if !isAlone, facts.command == .eval || facts.command == .evalRO {
+        guard keyCountError(metadata.command, arguments) == nil else { return true }
+        if !isAlone, metadata.command == .eval || metadata.command == .evalRO {
             // Do not cache the script yet. It may never run, and SCRIPT EXISTS must not report it
             // before then.
-            guard words[1].count <= ScriptLimits.textBytesMax else { return true }
-            let bytes = Array(words[1])
-            guard case .success(let header) = ScriptHeader.read(bytes) else { return true }
-            let name = ScriptMachine.name(of: bytes)
+            guard arguments[1].count <= ScriptLimits.textBytesMax else { return true }
+            let bytes = Array(arguments[1])
+            guard case .success(let header) = ScriptHeader.parse(bytes) else { return true }
+            let name = ScriptMachine.sha1(of: bytes)
             let known = shard[.redis].shared.scripts.texts.withLock { $0.find(name) }
-            return (known ?? ScriptText(name, bytes, header)).declaresKeys
+            return (known ?? ScriptText(name: name, bytes: bytes, header: header)).declaresKeys
         }
         // An earlier command of the same MULTI may load the script.
-        guard case .success(let found) = findScript(facts.command, words, on: &shard) else {
+        guard case .success(let found) = findScript(metadata.command, arguments, on: &shard) else {
             return isAlone
         }
         if found.text.declaresKeys { return true }
-        return isAlone && (!found.mayWrite || !facts.command.mayWriteByScript)
+        return isAlone && (!found.mayWrite || !metadata.command.mayWriteByScript)
     }
 
     /// Whether the transaction has locked the keys of a script's command.
     private static func hasLockedKeys(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ table: TableNumber,
-        _ transaction: RESPTransaction, on shard: inout Shard
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, table: TableNumber,
+        transaction: RESPTransaction, on shard: inout Shard
     ) -> Bool {
-        if facts.command.writesUnnamedRecords {
+        if metadata.command.writesUnnamedRecords {
             return transaction.lockSets.count == shard.shardCount
                 && transaction.lockSets.allSatisfy { $0.lockSet.isAll }
         }
-        switch facts.command {
+        switch metadata.command {
         case .keys, .scan, .dbsize, .randomkey: return true
         default: break
         }
-        for place in facts.keyIndices(in: words) {
-            let key = words[place]
+        for index in metadata.keyIndices(in: arguments) {
+            let key = arguments[index]
             let target = shard.store.shard(of: key, in: table)
             let hash = shard.store.keyspace.hasher.hash(table, key)
             let isLocked = transaction.lockSets.contains {
@@ -203,27 +206,27 @@ enum Scripting {
     }
 
     /// Restarts the script with everything locked. It has written nothing yet.
-    private static func lockEverything(_ transaction: RESPTransaction, on shard: inout Shard) {
+    private static func restartWithAllLocks(_ transaction: RESPTransaction, on shard: inout Shard) {
         transaction.script = nil
         // It is admitted anew, and may then have to wait for a snapshot.
-        Weighing.endWriter(transaction, on: &shard)
-        for (index, _) in transaction.lockSets {
-            shard.requestLockRelease(transaction.id, of: index)
+        CostEstimate.unregisterWriter(transaction, on: &shard)
+        for (shardIndex, _) in transaction.lockSets {
+            shard.requestLockRelease(transaction.id, of: shardIndex)
         }
         transaction.lockSets = (0..<shard.shardCount).map {
             ($0, KeyLocks.LockSet(isAll: true))
         }
         transaction.lockedCount = 0
-        Coordinator.pause(transaction, on: &shard)
+        Coordinator.yieldUntilNextTurn(transaction, on: &shard)
     }
 
     // MARK: Running
 
     /// Runs a script up to its next command, or handles the reply to that. True: the script's reply
     /// is complete.
-    static func sendScript(
-        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ words: RESPArguments, on shard: inout Shard
+    static func continueScript(
+        _ transaction: RESPTransaction, at commandIndex: Int, entry: CommandQueue.Entry,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         guard transaction.pending == 0 else { return false }
         let run: ScriptRun
@@ -233,75 +236,89 @@ enum Scripting {
             event = unhandled
         } else if let begun = transaction.script {
             run = begun
-            if let facts = run.calls, !run.isSent {
-                run.isSent = sendCommand(facts, of: run, transaction, number, on: &shard)
+            if let metadata = run.pendingCommand, !run.isSent {
+                run.isSent = sendCommand(
+                    metadata, of: run, in: transaction, at: commandIndex, on: &shard)
                 return false
             }
-            let reply = run.calls == nil ? nil : takeReply(transaction, number)
-            if let reason = run.reasonToEnd(entry.facts.command, words, atMs: shard.turn.nowMs) {
-                return abandon(transaction, number, reason)
+            let reply =
+                run.pendingCommand == nil ? nil : takeReply(from: transaction, at: commandIndex)
+            if let reason = run.reasonToAbort(
+                entry.metadata.command, arguments, atMs: shard.turn.nowMs)
+            {
+                return abortScript(transaction, at: commandIndex, reason: reason)
             }
-            run.calls = nil
+            run.pendingCommand = nil
             run.isSent = false
             run.machine.beginSlice()
-            event = reply.map { run.machine.run(reply: $0) } ?? run.machine.run()
+            event = reply.map { run.machine.resume(reply: $0) } ?? run.machine.resume()
         } else {
-            guard let begun = beginScript(transaction, number, entry, words, on: &shard) else {
+            guard
+                let begun = beginScript(
+                    transaction, at: commandIndex, entry: entry, arguments: arguments, on: &shard)
+            else {
                 return true
             }
             run = begun
             transaction.script = run
             run.machine.beginSlice()
-            event = unsafe run.machine.run(run.text.bytes)
+            event = unsafe run.machine.start(run.text.bytes)
         }
         while true {
             switch event {
-            case .calls:
-                switch verdict(run, transaction, on: &shard) {
-                case .command(let facts):
+            case .callsCommand:
+                switch verdictOnScriptCall(run, in: transaction, on: &shard) {
+                case .command(let metadata):
                     if shard[.redis].shared.hooks.contains(.monitors) {
                         unsafe Monitors.showToMonitors(
-                            facts, run.machine.words, run.context, from: "lua", on: &shard)
+                            metadata, run.machine.arguments, context: run.context, from: "lua",
+                            on: &shard)
                     }
                     if shard.store.hasTrackers {
                         let ticket = transaction.ticket
                         unsafe Tracking.trackReads(
-                            ofScript: ticket, facts, run.machine.words, on: &shard)
+                            ofScript: ticket, metadata: metadata, arguments: run.machine.arguments,
+                            on: &shard)
                     }
-                    run.calls = facts
-                    run.isSent = sendCommand(facts, of: run, transaction, number, on: &shard)
+                    run.pendingCommand = metadata
+                    run.isSent = sendCommand(
+                        metadata, of: run, in: transaction, at: commandIndex, on: &shard)
                     return false
-                case .answer(let reply): event = run.machine.run(reply: reply)
+                case .reply(let reply): event = run.machine.resume(reply: reply)
                 case nil:
-                    lockEverything(transaction, on: &shard)
+                    restartWithAllLocks(transaction, on: &shard)
                     return false
                 }
-            case .rests: return false
-            case .outOfRoom: return abandon(transaction, number, RedisError.outOfRoom)
+            case .yielded: return false
+            case .outOfClientMemory:
+                return abortScript(
+                    transaction, at: commandIndex, reason: RedisError.outOfClientMemory)
             case .ended:
                 let reply = run.machine.reply
                 _ = transaction.heldReplies.tryGrow(by: reply.count, isNeeded: true)
-                transaction.replies[number] = reply
+                transaction.replies[commandIndex] = reply
                 transaction.script = nil
-                shard[.redis].machines.give(run.machine)
+                shard[.redis].machines.release(run.machine)
                 return true
             }
         }
     }
 
     /// Ends a script in the middle: its interpreter is freed, and its changes stay.
-    private static func abandon(_ transaction: RESPTransaction, _ number: Int, _ why: StaticString)
+    private static func abortScript(
+        _ transaction: RESPTransaction, at commandIndex: Int, reason: StaticString
+    )
         -> Bool
     {
         transaction.script = nil
-        transaction.replies[number] = RESPText.error(why)
+        transaction.replies[commandIndex] = RESPText.error(reason)
         return true
     }
 
     /// Starts a script. nil: the script cannot start, and the reply is an error.
     private static func beginScript(
-        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ words: RESPArguments, on shard: inout Shard
+        _ transaction: RESPTransaction, at commandIndex: Int, entry: CommandQueue.Entry,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> ScriptRun? {
         var mayAdminister = false
         if let session = shard.connection(ofTicket: transaction.ticket)?.resp {
@@ -310,28 +327,30 @@ enum Scripting {
         var context = entry.context
         context.transaction = transaction.id
         switch beginScript(
-            entry.facts.command, words, context, mayAdminister: mayAdminister, on: &shard)
+            entry.metadata.command, arguments, context: context, mayAdminister: mayAdminister,
+            on: &shard)
         {
         case .success(let run): return run
-        case .failure(let mistake):
-            transaction.replies[number] = RESPText.error(mistake.text)
+        case .failure(let error):
+            transaction.replies[commandIndex] = RESPText.error(error.text)
             return nil
         }
     }
 
     static func beginScript(
-        _ command: RESPCommand, _ words: RESPArguments, _ context: RESPContext, mayAdminister: Bool,
+        _ command: RESPCommand, _ arguments: RESPArguments, context: RESPContext,
+        mayAdminister: Bool,
         on shard: inout Shard
-    ) -> Result<ScriptRun, ScriptHeader.Mistake> {
+    ) -> Result<ScriptRun, ScriptHeader.Failure> {
         // A script in a MULTI has not been checked yet.
-        if let mistake = mistakeInKeyCount(command, words) {
-            return .failure(.init("\(mistake)"))
+        if let error = keyCountError(command, arguments) {
+            return .failure(.init("\(error)"))
         }
         let found: FoundScript
-        switch findScript(command, words, on: &shard) {
+        switch findScript(command, arguments, on: &shard) {
         case .success(let known): found = known
-        case .failure(let mistake):
-            return .failure(mistake)
+        case .failure(let error):
+            return .failure(error)
         }
         let text = found.text
         // A script with a `#!` header declares whether it writes.
@@ -346,25 +365,26 @@ enum Scripting {
                 ))
         }
         let owner = context.caller.principal
-        let forgotten = shard[.redis].shared.scripts.forgotten.load(ordering: .relaxed)
+        let generation = shard[.redis].shared.scripts.generation.load(ordering: .relaxed)
         let machine =
-            shard[.redis].machines.take(owner, forgotten: forgotten)
-            ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: shard.clientMemory)
+            shard[.redis].machines.acquire(for: owner, generation: generation)
+            ?? ScriptMachine(owner: owner, generation: generation, countedIn: shard.clientMemory)
         guard let machine else {
             shard.replyMemory.signalMemoryPressure()
-            return .failure(.init("\(RedisError.outOfRoom)"))
+            return .failure(.init("\(RedisError.outOfClientMemory)"))
         }
-        machine.begin(text.name, version: context.version)
-        if let function = found.function { machine.call(function: function.name) }
-        let keys = RESPNumber.parseInteger(words[2]) ?? 0
-        for place in 3..<max(3, words.count) {
-            machine.add(words[place], isKey: place - 3 < keys)
+        machine.beginScript(text.name, version: context.version)
+        if let function = found.function { machine.selectFunction(function.name) }
+        let keys = RESPNumber.parseInteger(arguments[2]) ?? 0
+        for index in 3..<max(3, arguments.count) {
+            machine.addArgument(arguments[index], isKey: index - 3 < keys)
         }
         let run = ScriptRun(
-            machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
+            machine, text: text, context: context,
+            mayWrite: command.mayWriteByScript && found.mayWrite,
             mayAdminister: mayAdminister, atMs: shard.turn.nowMs, shared: shard[.redis].sharedState)
         if shard.store.isInCluster, keys > 0, shard.store.isSpread(context.table) {
-            run.slot = SpreadKeys.tableSlot(of: words[3], in: context.table, on: &shard)
+            run.slot = SpreadKeys.tableSlot(of: arguments[3], in: context.table, on: &shard)
         }
         return .success(run)
     }
@@ -374,30 +394,35 @@ enum Scripting {
     enum ScriptVerdict {
         case command(CommandMetadata)
         /// The script gets this reply at once.
-        case answer([UInt8])
+        case reply([UInt8])
 
-        static func refused(_ why: StaticString) -> ScriptVerdict {
-            .answer(RESPText.error("ERR \(why)"))
+        static func refused(_ reason: StaticString) -> ScriptVerdict {
+            .reply(RESPText.error("ERR \(reason)"))
         }
     }
 
     /// Decides how to handle the script's command in a transaction. nil: the script must restart
     /// with everything locked.
-    private static func verdict(
-        _ run: ScriptRun, _ transaction: RESPTransaction, on shard: inout Shard
+    private static func verdictOnScriptCall(
+        _ run: ScriptRun, in transaction: RESPTransaction, on shard: inout Shard
     ) -> ScriptVerdict? {
-        let verdict = Self.verdict(run, on: &shard)
-        guard case .command(let facts) = verdict else { return verdict }
-        let words = unsafe run.machine.words
+        let verdict = Self.verdictOnScriptCall(run, on: &shard)
+        guard case .command(let metadata) = verdict else { return verdict }
+        let arguments = unsafe run.machine.arguments
         if shard.store.isInCluster,
-            StrongCommands.strongUse(facts, words, run.context, on: &shard) != .none
+            StrongCommands.consensusRequirement(
+                metadata, arguments, context: run.context, on: &shard) != .none
         {
-            return .answer(RESPText.error(StrongScripts.undeclaredStrongKey))
+            return .reply(RESPText.error(StrongScripts.undeclaredStrongKey))
         }
-        if StrongStreams.strongLogUse(facts, words, run.context, on: &shard) != .none {
-            return .answer(RESPText.error(RedisError.strongLog))
+        if StrongStreams.consensusRequirement(metadata, arguments, context: run.context, on: &shard)
+            != .none
+        {
+            return .reply(RESPText.error(RedisError.strongLog))
         }
-        if hasLockedKeys(facts, words, run.context.table, transaction, on: &shard) {
+        if hasLockedKeys(
+            metadata, arguments, table: run.context.table, transaction: transaction, on: &shard)
+        {
             return verdict
         }
         if transaction.kind == .single && !run.hasWritten { return nil }
@@ -405,44 +430,49 @@ enum Scripting {
     }
 
     /// Decides how to handle the command that a script has called.
-    static func verdict(_ run: ScriptRun, on shard: inout Shard) -> ScriptVerdict {
-        let words = unsafe run.machine.words
-        let facts = shard[.redis].lookup.find(words[0])
-        if run.machine.asksForPermission {
-            guard let facts else {
+    static func verdictOnScriptCall(_ run: ScriptRun, on shard: inout Shard) -> ScriptVerdict {
+        let arguments = unsafe run.machine.arguments
+        let metadata = shard[.redis].lookup.find(arguments[0])
+        if run.machine.isPermissionCheck {
+            guard let metadata else {
                 return .refused("Invalid command passed to redis.acl_check_cmd()")
             }
-            let isAllowed = !facts.flags.contains(.adminOnly) || run.mayAdminister
-            return .answer(RESPText.integer(isAllowed ? 1 : 0))
+            let isAllowed = !metadata.flags.contains(.adminOnly) || run.mayAdminister
+            return .reply(RESPText.integer(isAllowed ? 1 : 0))
         }
-        guard let facts else { return .refused("Unknown Redis command called from script") }
-        guard facts.acceptsArgumentCount(words.count) else {
+        guard let metadata else { return .refused("Unknown Redis command called from script") }
+        guard metadata.acceptsArgumentCount(arguments.count) else {
             return .refused("Wrong number of args calling Redis command from script")
         }
-        var flags = facts.flags
+        var flags = metadata.flags
         // A command with one key has no subcommands.
-        if !facts.hasOneKey, words.count > 1, !CommandTable.row(facts.command).subcommands.isEmpty {
-            guard let row = facts.command.subcommand(words[1]) else {
+        if !metadata.hasOneKey, arguments.count > 1,
+            !CommandTable.row(metadata.command).subcommands.isEmpty
+        {
+            guard let row = metadata.command.subcommand(arguments[1]) else {
                 return .refused("Unknown Redis command called from script")
             }
-            guard row.acceptsArgumentCount(words.count) else {
+            guard row.acceptsArgumentCount(arguments.count) else {
                 return .refused("Wrong number of args calling Redis command from script")
             }
             flags = row.flags
         }
         // DEBUG PROTOCOL is harmless: it only returns a sample reply of each type.
-        if facts.command == .debug, words[1].equalsOption("protocol") { flags.remove(.noscript) }
+        if metadata.command == .debug, arguments[1].equalsOption("protocol") {
+            flags.remove(.noscript)
+        }
         if flags.contains(.noscript) {
             return .refused("This Redis command is not allowed from script")
         }
         if flags.contains(.adminOnly), !run.mayAdminister {
             return .refused("ACL failure in script: only the admin may run this command")
         }
-        if let refusal = Dispatch.userRefusal(facts, words, run.context, on: &shard) {
-            return .answer(RESPText.error(refusal))
+        if let refusal = Dispatch.userRefusal(metadata, arguments, context: run.context, on: &shard)
+        {
+            return .reply(RESPText.error(refusal))
         }
-        if flags.contains(.write) || facts.command == .publish || facts.command == .spublish
-            || facts.command == .pfcount, !run.mayWrite
+        if flags.contains(.write) || metadata.command == .publish || metadata.command == .spublish
+            || metadata.command == .pfcount, !run.mayWrite
         {
             return .refused("Write commands are not allowed from read-only scripts.")
         }
@@ -451,72 +481,81 @@ enum Scripting {
         if flags.contains(.denyoom), Monitors.isOverMemoryMax(on: &shard), !run.hasWritten,
             !run.text.hasHeader
         {
-            return .answer(
+            return .reply(
                 RESPText.error("OOM command not allowed when used memory > 'maxmemory'."))
         }
-        guard Dispatch.hasStorableKeys(facts, words) else {
+        guard Dispatch.hasStorableKeys(metadata, arguments) else {
             return .refused("a key must be 1 to 1024 bytes")
         }
-        for place in 1..<words.count where words[place].count > shard.store.limits.valueBytesMax {
+        for index in 1..<arguments.count
+        where arguments[index].count > shard.store.limits.valueBytesMax {
             return .refused("an argument must be at most --max-value bytes")
         }
-        guard Dispatch.hasShortNames(facts, words) else {
+        guard Dispatch.hasShortChannelsAndPatterns(metadata, arguments) else {
             return .refused("a channel or a pattern must be at most 1024 bytes")
         }
-        if facts.command == .select {
+        if metadata.command == .select {
             // SELECT applies only to the rest of the script, not to the connection.
             switch Databases.table(
-                selectedBy: words[1], run.context, mayCreate: run.mayWrite, on: &shard)
+                selectedBy: arguments[1], context: run.context, mayCreate: run.mayWrite, on: &shard)
             {
-            case .refused(let why): return .answer(RESPText.error(why))
+            case .refused(let reason): return .reply(RESPText.error(reason))
             case .table(let table): run.context.table = table
             }
-            return .answer(RESPText.ok)
+            return .reply(RESPText.ok)
         }
         if shard.store.isInCluster, shard.store.mapView != nil,
-            !SpreadKeys.staysInSlot(run, facts, words, on: &shard)
+            !SpreadKeys.staysInSlot(run, metadata: metadata, arguments: arguments, on: &shard)
         {
-            return .answer(
+            return .reply(
                 RESPText.error(
                     "ERR a script on a spread table may use only the slot of its declared keys"
                 ))
         }
-        return .command(facts)
+        return .command(metadata)
     }
 
     /// Sends the script's command, or the next part of it. False: sending must continue later.
     private static func sendCommand(
-        _ facts: CommandMetadata, of run: ScriptRun, _ transaction: RESPTransaction, _ number: Int,
+        _ metadata: CommandMetadata, of run: ScriptRun, in transaction: RESPTransaction,
+        at commandIndex: Int,
         on shard: inout Shard
     ) -> Bool {
-        let words = unsafe run.machine.words
+        let arguments = unsafe run.machine.arguments
         var context = run.context
         context.version = run.machine.version
-        if facts.flags.contains(.write) || facts.command == .publish {
-            run.noteWrite()
+        if metadata.flags.contains(.write) || metadata.command == .publish {
+            run.recordWrite()
             transaction.hasBegunWriting = true
         }
-        let entry = CommandQueue.Entry(facts: facts, context: context)
-        if KeyBatches.isDivided(facts, words) {
-            return KeyBatches.sendDivided(transaction, number, entry, context, words, on: &shard)
+        let entry = CommandQueue.Entry(metadata: metadata, context: context)
+        if KeyBatches.needsBatches(metadata, arguments) {
+            return KeyBatches.continueBatches(
+                transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
+                on: &shard)
         }
-        return Coordinator.sendOne(transaction, number, entry, context, words, on: &shard)
+        return Coordinator.routeCommand(
+            transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
+            on: &shard)
     }
 
     /// Takes the reply to the script's command, and releases its client memory.
-    private static func takeReply(_ transaction: RESPTransaction, _ number: Int) -> [UInt8] {
+    private static func takeReply(from transaction: RESPTransaction, at commandIndex: Int)
+        -> [UInt8]
+    {
         let held = transaction.heldReplies
-        var reply = transaction.replies[number]
-        transaction.replies[number] = []
-        if let long = transaction.longReplies.removeValue(forKey: number) {
-            reply = long.flattened(heldBy: held, isNeeded: false) ?? RESPTransaction.outOfRoom
+        var reply = transaction.replies[commandIndex]
+        transaction.replies[commandIndex] = []
+        if let long = transaction.longReplies.removeValue(forKey: commandIndex) {
+            reply =
+                long.flattened(heldBy: held, isNeeded: false) ?? RESPTransaction.outOfClientMemory
         }
         held.shrink(by: reply.count + RESPTransaction.replyHeadBytes)
         return reply
     }
 
     /// Whether `--scripts everyone` is in effect. It needs a timer that can stop a user's script.
-    static func areOpenToAll(on shard: borrowing Shard) -> Bool {
+    static func mayEveryoneRunScripts(on shard: borrowing Shard) -> Bool {
         shard.nodeState.options.everybodyRunsScripts && shard[.redis].shared.hasScriptTimer
     }
 }

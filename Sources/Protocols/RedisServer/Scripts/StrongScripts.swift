@@ -14,7 +14,7 @@ enum StrongScripts {
     private static var strongStepsMax: Int { 256 }
     private static var strongMessageBytesMax: Int { 1 << 20 }
 
-    /// A script's PUBLISH. It is sent once the cluster has agreed on the script's writes.
+    /// A script's PUBLISH. It is sent once the cluster has committed the script's writes.
     struct DraftedMessage {
         var channel: [UInt8]
         var text: [UInt8]
@@ -22,68 +22,73 @@ enum StrongScripts {
     }
 
     /// Returns the script's reply. All scripts of a request share the count in `steps`.
-    static func draftScript(
-        _ entry: CommandQueue.Entry, _ words: RESPArguments, _ messages: inout [DraftedMessage],
+    static func runScriptInDraft(
+        _ entry: CommandQueue.Entry, arguments: RESPArguments, messages: inout [DraftedMessage],
         steps: inout Int, on shard: inout Shard
     ) -> [UInt8] {
-        guard steps < strongStepsMax else { return dropDraft(.tooSlow, on: &shard) }
+        guard steps < strongStepsMax else { return failDraft(.tooSlow, on: &shard) }
         let run: ScriptRun
         switch Scripting.beginScript(
-            entry.facts.command, words, entry.context, mayAdminister: false, on: &shard)
+            entry.metadata.command, arguments, context: entry.context, mayAdminister: false,
+            on: &shard)
         {
         case .success(let begun): run = begun
-        case .failure(let mistake): return RESPText.error(mistake.text)
+        case .failure(let error): return RESPText.error(error.text)
         }
         var keys: Set<[UInt8]> = []
-        for place in entry.facts.keyIndices(in: words) { keys.insert(Array(words[place])) }
+        for index in entry.metadata.keyIndices(in: arguments) {
+            keys.insert(Array(arguments[index]))
+        }
         run.machine.beginSlice()
-        var event = unsafe run.machine.run(run.text.bytes)
+        var event = unsafe run.machine.start(run.text.bytes)
         while steps < strongStepsMax || event == .ended {
             steps += 1
             switch event {
-            case .calls:
+            case .callsCommand:
                 let reply =
-                    switch Scripting.verdict(run, on: &shard) {
-                    case .answer(let reply): reply
-                    case .command(let facts):
-                        Self.draftCall(
-                            facts, of: run, at: keys, in: entry.context.table, &messages, &steps,
+                    switch Scripting.verdictOnScriptCall(run, on: &shard) {
+                    case .reply(let reply): reply
+                    case .command(let metadata):
+                        Self.runScriptCallInDraft(
+                            metadata, of: run, declaredKeys: keys, in: entry.context.table,
+                            messages: &messages, steps: &steps,
                             on: &shard)
                     }
                 run.machine.beginSlice()
-                event = run.machine.run(reply: reply)
-            case .rests:
+                event = run.machine.resume(reply: reply)
+            case .yielded:
                 run.machine.beginSlice()
-                event = run.machine.run()
-            case .outOfRoom: return dropDraft(.outOfMemory, on: &shard)
+                event = run.machine.resume()
+            case .outOfClientMemory: return failDraft(.outOfMemory, on: &shard)
             case .ended:
-                shard[.redis].machines.give(run.machine)
+                shard[.redis].machines.release(run.machine)
                 return run.machine.reply
             }
         }
-        return dropDraft(.tooSlow, on: &shard)
+        return failDraft(.tooSlow, on: &shard)
     }
 
     /// Undoes the request's writes. The client gets the failure instead of the returned reply.
-    private static func dropDraft(_ failure: StrongRequest.Failure, on shard: inout Shard)
+    private static func failDraft(_ failure: StrongRequest.Failure, on shard: inout Shard)
         -> [UInt8]
     {
         shard.currentDraft?.failure = failure
         return RESPText.error("ERR the request has failed")
     }
 
-    private static func draftCall(
-        _ facts: CommandMetadata, of run: ScriptRun, at keys: Set<[UInt8]>, in table: TableNumber,
-        _ messages: inout [DraftedMessage], _ steps: inout Int, on shard: inout Shard
+    private static func runScriptCallInDraft(
+        _ metadata: CommandMetadata, of run: ScriptRun, declaredKeys keys: Set<[UInt8]>,
+        in table: TableNumber,
+        messages: inout [DraftedMessage], steps: inout Int, on shard: inout Shard
     ) -> [UInt8] {
-        let words = unsafe run.machine.words
+        let arguments = unsafe run.machine.arguments
         var context = run.context
         context.version = run.machine.version
-        switch facts.command {
-        case .publish where TopicChannels.isTopicChannel(words[1]):
+        switch metadata.command {
+        case .publish where TopicChannels.isTopicChannel(arguments[1]):
             return RESPText.error("ERR a request on a strong table can't publish to __topic__:")
         case .publish, .spublish:
-            let bytes = messages.reduce(words[2].count) {
+            let bytes = messages.reduce(arguments[2].count) {
                 $0 + $1.channel.count + $1.text.count + MemoryLayout<DraftedMessage>.stride
             }
             guard bytes <= strongMessageBytesMax else {
@@ -91,27 +96,30 @@ enum StrongScripts {
             }
             messages.append(
                 DraftedMessage(
-                    channel: Array(words[1]), text: Array(words[2]),
-                    isSharded: facts.command == .spublish))
+                    channel: Array(arguments[1]), text: Array(arguments[2]),
+                    isSharded: metadata.command == .spublish))
             return RESPText.integer(0)
         case .time, .ping, .echo: break
         default:
             guard context.table == table,
-                StrongCommands.strongUse(facts, words, context, on: &shard) == .keys,
-                facts.keyIndices(in: words).allSatisfy({ keys.contains(Array(words[$0])) })
+                StrongCommands.consensusRequirement(
+                    metadata, arguments, context: context, on: &shard) == .keys,
+                metadata.keyIndices(in: arguments).allSatisfy({
+                    keys.contains(Array(arguments[$0]))
+                })
             else { return RESPText.error("\(undeclaredStrongKey)") }
             steps +=
-                Execution.effort(facts, words, context, on: shard)
+                Execution.estimateEffortUs(metadata, arguments, context: context, on: shard)
                 / Int(ScriptLimits.sliceNs / 1000)
         }
-        if facts.flags.contains(.write) { run.noteWrite() }
-        if facts.flags.contains(.denyoom) { shard.currentDraft?.hasScriptAdded = true }
+        if metadata.flags.contains(.write) { run.recordWrite() }
+        if metadata.flags.contains(.denyoom) { shard.currentDraft?.hasScriptAdded = true }
         var out = RESPWriter(capacity: 256, countedIn: shard.clientMemory)
         out.version = context.version
-        StrongCommands.executeInDraft(facts, words, context, into: &out, on: &shard)
-        return LongText(unsafe Array(out.written), LongReplies.parts(out))
+        StrongCommands.executeInDraft(metadata, arguments, context: context, into: &out, on: &shard)
+        return LongText(unsafe Array(out.written), LongReplies.referencedParts(of: out))
             .flattened(heldBy: shard.makeMemoryReservation(for: context.caller), isNeeded: false)
-            ?? dropDraft(.outOfMemory, on: &shard)
+            ?? failDraft(.outOfMemory, on: &shard)
     }
 
     static var undeclaredStrongKey: StaticString {

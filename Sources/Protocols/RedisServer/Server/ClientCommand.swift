@@ -7,13 +7,13 @@ import Wire
 
 /// CLIENT and its subcommands.
 enum ClientCommand {
-    static func client(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
+    static func handleClientCommand(
+        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) {
         let state = unsafe shard.stateAddress(of: .redis)
-        let name = words[1]
-        guard let row = shard[.redis].out.subcommand(of: .client, words) else { return }
+        let name = arguments[1]
+        guard let row = shard[.redis].out.requireSubcommand(of: .client, arguments) else { return }
         switch row.name {
         case "id": shard[.redis].out.writeInteger(Int64(shard[.sessions][session].id))
         case "getname":
@@ -23,33 +23,37 @@ enum ClientCommand {
                 shard[.redis].out.writeBulk(shard[.sessions][session].name)
             }
         case "setname":
-            guard SessionCommands.isName(words[2]) else {
+            guard SessionCommands.isValidClientName(arguments[2]) else {
                 return shard[.redis].out.writeError(SessionCommands.badName)
             }
-            shard[.sessions][session].name = Array(words[2])
+            shard[.sessions][session].name = Array(arguments[2])
             shard[.redis].out.writeOK()
-        case "setinfo": unsafe setInfo(session, words, into: &state.pointee.out, on: &shard)
+        case "setinfo":
+            unsafe setLibraryInfo(session, arguments, into: &state.pointee.out, on: &shard)
         case "getredir":
-            shard[.redis].out.writeInteger(shard[.sessions][session].shownRedirect)
+            shard[.redis].out.writeInteger(shard[.sessions][session].redirectID)
         case "tracking":
-            unsafe Tracking.track(connection, session, words, into: &state.pointee.out, on: &shard)
-        case "caching": unsafe Tracking.cache(session, words, into: &state.pointee.out, on: &shard)
+            unsafe Tracking.handleClientTracking(
+                connection, session, arguments: arguments, into: &state.pointee.out, on: &shard)
+        case "caching":
+            unsafe Tracking.handleClientCaching(
+                session, arguments, into: &state.pointee.out, on: &shard)
         case "trackinginfo":
-            unsafe Tracking.trackingInfo(session, into: &state.pointee.out, on: &shard)
+            unsafe Tracking.writeTrackingInfo(session, into: &state.pointee.out, on: &shard)
         case "no-evict", "no-touch":
-            let word = words[2]
-            guard word.equalsOption("on") || word.equalsOption("off") else {
+            let option = arguments[2]
+            guard option.equalsOption("on") || option.equalsOption("off") else {
                 return shard[.redis].out.writeError(RedisError.syntax)
             }
             shard[.redis].out.writeOK()
         case "reply":
-            let word = words[2]
-            if word.equalsOption("on") {
+            let option = arguments[2]
+            if option.equalsOption("on") {
                 shard[.sessions][session].replies = .on
                 shard[.redis].out.writeOK()
-            } else if word.equalsOption("off") {
+            } else if option.equalsOption("off") {
                 shard[.sessions][session].replies = .off
-            } else if word.equalsOption("skip") {
+            } else if option.equalsOption("skip") {
                 switch shard[.sessions][session].replies {
                 case .on: shard[.sessions][session].replies = .skip
                 case .skip: shard[.sessions][session].replies = .skipNext
@@ -59,40 +63,40 @@ enum ClientCommand {
                 shard[.redis].out.writeError(RedisError.syntax)
             }
         case "info":
-            let text = clientLine(connection, session, on: &shard)
+            let text = clientInfoLine(connection, session, on: &shard)
             shard[.redis].out.writeVerbatim("txt", text + "\n")
         case "pause", "unpause":
-            unsafe Monitors.pauseClients(words, into: &state.pointee.out, on: &shard)
+            unsafe Monitors.pauseClients(arguments, into: &state.pointee.out, on: &shard)
         case "list", "kill", "unblock":
             unsafe ClientList.listOrKillClients(
-                session, words, into: &state.pointee.out, on: &shard)
-        case "help": shard[.redis].out.help(.client)
-        default: shard[.redis].out.unknownSubcommand(.client, name)
+                session, arguments, into: &state.pointee.out, on: &shard)
+        case "help": shard[.redis].out.writeHelp(for: .client)
+        default: shard[.redis].out.writeUnknownSubcommandError(.client, name)
         }
     }
 
-    private static func setInfo(
-        _ session: RESPSessionID, _ words: RESPArguments, into out: inout RESPWriter,
+    private static func setLibraryInfo(
+        _ session: RESPSessionID, _ arguments: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        guard SessionCommands.isName(words[3]) else {
-            let isName = words[2].equalsOption("lib-name")
+        guard SessionCommands.isValidClientName(arguments[3]) else {
+            let isName = arguments[2].equalsOption("lib-name")
             return out.writeError(
                 isName
                     ? "ERR lib-name cannot contain spaces, newlines or special characters."
                     : "ERR lib-ver cannot contain spaces, newlines or special characters.")
         }
-        if words[2].equalsOption("lib-name") {
-            shard[.sessions][session].libName = Array(words[3])
-        } else if words[2].equalsOption("lib-ver") {
-            shard[.sessions][session].libVersion = Array(words[3])
+        if arguments[2].equalsOption("lib-name") {
+            shard[.sessions][session].libName = Array(arguments[3])
+        } else if arguments[2].equalsOption("lib-ver") {
+            shard[.sessions][session].libVersion = Array(arguments[3])
         } else {
-            return out.error("ERR Unrecognized option '", word: words[2], "'")
+            return out.writeError("ERR Unrecognized option '", quoting: arguments[2], tail: "'")
         }
         out.writeOK()
     }
 
-    static func clientLine(
+    static func clientInfoLine(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> String {
         let age = (shard.turn.nowMs - shard[.sessions][session].createdMs) / 1000
@@ -134,7 +138,7 @@ enum ClientCommand {
         text += " cmd=\(command.rawValue)"
         if hasSubcommands { text += "|\(shard[.sessions][session].lastSubcommand)" }
         text += " user=\(user)"
-        text += " redir=\(shard[.sessions][session].shownRedirect)"
+        text += " redir=\(shard[.sessions][session].redirectID)"
         text += " resp=\(shard[.sessions][session].context.version)"
         text += " lib-name=\(String(decoding: shard[.sessions][session].libName, as: UTF8.self))"
         text += " lib-ver=\(String(decoding: shard[.sessions][session].libVersion, as: UTF8.self))"

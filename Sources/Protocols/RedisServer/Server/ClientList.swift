@@ -7,40 +7,45 @@ import Wire
 /// own.
 enum ClientList {
     /// Whether a CLIENT command involves the other shards, too.
-    static func asksForClients(_ words: RESPArguments) -> Bool {
-        guard words.count > 1 else { return false }
-        return words[1].equalsOption("list") || words[1].equalsOption("kill")
-            || words[1].equalsOption("unblock")
+    static func involvesAllShards(_ arguments: RESPArguments) -> Bool {
+        guard arguments.count > 1 else { return false }
+        return arguments[1].equalsOption("list") || arguments[1].equalsOption("kill")
+            || arguments[1].equalsOption("unblock")
     }
 
     /// CLIENT LIST and CLIENT KILL on a node with one shard.
     static func listOrKillClients(
-        _ session: RESPSessionID, _ words: RESPArguments, into out: inout RESPWriter,
+        _ session: RESPSessionID, _ arguments: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        guard let filter = ClientFilter.read(words, into: &out) else { return }
-        filter.reply(
-            to: [clients(filter, caller: shard[.sessions][session].id, on: &shard)], into: &out)
+        guard let filter = ClientFilter.parse(arguments, into: &out) else { return }
+        filter.writeReply(
+            merging: [
+                listOrKillOnThisShard(filter, caller: shard[.sessions][session].id, on: &shard)
+            ], into: &out)
     }
 
     /// This shard's part of the reply: its lines of CLIENT LIST, or how many clients it has closed.
-    static func clients(_ filter: ClientFilter, caller: UInt64, on shard: inout Shard) -> [UInt8] {
+    static func listOrKillOnThisShard(_ filter: ClientFilter, caller: UInt64, on shard: inout Shard)
+        -> [UInt8]
+    {
         filter.kills
             ? RESPText.integer(killClients(filter, caller: caller, on: &shard))
-            : Array(clientList(filter, caller: caller, on: &shard).utf8)
+            : Array(listClients(filter, caller: caller, on: &shard).utf8)
     }
 
-    private static func clientList(_ filter: ClientFilter, caller: UInt64, on shard: inout Shard)
+    private static func listClients(_ filter: ClientFilter, caller: UInt64, on shard: inout Shard)
         -> String
     {
         var text = ""
-        for place in 0..<shard[.redis].sessionConnections.count {
-            let index = shard[.redis].sessionConnections[place]
-            guard let session = shard.transport.connection(index).resp,
+        for index in 0..<shard[.redis].sessionConnections.count {
+            let connectionNumber = shard[.redis].sessionConnections[index]
+            guard let session = shard.transport.connection(connectionNumber).resp,
                 filter.matches(shard[.sessions][session], caller: caller)
             else { continue }
             text +=
-                ClientCommand.clientLine(shard.transport.connection(index), session, on: &shard)
+                ClientCommand.clientInfoLine(
+                    shard.transport.connection(connectionNumber), session, on: &shard)
                 + "\n"
         }
         return text
@@ -50,14 +55,14 @@ enum ClientList {
         -> Int
     {
         var killed = 0
-        for place in 0..<shard[.redis].sessionConnections.count {
-            let connection = shard.transport.connection(shard[.redis].sessionConnections[place])
+        for index in 0..<shard[.redis].sessionConnections.count {
+            let connection = shard.transport.connection(shard[.redis].sessionConnections[index])
             guard connection.state == .open, let session = connection.resp,
                 filter.matches(shard[.sessions][session], caller: caller)
             else { continue }
             if let how = filter.unblocks {
-                if Blocking.unblock(
-                    connection, error: how == .error ? Blocking.unblocked : nil, on: &shard)
+                if Blocking.unblockClient(
+                    connection, error: how == .error ? Blocking.unblockedError : nil, on: &shard)
                 {
                     killed += 1
                 }

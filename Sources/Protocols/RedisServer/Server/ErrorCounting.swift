@@ -19,16 +19,17 @@ enum ErrorCounting {
     /// Counts a reply if it is an error. `command` is nil if the input was no known command.
     @inline(never)
     static func countError(
-        _ reply: [UInt8], of command: RESPCommand?, _ connection: Connection, on shard: inout Shard
+        _ reply: [UInt8], of command: RESPCommand?, for connection: Connection,
+        on shard: inout Shard
     ) {
         guard RESPText.kind(of: reply) == .error,
             let (code, reason) = RESPText.parseError(Array(reply.prefix(errorBytesMax)))
         else { return }
-        let facts = command.flatMap { shard[.redis].facts(of: $0) }
+        let metadata = command.flatMap { shard[.redis].metadata(of: $0) }
         let isRejected =
             rejections.contains(code) || reason.starts(with: "wrong number of arg".utf8)
-        shard.metrics.published.countError(of: facts, isRejected: isRejected)
-        // The node that has passed a command here records it.
+        shard.metrics.published.countError(of: metadata, isRejected: isRejected)
+        // The node that has forwarded a command here records it.
         guard refusals.contains(code), shard.transport.flow(of: connection) == nil else { return }
         shard.chargeRefusal(to: connection)
         var event = shard.activityEvent(for: connection)
@@ -48,21 +49,21 @@ enum ErrorCounting {
         guard let reply = shard[.redis].out.takeError(bytesMax: errorBytesMax) else {
             return
         }
-        countError(reply, of: command, connection, on: &shard)
+        countError(reply, of: command, for: connection, on: &shard)
     }
 
     /// Without `reply`, the client gets the replies to the single commands.
     static func countErrors(
-        of transaction: RESPTransaction, _ reply: [UInt8]?, _ connection: Connection,
+        of transaction: RESPTransaction, reply: [UInt8]?, for connection: Connection,
         on shard: inout Shard
     ) {
         if let reply {
             return countError(
-                reply, of: lastCommand(of: connection, on: shard), connection, on: &shard)
+                reply, of: lastCommand(of: connection, on: shard), for: connection, on: &shard)
         }
         for (entry, reply) in zip(transaction.queue.entries, transaction.replies)
         where RESPText.kind(of: reply) == .error {
-            countError(reply, of: entry.facts.command, connection, on: &shard)
+            countError(reply, of: entry.metadata.command, for: connection, on: &shard)
         }
     }
 

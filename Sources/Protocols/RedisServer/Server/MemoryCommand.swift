@@ -9,21 +9,22 @@ import Wire
 
 /// MEMORY: the size of a key, and the node's memory use.
 enum MemoryCommand {
-    static func memory(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+    static func handleMemoryCommand(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
-        switch String(decoding: words[1]).lowercased() {
+        switch String(decoding: arguments[1]).lowercased() {
         case "usage":
-            if words.count > 3 {
-                guard words.count == 5, words[3].equalsOption("samples") else {
+            if arguments.count > 3 {
+                guard arguments.count == 5, arguments[3].equalsOption("samples") else {
                     return out.writeError(RedisError.syntax)
                 }
-                guard let count = out.requireInteger(words[4]) else { return }
+                guard let count = out.requireInteger(arguments[4]) else { return }
                 guard count >= 0 else { return out.writeError(RedisError.syntax) }
             }
             switch Execution.withCall(
-                facts, words, context, into: &out, on: &shard, { $0.look(words[2]) })
+                metadata, arguments, context: context, into: &out, on: &shard,
+                { $0.lookUp(arguments[2]) })
             {
             case .refused: break
             case .missing: out.writeNull()
@@ -48,7 +49,7 @@ enum MemoryCommand {
         case "malloc-stats": out.writeBulk("Stats not supported for the current allocator")
         // The node returns free memory to the operating system automatically.
         case "purge": out.writeOK()
-        default: out.help(.memory)
+        default: out.writeHelp(for: .memory)
         }
     }
 }

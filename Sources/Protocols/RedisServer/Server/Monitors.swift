@@ -10,68 +10,73 @@ import Wire
 /// Optional processing of commands: MONITOR shows them, CLIENT PAUSE delays them, and
 /// `CONFIG SET maxmemory` refuses writes earlier.
 enum Monitors {
-    enum HookVerdict { case proceed, isAnswered, waits }
+    enum HookVerdict { case proceed, handled, waits }
 
     /// Called for each command while `CommandHooks` is not empty, before the command is queued or
     /// carried out.
     @inline(never)
-    static func take(
-        _ hooks: CommandHooks, _ connection: Connection, _ session: RESPSessionID,
-        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+    static func runHooks(
+        _ hooks: CommandHooks, for connection: Connection, session: RESPSessionID,
+        metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
     ) -> HookVerdict {
-        if hooks.contains(.trackers) { Tracking.trackReads(session, facts, words, on: &shard) }
-        if hooks.contains(.paused), isPaused(session, facts, words, on: &shard) {
+        if hooks.contains(.trackers) {
+            Tracking.trackReads(session, metadata: metadata, arguments: arguments, on: &shard)
+        }
+        if hooks.contains(.paused),
+            mustPauseCommand(session, metadata: metadata, arguments: arguments, on: &shard)
+        {
             // A command that was copied out of the input cannot be retried.
             if shard[.redis].mustSend {
                 shard[.redis].out.writeError("ERR the node is paused, try again")
-                return .isAnswered
+                return .handled
             }
-            pause(connection, session, on: &shard)
+            pauseConnection(connection, session, on: &shard)
             return .waits
         }
-        if hooks.contains(.narrowMemory), writesMore(session, facts, on: shard),
+        if hooks.contains(.lowerMemoryLimit), mayUseMoreMemory(session, metadata, on: shard),
             isOverMemoryMax(on: &shard)
         {
-            if facts.command == .exec {
+            if metadata.command == .exec {
                 shard[.sessions][session].discardTransaction()
                 shard[.redis].out.writeError(
                     "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'."
                 )
             } else {
-                Dispatch.breakQueue(session, on: &shard)
+                Dispatch.failOpenTransaction(session, on: &shard)
                 shard[.redis].out.writeError(
-                    RedisError.refusal(.outOfMemory, isInCluster: shard.store.isInCluster))
+                    RedisError.message(for: .outOfMemory, isInCluster: shard.store.isInCluster))
             }
-            return .isAnswered
+            return .handled
         }
         let verdict =
             hooks.contains(.cluster)
-            ? ClusterCommands.takeInCluster(connection, session, facts, words, on: &shard)
+            ? ClusterCommands.admitCommand(
+                connection, session, metadata: metadata, arguments: arguments, on: &shard)
             : .proceed
         if verdict == .waits || connection.state != .open { return verdict }
         let isQueued =
-            shard[.sessions][session].queue != nil && facts.command != .exec
-            && facts.command != .discard && facts.command != .multi
+            shard[.sessions][session].queue != nil && metadata.command != .exec
+            && metadata.command != .discard && metadata.command != .multi
         if hooks.contains(.monitors), !isQueued {
-            showToMonitors(session, facts, words, on: &shard)
+            showToMonitors(session, metadata: metadata, arguments: arguments, on: &shard)
         }
         return verdict
     }
 
     // MARK: CONFIG SET maxmemory
 
-    private static func writesMore(
-        _ session: RESPSessionID, _ facts: CommandMetadata, on shard: borrowing Shard
+    private static func mayUseMoreMemory(
+        _ session: RESPSessionID, _ metadata: CommandMetadata, on shard: borrowing Shard
     ) -> Bool {
-        if facts.flags.contains(.denyoom) { return true }
-        guard facts.command == .exec, let queue = shard[.sessions][session].queue else {
+        if metadata.flags.contains(.denyoom) { return true }
+        guard metadata.command == .exec, let queue = shard[.sessions][session].queue else {
             return false
         }
-        return !queue.isBroken && queue.entries.contains { $0.facts.flags.contains(.denyoom) }
+        return !queue.isBroken && queue.entries.contains { $0.metadata.flags.contains(.denyoom) }
     }
 
     static func isOverMemoryMax(on shard: inout Shard) -> Bool {
-        guard shard[.redis].shared.hooks.contains(.narrowMemory) else { return false }
+        guard shard[.redis].shared.hooks.contains(.lowerMemoryLimit) else { return false }
         let used = (0..<shard.shardCount).reduce(0) {
             $0 + Int(shard.nodeState.metrics[$1].counters.keyspaceBytes)
         }
@@ -80,40 +85,42 @@ enum Monitors {
 
     // MARK: CLIENT PAUSE
 
-    private static func isPaused(
-        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+    private static func mustPauseCommand(
+        _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         let shared = shard[.redis].sharedState
         guard shard.turn.nowMs < shared.value.pausedUntilMs.load(ordering: .relaxed) else {
-            shared.value.set(.paused, false)
+            shared.value.setHooks(.paused, enabled: false)
             return false
         }
         // The client that paused the node must be able to unpause it.
-        if facts.command == .client || facts.command == .info { return false }
+        if metadata.command == .client || metadata.command == .info { return false }
         if shared.value.pausesReads.load(ordering: .relaxed) { return true }
         guard let queue = shard[.sessions][session].queue else {
-            return isPausedWrite(facts, words, on: &shard)
+            return countsAsWriteForPause(metadata, arguments, on: &shard)
         }
-        guard facts.command == .exec else { return false }
-        return queue.entries.indices.contains { number in
-            queue.withWords(number) { isPausedWrite(queue.entries[number].facts, $0, on: &shard) }
+        guard metadata.command == .exec else { return false }
+        return queue.entries.indices.contains { index in
+            queue.withArguments(at: index) {
+                countsAsWriteForPause(queue.entries[index].metadata, $0, on: &shard)
+            }
         }
     }
 
-    private static func isPausedWrite(
-        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+    private static func countsAsWriteForPause(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        switch facts.command {
+        switch metadata.command {
         case .pfcount, .publish, .spublish: true
-        case .function: FunctionCommand.changesLibraries(words)
+        case .function: FunctionCommand.changesLibraries(arguments)
         default:
-            facts.flags.contains(.write)
-                || Scripting.writesByScript(facts.command, words, on: &shard)
+            metadata.flags.contains(.write)
+                || Scripting.runsWritingScript(metadata.command, arguments, on: &shard)
         }
     }
 
-    private static func pause(
+    private static func pauseConnection(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) {
         guard !shard[.sessions][session].isPaused else { return }
@@ -128,13 +135,13 @@ enum Monitors {
         return shard[.redis].shared.pausedUntilMs.load(ordering: .relaxed)
     }
 
-    static func resumePaused(on shard: inout Shard) {
+    static func resumePausedConnections(on shard: inout Shard) {
         guard let endsMs = pauseEndsMs(on: &shard), shard.turn.nowMs >= endsMs else { return }
         let paused = shard[.redis].paused
         shard[.redis].paused = []
         shard[.redis].shared.blockedClients.subtract(paused.count, ordering: .relaxed)
-        for number in paused {
-            let connection = shard.transport.connection(number)
+        for connectionNumber in paused {
+            let connection = shard.transport.connection(connectionNumber)
             // The connection may have closed, and another may have taken its slot.
             guard let session = connection.resp, shard[.sessions][session].isPaused else {
                 continue
@@ -146,23 +153,23 @@ enum Monitors {
 
     /// CLIENT PAUSE and UNPAUSE.
     static func pauseClients(
-        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
         let shared = shard[.redis].sharedState
-        guard words[1].equalsOption("pause") else {
+        guard arguments[1].equalsOption("pause") else {
             shared.value.pausedUntilMs.store(0, ordering: .relaxed)
-            shared.value.set(.paused, false)
+            shared.value.setHooks(.paused, enabled: false)
             shard.nodeState.wakeAllShards()
             return out.writeOK()
         }
-        guard let ms = RESPNumber.parseInteger(words[2]) else {
+        guard let ms = RESPNumber.parseInteger(arguments[2]) else {
             return out.writeError("ERR timeout is not an integer or out of range")
         }
         guard ms >= 0 else { return out.writeError("ERR timeout is negative") }
         var pausesReads = true
-        if words.count > 3 {
-            pausesReads = words[3].equalsOption("all")
-            guard pausesReads || words[3].equalsOption("write") else {
+        if arguments.count > 3 {
+            pausesReads = arguments[3].equalsOption("all")
+            guard pausesReads || arguments[3].equalsOption("write") else {
                 return out.writeError("ERR CLIENT PAUSE mode must be WRITE or ALL")
             }
         }
@@ -173,13 +180,13 @@ enum Monitors {
         shared.value.pausedUntilMs.store(max(before, until), ordering: .relaxed)
         let readsToo = isOn && shared.value.pausesReads.load(ordering: .relaxed)
         shared.value.pausesReads.store(pausesReads || readsToo, ordering: .relaxed)
-        shared.value.set(.paused, true)
+        shared.value.setHooks(.paused, enabled: true)
         out.writeOK()
     }
 
     // MARK: MONITOR
 
-    static func monitor(
+    static func startMonitoring(
         _ connection: Connection, _ session: RESPSessionID, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
@@ -188,7 +195,7 @@ enum Monitors {
             shard[.redis].monitors.insert(connection.number)
             let shared = shard[.redis].sharedState
             shared.value.monitors.add(1, ordering: .relaxed)
-            shared.value.set(.monitors, true)
+            shared.value.setHooks(.monitors, enabled: true)
         }
         out.writeOK()
     }
@@ -201,29 +208,33 @@ enum Monitors {
         shard[.redis].monitors.remove(connection.number)
         let shared = shard[.redis].sharedState
         if shared.value.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
-            shared.value.set(.monitors, false)
+            shared.value.setHooks(.monitors, enabled: false)
         }
     }
 
     private static func showToMonitors(
-        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) {
         // The commands of a transaction are shown when they are carried out.
-        if facts.command == .exec, let queue = shard[.sessions][session].queue, !queue.isBroken {
-            for number in queue.entries.indices {
-                let entry = queue.entries[number].facts
-                queue.withWords(number) { showToMonitors(session, entry, $0, on: &shard) }
+        if metadata.command == .exec, let queue = shard[.sessions][session].queue, !queue.isBroken {
+            for index in queue.entries.indices {
+                let entry = queue.entries[index].metadata
+                queue.withArguments(at: index) {
+                    showToMonitors(session, metadata: entry, arguments: $0, on: &shard)
+                }
             }
         }
-        if facts.command == .monitor || facts.command == .reset || facts.command == .quit { return }
+        if metadata.command == .monitor || metadata.command == .reset || metadata.command == .quit {
+            return
+        }
         let context = shard[.sessions][session].context
         let address = shard[.sessions][session].address
-        showToMonitors(facts, words, context, from: "\(address)", on: &shard)
+        showToMonitors(metadata, arguments, context: context, from: "\(address)", on: &shard)
     }
 
     static func showToMonitors(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         from sender: String,
         on shard: inout Shard
     ) {
@@ -232,21 +243,22 @@ enum Monitors {
         var text = "+\(shard.turn.wallMs / 1000).\(zeros)\(micros) "
         text += "[\(shard.store.selectArgument(of: context.table) ?? "0") \(sender)]"
         var bytes = Array(text.utf8)
-        for word in SlowLog.withoutSecrets(facts, words) {
+        for argument in SlowLog.withoutSecrets(metadata, arguments) {
             bytes += Array(" \"".utf8)
-            for byte in word { append(byte, quotedTo: &bytes) }
+            for byte in argument { append(byte, quotedTo: &bytes) }
             bytes.append(UInt8(ascii: "\""))
         }
         bytes += [0x0D, 0x0A]
-        guard let publish = shard[.redis].facts(of: .publish) else { return }
+        guard let publish = shard[.redis].metadata(of: .publish) else { return }
         var context = context
         context.transaction = 0
         context.step = .monitor
-        PackedCommand([Array("monitor".utf8), bytes]).withWords { words in
+        PackedCommand([Array("monitor".utf8), bytes]).withArguments { arguments in
             for other in 0..<shard.shardCount where other != shard.shardIndex {
-                CommandMail.post(publish, words, context, to: other, ticket: 0, on: &shard)
+                CommandMail.postCommand(
+                    publish, arguments, context: context, to: other, ticket: 0, on: &shard)
             }
-            deliverToMonitors(words, context, on: &shard)
+            deliverToMonitors(arguments, context, on: &shard)
         }
     }
 
@@ -267,18 +279,20 @@ enum Monitors {
     /// may send MONITOR. It sees only the commands of other anonymous connections, because users'
     /// commands contain their private data.
     static func deliverToMonitors(
-        _ words: RESPArguments, _ context: RESPContext, on shard: inout Shard
+        _ arguments: RESPArguments, _ context: RESPContext, on shard: inout Shard
     ) {
         let monitors = shard[.redis].monitors
         var copies = Broadcast.Copies()
-        for number in monitors {
-            guard let session = shard.transport.connection(number).resp else { continue }
+        for connectionNumber in monitors {
+            guard let session = shard.transport.connection(connectionNumber).resp else { continue }
             let caller = shard[.sessions][session].context.caller
             guard caller.mayAdminister || caller.principal == context.caller.principal else {
                 continue
             }
-            PubSub.push(to: shard.transport.connection(number), sharing: &copies, on: &shard) {
-                out in out.writeRaw(words[1])
+            PubSub.push(
+                to: shard.transport.connection(connectionNumber), sharing: &copies, on: &shard
+            ) {
+                out in out.writeRaw(arguments[1])
             }
         }
     }

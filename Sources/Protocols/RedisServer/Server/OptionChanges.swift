@@ -11,15 +11,15 @@ enum OptionChanges {
     /// The option change that a CONFIG SET asks for; nil unless the command sets exactly one shared
     /// option to a valid value.
     @inline(never)
-    static func optionChange(_ words: RESPArguments, on shard: inout Shard) -> (
+    static func parseOptionChange(_ arguments: RESPArguments, on shard: inout Shard) -> (
         option: SharedOption, value: String
     )? {
-        guard words.count == 4, words[1].equalsOption("set"), !shard[.redis].mutes,
+        guard arguments.count == 4, arguments[1].equalsOption("set"), !shard[.redis].isReplyMuted,
             !shard.isLoading
         else { return nil }
-        let name = String(decoding: words[2]).lowercased()
+        let name = String(decoding: arguments[2]).lowercased()
         guard let option = SharedOption(rawValue: name) else { return nil }
-        let value = String(decoding: words[3]).lowercased()
+        let value = String(decoding: arguments[3]).lowercased()
         if wouldEvictStrong(option, value, on: shard) { return nil }
         return option.encodeValue(value).map { (option, option.decodeValue($0)) }
     }
@@ -54,24 +54,25 @@ enum OptionChanges {
     /// Starts a change of a cluster-wide option. False: the command must be tried again.
     @inline(never)
     static func changeOption(
-        _ connection: Connection, _ facts: CommandMetadata, _ words: RESPArguments,
+        for connection: Connection, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         Sessions.flushReplies(connection, on: &shard)
-        guard connection.state == .open, let (option, value) = optionChange(words, on: &shard)
+        guard connection.state == .open,
+            let (option, value) = parseOptionChange(arguments, on: &shard)
         else {
             return true
         }
         if !shard[.redis].mustSend, shard.pauseIfEarlierRepliesPending(connection) { return false }
         guard let slot = shard.replySlots.reserve(for: .clusterRequest) else {
-            _ = StrongCommands.refuseCommand(TransactionJournal.busy, on: &shard)
+            _ = StrongCommands.refuseCommand(TransactionJournal.busyError, on: &shard)
             return true
         }
-        InfoCommand.countCommand(facts, on: &shard)
+        InfoCommand.countCommand(metadata, on: &shard)
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
         shard.acquireLeaseFromMajority { shard, hasMajority in
             if hasMajority { return storeOption(option, value, ticket: ticket, on: &shard) }
-            Blocking.answerWaiting(ticket, "-CLUSTERDOWN \(Shard.noMajority)\r\n", on: &shard)
+            Blocking.sendReply(ticket: ticket, "-CLUSTERDOWN \(Shard.noMajority)\r\n", on: &shard)
         }
         return true
     }
@@ -83,18 +84,18 @@ enum OptionChanges {
         shard.pinLease()
         let text = StoredSetting.encode(value)
         shard.putInternalRecord(key: option.storedName, value: text, in: ReservedTable.settings) {
-            shard, answer in
+            shard, result in
             shard.unpinLease()
-            guard answer?.status == .created, let stamp = answer?.tag?.stamp else {
-                return Blocking.answerWaiting(
-                    ticket,
+            guard result?.status == .created, let stamp = result?.tag?.stamp else {
+                return Blocking.sendReply(
+                    ticket: ticket,
                     "-ERR The node could not store the option: see /ready, and try again\r\n",
                     on: &shard)
             }
             shard.applyOption(option, value: value, at: stamp)
             shard.afterReplicaAcks { shard, receipts in
-                Blocking.answerWaiting(
-                    ticket,
+                Blocking.sendReply(
+                    ticket: ticket,
                     receipts.isMajority ? "+OK\r\n" : "-UNCONFIRMED \(Shard.unconfirmed)\r\n",
                     on: &shard)
             }

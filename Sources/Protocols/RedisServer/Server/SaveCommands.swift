@@ -8,22 +8,26 @@ import Wire
 /// SAVE, BGSAVE and LASTSAVE work on dumps in the format of Redis. BGREWRITEAOF starts a snapshot,
 /// which compacts the journal as a rewrite compacts Redis' append-only file.
 enum SaveCommands {
-    private static var isSaving: StaticString { "ERR Background save already in progress" }
+    private static var alreadySavingError: StaticString {
+        "ERR Background save already in progress"
+    }
 
     /// SAVE: requests a dump, and replies once the dump is written. Other clients are served
     /// meanwhile. Later commands on this connection wait, as in Redis.
-    static func save(_ connection: Connection, _ session: RESPSessionID, on shard: inout Shard) {
+    static func handleSave(
+        _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
+    ) {
         guard let slot = shard.replySlots.reserve(for: .request) else {
-            return shard[.redis].out.writeError(TransactionJournal.busy)
+            return shard[.redis].out.writeError(TransactionJournal.busyError)
         }
         guard
             let dump = shard.store.durability.dumper?.requestDump(
                 at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard))
         else {
-            return shard[.redis].out.writeError(isSaving)
+            return shard[.redis].out.writeError(alreadySavingError)
         }
         // Without a reply, SAVE is the same as BGSAVE.
-        if shard[.redis].mutes { return }
+        if shard[.redis].isReplyMuted { return }
         Sessions.flushReplies(connection, on: &shard)
         guard connection.state == .open else { return }
         let ticket = shard.enqueuePendingReply(connection, format: [], in: slot, pauses: true)
@@ -31,7 +35,7 @@ enum SaveCommands {
     }
 
     /// Replies to the clients whose dumps have ended.
-    static func answerSaves(on shard: inout Shard) {
+    static func replyToFinishedSaves(on shard: inout Shard) {
         guard !shard[.redis].saves.isEmpty, let dumper = shard.store.durability.dumper else {
             return
         }
@@ -44,30 +48,30 @@ enum SaveCommands {
                 shard[.redis].saves.append(waiter)
                 continue
             }
-            Blocking.answerWaiting(waiter.ticket, reply, on: &shard)
+            Blocking.sendReply(ticket: waiter.ticket, reply, on: &shard)
         }
     }
 
     /// BGSAVE, LASTSAVE and BGREWRITEAOF, which reply immediately.
-    static func saveCommand(
-        _ facts: CommandMetadata, _ words: RESPArguments, into out: inout RESPWriter,
+    static func handleBackgroundSaveCommand(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        if facts.command == .lastsave {
+        if metadata.command == .lastsave {
             let startedS = shard.nodeState.info.startedMs / 1000
             return out.writeInteger(shard.store.durability.dumper?.metrics.lastSaveS ?? startedS)
         }
-        if facts.command == .bgsave, words.count > 1,
-            words.count > 2 || !words[1].equalsOption("schedule")
+        if metadata.command == .bgsave, arguments.count > 1,
+            arguments.count > 2 || !arguments[1].equalsOption("schedule")
         {
             return out.writeError(RedisError.syntax)
         }
-        if facts.command == .bgsave {
+        if metadata.command == .bgsave {
             guard
                 shard.store.durability.dumper?.requestDump(
                     at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard)) != nil
             else {
-                return out.writeError(isSaving)
+                return out.writeError(alreadySavingError)
             }
             // Redis waits for the end of a transaction before it forks, and its reply says so.
             return out.writeSimpleString(

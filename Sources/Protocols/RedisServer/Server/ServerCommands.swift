@@ -13,15 +13,16 @@ import Wire
 
 /// Commands about the server: its state, its configuration, its cluster.
 enum ServerCommands {
-    static func serverCommand(
-        _ facts: CommandMetadata, _ words: RESPArguments, into out: inout RESPWriter,
+    static func handleServerCommand(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, into out: inout RESPWriter,
         on shard: inout Shard
     ) {
-        switch facts.command {
+        switch metadata.command {
         case .info:
-            InfoCommand.info(words, DatabaseMetrics.all(in: &shard.store), into: &out, on: &shard)
-        case .config: ConfigCommand.config(words, into: &out, on: &shard)
-        case .cluster: cluster(words, into: &out, on: &shard)
+            InfoCommand.writeInfo(
+                arguments, databases: DatabaseMetrics.all(in: &shard.store), into: &out, on: &shard)
+        case .config: ConfigCommand.handleConfigCommand(arguments, into: &out, on: &shard)
+        case .cluster: handleClusterCommand(arguments, into: &out, on: &shard)
         case .time:
             var now = timespec()
             unsafe clock_gettime(CLOCK_REALTIME, &now)
@@ -34,8 +35,8 @@ enum ServerCommands {
             out.writeInteger(Int64(shard.store.keyspace.position))
             out.beginArray(0)
         case .wait:
-            guard out.requireInteger(words[1]) != nil else { return }
-            guard let timeout = RESPNumber.parseInteger(words[2]) else {
+            guard out.requireInteger(arguments[1]) != nil else { return }
+            guard let timeout = RESPNumber.parseInteger(arguments[2]) else {
                 return out.writeError("ERR timeout is not an integer or out of range")
             }
             guard timeout >= 0 else { return out.writeError("ERR timeout is negative") }
@@ -43,52 +44,52 @@ enum ServerCommands {
             // replicas.
             out.writeInteger(0)
         case .bgsave, .lastsave, .bgrewriteaof:
-            SaveCommands.saveCommand(facts, words, into: &out, on: &shard)
-        case .replicaof, .slaveof: replicaOf(words, into: &out, on: &shard)
+            SaveCommands.handleBackgroundSaveCommand(metadata, arguments, into: &out, on: &shard)
+        case .replicaof, .slaveof: handleReplicaOf(arguments, into: &out, on: &shard)
         default: invariantBroken("not a command about the server")
         }
     }
 
     // MARK: CLUSTER
 
-    private static var joinsAtStart: StaticString {
+    private static var joinsAtStartError: StaticString {
         "ERR A node joins a cluster when it starts: needletail LISTEN MEMBER"
     }
 
     /// A running node neither joins nor leaves a cluster, so the error gives the command that does.
-    private static func replicaOf(
-        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    private static func handleReplicaOf(
+        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        let facts = shard.nodeState.info
+        let nodeInfo = shard.nodeState.info
         let advice: String
-        if words[1].equalsOption("no"), words[2].equalsOption("one") {
+        if arguments[1].equalsOption("no"), arguments[2].equalsOption("one") {
             guard shard.clusterNodes.count > 1 else { return out.writeOK() }
             advice =
                 "A running node cannot leave its cluster. Stop it, and send to another node: "
-                + "CLUSTER FORGET \(facts.nodeID)"
+                + "CLUSTER FORGET \(nodeInfo.nodeID)"
         } else {
-            let host = String(decoding: words[1])
-            guard let port = UInt16(String(decoding: words[2])) else {
+            let host = String(decoding: arguments[1])
+            guard let port = UInt16(String(decoding: arguments[2])) else {
                 return out.writeError("ERR Invalid master port")
             }
             guard let member = Address("\(Address(host: host, port: port))") else {
-                return out.writeError(joinsAtStart)
+                return out.writeError(joinsAtStartError)
             }
             let listen = shard.nodeState.options.current.listen
             advice =
                 "A node joins a cluster when it starts. Stop this one, set the cluster's "
                 + "CLUSTER_SECRET, and run: needletail \(listen) \(member) --dir EMPTY_DIRECTORY"
         }
-        out.error("ERR ", advice)
+        out.writeError("ERR ", advice)
     }
 
-    private static func forget(
-        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    private static func handleClusterForget(
+        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        let isForced = words.count == 4 && words[3].equalsOption("force")
-        guard isForced || words.count == 3 else { return out.writeError(RedisError.syntax) }
+        let isForced = arguments.count == 4 && arguments[3].equalsOption("force")
+        guard isForced || arguments.count == 3 else { return out.writeError(RedisError.syntax) }
         let nodes = shard.clusterNodes
-        guard let node = unsafe shard.member(named: words[2].unsafeBuffer) else {
+        guard let node = unsafe shard.member(named: arguments[2].unsafeBuffer) else {
             return out.writeError("ERR Unknown node")
         }
         if node.isMe { return out.writeError("ERR I tried hard but I can't forget myself...") }
@@ -101,13 +102,13 @@ enum ServerCommands {
         let needsAll = shard.peers.exchange.view.withLock { $0?.needsAllMembers == true }
         let hasMajority = 2 * aliveCount > nodes.count && !isLogLost && !needsAll
         let gone = hasMajority ? [node.origin] : nodes.filter { !$0.isAlive }.map(\.origin)
-        let loss = Self.loss(without: gone, on: &shard)
+        let loss = Self.dataLoss(without: gone, on: &shard)
         if let lost = loss.text, isForced {
             shard.log.warn("last copies given up", ("of", lost))
         } else if let lost = loss.text {
             let (who, whom) =
                 gone.count == 1 ? ("That node", "it") : ("The unreachable nodes", "them")
-            return out.error(
+            return out.writeError(
                 "ERR ",
                 "\(who) may have the last copy of \(lost): start \(whom), or add FORCE to accept the loss"
             )
@@ -132,43 +133,44 @@ enum ServerCommands {
         out.writeSimpleString("OK")
     }
 
-    private static func cluster(
-        _ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    private static func handleClusterCommand(
+        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
     ) {
-        guard let row = out.subcommand(of: .cluster, words) else { return }
+        guard let row = out.requireSubcommand(of: .cluster, arguments) else { return }
         let id = Shard.redisClusterID(of: shard.nodeState.info.nodeID)
         let nodes = shard.clusterNodes
         switch row.name {
-        case "reshard" where nodes.count > 1: reshard(words, into: &out, on: &shard)
-        case "meet", "reshard": out.writeError(joinsAtStart)
-        case "forget": forget(words, into: &out, on: &shard)
+        case "reshard" where nodes.count > 1:
+            handleClusterReshard(arguments, into: &out, on: &shard)
+        case "meet", "reshard": out.writeError(joinsAtStartError)
+        case "forget": handleClusterForget(arguments, into: &out, on: &shard)
         case "audit":
             if nodes.count < 2 {
                 return out.writeError("ERR This node runs alone: it has nothing to compare")
             }
             shard.startReplicaAudit()
             out.writeSimpleString("OK")
-        case "keyslot": out.writeInteger(Int(Slot.forKey(words[2])))
+        case "keyslot": out.writeInteger(Int(Slot.forKey(arguments[2])))
         case "myid": out.writeBulk(id)
         case "info":
             let size = Redirects.masters(on: &shard).count { !$0.slots.isEmpty }
-            let epoch = Redirects.redirects(on: shard) ? shard.store.mapView?.map.number ?? 1 : 1
+            let epoch = Redirects.isEnabled(on: shard) ? shard.store.mapView?.map.number ?? 1 : 1
             out.writeVerbatim(
                 "txt",
                 "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n"
                     + "cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:\(max(1, nodes.count))\r\n"
                     + "cluster_size:\(size)\r\ncluster_current_epoch:\(epoch)\r\n"
                     + "cluster_my_epoch:\(epoch)\r\n")
-        case "nodes": out.writeVerbatim("txt", nodesText(on: &shard))
+        case "nodes": out.writeVerbatim("txt", clusterNodesText(on: &shard))
         case "slots": writeSlots(of: Redirects.masters(on: &shard), into: &out)
         case "shards": writeShards(of: Redirects.masters(on: &shard), into: &out, on: shard)
         case "countkeysinslot":
-            guard let slot = out.requireInteger(words[2]) else { return }
+            guard let slot = out.requireInteger(arguments[2]) else { return }
             guard slot >= 0, slot < Int64(Slot.count) else {
                 return out.writeError("ERR Invalid slot")
             }
             out.writeError("ERR Keys are not counted by slot")
-        default: out.help(.cluster)
+        default: out.writeHelp(for: .cluster)
         }
     }
 
@@ -219,9 +221,9 @@ enum ServerCommands {
         }
     }
 
-    private static func nodesText(on shard: inout Shard) -> String {
-        if Redirects.redirects(on: shard), let epoch = shard.store.mapView?.map.number {
-            return Redirects.masters(on: &shard).map { $0.line(epoch: epoch) }.joined()
+    private static func clusterNodesText(on shard: inout Shard) -> String {
+        if Redirects.isEnabled(on: shard), let epoch = shard.store.mapView?.map.number {
+            return Redirects.masters(on: &shard).map { $0.clusterNodesLine(epoch: epoch) }.joined()
         }
         let address = ClusterAddress(shard.nodeState.info.address)
         let id = Shard.redisClusterID(of: shard.nodeState.info.nodeID)
@@ -244,22 +246,27 @@ enum ServerCommands {
 
     /// Sends the new map to this shard's subscribers, as CLUSTER NODES shows it.
     static func publishTopology(on shard: inout Shard) {
-        let text = Array(nodesText(on: &shard).utf8)
-        PubSub.deliverPublished(topologyChannel.bytes, text.bytes, isSharded: false, on: &shard)
+        let text = Array(clusterNodesText(on: &shard).utf8)
+        PubSub.deliverFromOtherNode(
+            channel: topologyChannel.bytes, message: text.bytes, isSharded: false, on: &shard)
     }
 
     private static var weightMax: Double { 100 }
 
     /// `CLUSTER RESHARD [id weight]`.
-    static func reshard(_ words: RESPArguments, into out: inout RESPWriter, on shard: inout Shard) {
-        guard words.count == 2 || words.count == 4 else { return out.writeError(RedisError.syntax) }
+    static func handleClusterReshard(
+        _ arguments: RESPArguments, into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        guard arguments.count == 2 || arguments.count == 4 else {
+            return out.writeError(RedisError.syntax)
+        }
         var weights: [Origin: Int] = [:]
         let nodes = shard.clusterNodes
-        if words.count == 4 {
-            guard let node = unsafe shard.member(named: words[2].unsafeBuffer) else {
+        if arguments.count == 4 {
+            guard let node = unsafe shard.member(named: arguments[2].unsafeBuffer) else {
                 return out.writeError("ERR Unknown node")
             }
-            guard let weight = Double(String(decoding: words[3])),
+            guard let weight = Double(String(decoding: arguments[3])),
                 weight == 0 || (0.01...weightMax).contains(weight)
             else {
                 return out.writeError(
@@ -273,7 +280,7 @@ enum ServerCommands {
                 $0.isAlive && $0.origin != node.origin && map.weight(of: $0.origin) > 0
             }
             if weight == 0, left < map.replicas {
-                return out.error(
+                return out.writeError(
                     "ERR ",
                     "\(map.replicas) replicas need as many live nodes with a weight above 0, and "
                         + "only \(left) would be left: add a node, or lower replicas")
@@ -288,7 +295,7 @@ enum ServerCommands {
         out.writeOK()
     }
 
-    static func loss(without gone: [Origin], on shard: inout Shard) -> CopyCount.Loss {
+    static func dataLoss(without gone: [Origin], on shard: inout Shard) -> CopyCount.Loss {
         let copies = shard.peers.exchange.view.withLock { $0?.copies } ?? CopyCount()
         return copies.loss(without: Set(gone))
     }

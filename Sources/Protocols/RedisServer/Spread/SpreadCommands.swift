@@ -8,158 +8,187 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// Decides where a command on a spread table runs: here, on a guest of a replica, or on several.
+/// Decides where a command on a spread table runs: here, on a proxied session of a replica, or on
+/// several.
 enum SpreadCommands {
     /// The shard does nothing else while it splits a command.
     private static var splitKeysMax: Int { 16_384 }
-    static var passedBytesMax: Int { 128 << 20 }
+    static var forwardedBytesMax: Int { 128 << 20 }
 
     static var replicasDown: StaticString { "CLUSTERDOWN No replica of this key is alive" }
 
     /// nil: the command runs on this node, as it does without a map.
     @inline(never)
-    static func takeSpread(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func routeCommand(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         if shard[.sessions][session].isSubscribed && shard[.sessions][session].context.version == 2
         {
             return nil
         }
-        if shard[.sessions][session].queue != nil, facts.command != .exec {
-            return Redirects.redirectQueued(session, facts, words, on: &shard)
+        if shard[.sessions][session].queue != nil, metadata.command != .exec {
+            return Redirects.redirectQueuedCommand(
+                session, metadata: metadata, arguments: arguments, on: &shard)
         }
-        let use = SpreadKeys.spreadUse(session, facts, words, on: &shard)
-        if case .refused(let why) = use { return refuse(session, RESPText.error(why), on: &shard) }
-        if shard[.sessions][session].isGuest {
-            return Guests.takeAsGuest(connection, session, facts, words, use, on: &shard)
+        let use = SpreadKeys.slotScope(
+            session, metadata: metadata, arguments: arguments, on: &shard)
+        if case .refused(let reason) = use {
+            return replyAndDiscardTransaction(session, RESPText.error(reason), on: &shard)
         }
-        if case .none = use, shard[.sessions][session].passing == nil { return nil }
-        let passing =
-            shard[.sessions][session].passing ?? PassedCommands(connection: connection.number)
-        shard[.sessions][session].passing = passing
-        guard passing.bounced.isEmpty, passing.guests.allSatisfy({ $0.flow?.hasCapacity != false }),
+        if shard[.sessions][session].isProxied {
+            return ProxiedSessions.bounceIfGroupNotServed(
+                connection, session, metadata: metadata, arguments: arguments, use: use, on: &shard)
+        }
+        if case .none = use, shard[.sessions][session].forwarding == nil { return nil }
+        let forwarding =
+            shard[.sessions][session].forwarding ?? ForwardedCommands(connection: connection.number)
+        shard[.sessions][session].forwarding = forwarding
+        guard forwarding.bounced.isEmpty,
+            forwarding.links.allSatisfy({ $0.flow?.hasCapacity != false }),
             shard.replySlots.hasFreeSlots(.request)
-        else { return GuestLinks.awaitPassed(connection, passing, on: &shard) }
+        else { return ProxyLinks.waitForForwardedCommands(connection, forwarding, on: &shard) }
         switch use {
         case .slot(let slot):
-            return take(slot, connection, session, passing, facts, words, on: &shard)
-        case .slots: return split(connection, session, passing, facts, words, on: &shard)
+            return routeToSlot(
+                slot, for: connection, session: session, forwarding: forwarding, metadata: metadata,
+                arguments: arguments, on: &shard)
+        case .slots:
+            return splitAcrossGroups(
+                connection, session, forwarding: forwarding, metadata: metadata,
+                arguments: arguments, on: &shard)
         case .none, .everything, .refused: break
         }
-        // Any other command may depend on the passed ones: PUBLISH tells of them, SELECT and AUTH
-        // change the guest that the next ones get.
-        guard passing.isIdle || facts.command == .multi else {
-            return GuestLinks.awaitPassed(connection, passing, on: &shard)
+        // Any other command may depend on the forwarded ones. PUBLISH announces them, and SELECT
+        // and AUTH change the proxied session that the next ones use.
+        guard forwarding.isIdle || metadata.command == .multi else {
+            return ProxyLinks.waitForForwardedCommands(connection, forwarding, on: &shard)
         }
         if case .everything = use {
-            return WholeTables.coverGroups(connection, session, passing, facts, words, on: &shard)
+            return WholeTables.runOnAllGroups(
+                connection, session, forwarding: forwarding, metadata: metadata,
+                arguments: arguments, on: &shard)
         }
-        return facts.command == .wait ? passWait(connection, passing, words, on: &shard) : nil
+        return metadata.command == .wait
+            ? forwardWait(connection, forwarding, arguments: arguments, on: &shard) : nil
     }
 
     /// Answers a command with an error, and ends the transaction if the command is EXEC.
-    static func refuse(_ session: RESPSessionID, _ reply: [UInt8], on shard: inout Shard)
+    static func replyAndDiscardTransaction(
+        _ session: RESPSessionID, _ reply: [UInt8], on shard: inout Shard
+    )
         -> Monitors.HookVerdict
     {
         if shard[.sessions][session].queue != nil { shard[.sessions][session].discardTransaction() }
         shard[.redis].out.writeEncodedReply(reply.bytes)
-        return .isAnswered
+        return .handled
     }
 
     static func mayWrite(
-        _ session: RESPSessionID, _ facts: CommandMetadata, on shard: borrowing Shard
+        _ session: RESPSessionID, _ metadata: CommandMetadata, on shard: borrowing Shard
     )
         -> Bool
     {
-        guard let queue = shard[.sessions][session].queue, facts.command == .exec else {
-            return facts.flags.contains(.write) || facts.command.mayWriteByScript
-                || facts.command == .publish
+        guard let queue = shard[.sessions][session].queue, metadata.command == .exec else {
+            return metadata.flags.contains(.write) || metadata.command.mayWriteByScript
+                || metadata.command == .publish
         }
-        return queue.writes || queue.entries.contains { $0.facts.flags.contains(.pubsub) }
+        return queue.writes || queue.entries.contains { $0.metadata.flags.contains(.pubsub) }
     }
 
     // MARK: One slot
 
-    private static func take(
-        _ slot: SpreadKeys.TableSlot, _ connection: Connection, _ session: RESPSessionID,
-        _ passing: PassedCommands, _ facts: CommandMetadata, _ words: RESPArguments,
+    private static func routeToSlot(
+        _ slot: SpreadKeys.TableSlot, for connection: Connection, session: RESPSessionID,
+        forwarding: ForwardedCommands, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        if let moved = Redirects.redirection(slot, session, facts, on: &shard) {
-            return refuse(session, moved, on: &shard)
+        if let moved = Redirects.movedError(
+            for: slot, session: session, metadata: metadata, on: &shard)
+        {
+            return replyAndDiscardTransaction(session, moved, on: &shard)
         }
         let group = slot.group
         let me = shard.store.pendingChanges.origin
         guard let node = shard.chooseReplica(ofGroup: group) else {
-            return refuse(session, RESPText.error(replicasDown), on: &shard)
+            return replyAndDiscardTransaction(session, RESPText.error(replicasDown), on: &shard)
         }
-        // A blocked command has a guest even here, so that it can follow its group.
-        let blocks = facts.mayBlock(words)
-        let isDirect = node == me && !blocks && !passing.mayMissWrites(in: group, on: me)
+        // A blocked command has a proxied session even here, so that it can follow its group.
+        let blocks = metadata.mayBlock(arguments)
+        let isDirect = node == me && !blocks && !forwarding.mayMissWrites(in: group, on: me)
         let mustWait =
-            isDirect ? passing.guests.contains { $0.node == me && !$0.sent.isEmpty } : blocks
-        if mustWait && !passing.isIdle
-            || mayOvertake(connection, passing, group, at: node, on: shard)
+            isDirect ? forwarding.links.contains { $0.node == me && !$0.sent.isEmpty } : blocks
+        if mustWait && !forwarding.isIdle
+            || mayOvertake(connection, forwarding, group: group, at: node, on: shard)
         {
-            return GuestLinks.awaitPassed(connection, passing, on: &shard)
+            return ProxyLinks.waitForForwardedCommands(connection, forwarding, on: &shard)
         }
-        let writes = mayWrite(session, facts, on: shard)
+        let writes = mayWrite(session, metadata, on: shard)
         if isDirect {
-            passing.note(group, on: me, writes: writes)
+            forwarding.recordCommand(group: group, on: me, writes: writes)
             return nil
         }
         let state = unsafe shard.stateAddress(of: .redis)
-        if facts.command.runsScript,
-            unsafe !Scripting.hasScript(facts, words, into: &state.pointee.out, on: &shard)
+        if metadata.command.runsScript,
+            unsafe !Scripting.validateScriptCommand(
+                metadata, arguments, into: &state.pointee.out, on: &shard)
         {
-            return .isAnswered
+            return .handled
         }
-        let request = PassedRequest()
+        let request = ForwardedRequest()
         request.group = group
         request.writes = writes
         request.blocks = blocks
-        if blocks, facts.command == .xread { request.streamRead = PassedStreamRead(words) }
-        let bytes = shard[.sessions][session].queue?.bytes ?? words.packedBytes
-        let factor = request.streamRead == nil ? 1 : PassedStreamRead.memoryFactor
-        guard reserve(bytes * factor, for: request, on: &shard) else {
-            return refuse(session, RESPText.error(RedisError.outOfRoom), on: &shard)
+        if blocks, metadata.command == .xread {
+            request.streamRead = ForwardedStreamRead(arguments)
         }
-        let guest = GuestLinks.guestLink(
-            at: node, GuestLinks.settings(of: session, on: shard), passing, shard: group, on: &shard
+        let bytes = shard[.sessions][session].queue?.bytes ?? arguments.packedBytes
+        let factor = request.streamRead == nil ? 1 : ForwardedStreamRead.memoryFactor
+        guard reserveMemory(bytes * factor, for: request, on: &shard) else {
+            return replyAndDiscardTransaction(
+                session, RESPText.error(RedisError.outOfClientMemory), on: &shard)
+        }
+        let link = ProxyLinks.findOrOpenLink(
+            at: node, settings: ProxyLinks.settings(of: session, on: shard), forwarding: forwarding,
+            shard: group, on: &shard
         )
-        if let reply = fill(request, for: guest, connection, session, facts, words, on: &shard) {
-            return refuse(session, reply, on: &shard)
+        if let reply = encodeRequest(
+            request, for: link, connection: connection, session: session, metadata: metadata,
+            arguments: arguments, on: &shard)
+        {
+            return replyAndDiscardTransaction(session, reply, on: &shard)
         }
         guard
-            let answer = GuestLinks.awaitPassedReply(
+            let sendReply = ProxyLinks.reserveReplyHandler(
                 connection, pauses: blocks, isNeeded: writes, on: &shard)
         else {
-            return .isAnswered
+            return .handled
         }
         if blocks { connection.flags.insert(.waiting) }
-        request.finish = answer
-        GuestLinks.pass(request, to: guest, passing, on: &shard)
-        return .isAnswered
+        request.finish = sendReply
+        ProxyLinks.forward(request, to: link, forwarding: forwarding, on: &shard)
+        return .handled
     }
 
     /// Whether a command on that node could run before an earlier one about its group.
     private static func mayOvertake(
-        _ connection: Connection, _ passing: PassedCommands, _ group: Int, at node: Origin,
+        _ connection: Connection, _ forwarding: ForwardedCommands, group: Int, at node: Origin,
         on shard: borrowing Shard
     ) -> Bool {
-        let last = passing.lastNodes[group]
+        let last = forwarding.lastNodes[group]
         guard last != 0, last != node else { return false }
-        return !passing.isIdle
+        return !forwarding.isIdle
             || (last == shard.store.pendingChanges.origin && connection.pendingCount > 0)
     }
 
     /// A request is kept until it is answered, in case it has to go elsewhere.
-    private static func reserve(_ bytes: Int, for request: PassedRequest, on shard: inout Shard)
+    private static func reserveMemory(
+        _ bytes: Int, for request: ForwardedRequest, on shard: inout Shard
+    )
         -> Bool
     {
         guard bytes > ReplyMemory.inlineBytesMax else { return true }
-        guard bytes <= passedBytesMax else { return false }
+        guard bytes <= forwardedBytesMax else { return false }
         let held = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
         request.held = held
         shard.replyMemory.dropUnusedTexts(for: bytes)
@@ -168,135 +197,146 @@ enum SpreadCommands {
         return false
     }
 
-    /// Writes the command, or the whole transaction. Returns a reply if nothing is to be passed.
-    private static func fill(
-        _ request: PassedRequest, for guest: GuestLink, _ connection: Connection,
-        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+    /// Writes the command, or the whole transaction. Returns a reply if nothing is to be forwarded.
+    private static func encodeRequest(
+        _ request: ForwardedRequest, for link: ProxyLink, connection: Connection,
+        session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> [UInt8]? {
         let watched = shard[.sessions][session].watched
-        // The guest is not told when its client stops watching.
-        if watched.isEmpty, facts.command == .watch || facts.command == .exec {
-            request.add(encoded: GuestTalk.command("unwatch"))
+        // The proxied session is not notified when its client stops watching.
+        if watched.isEmpty, metadata.command == .watch || metadata.command == .exec {
+            request.add(encoded: ProxyControl.encodeCommand("unwatch"))
         }
-        if facts.command == .watch {
-            guard Multi.mayWatch(connection, session, words, on: &shard) else {
-                return RESPTransaction.outOfRoom
+        if metadata.command == .watch {
+            guard Multi.reserveWatchMemory(connection, session, arguments: arguments, on: &shard)
+            else {
+                return RESPTransaction.outOfClientMemory
             }
-            let key = Array(words[1].extracting(first: Key.bytesMax + 1))
+            let key = Array(arguments[1].extracting(first: Key.bytesMax + 1))
             shard[.sessions][session].watched.append(
-                WatchedKey(table: guest.settings.table, key: key, stamp: guest.watchMark))
+                WatchedKey(table: link.settings.table, key: key, stamp: link.watchMark))
         }
         if let queue = shard[.sessions][session].queue {
-            guard watched.allSatisfy({ $0.stamp == guest.watchMark }) else {
-                return RESPText.nullArray(version: guest.settings.version)
+            guard watched.allSatisfy({ $0.stamp == link.watchMark }) else {
+                return RESPText.nullArray(version: link.settings.version)
             }
             request.isWatched = !watched.isEmpty
-            request.add(encoded: GuestTalk.command("multi"))
-            for (number, entry) in queue.entries.enumerated() {
-                queue.withWords(number) { add(entry.facts, $0, to: request, on: &shard) }
+            request.add(encoded: ProxyControl.encodeCommand("multi"))
+            for (index, entry) in queue.entries.enumerated() {
+                queue.withArguments(at: index) {
+                    appendCommand(entry.metadata, $0, to: request, on: &shard)
+                }
             }
             shard[.sessions][session].discardTransaction()
         }
-        add(facts, words, to: request, on: &shard)
+        appendCommand(metadata, arguments, to: request, on: &shard)
         return nil
     }
 
     /// The replica may not know a script, so its text takes the place of its name.
-    private static func add(
-        _ facts: CommandMetadata, _ words: RESPArguments, to request: PassedRequest,
+    private static func appendCommand(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, to request: ForwardedRequest,
         on shard: inout Shard
     ) {
-        guard facts.command.namesScript,
-            case .success(let text) = Scripting.script(facts.command, words, on: &shard)
-        else { return request.add(words) }
-        request.begin(words: words.count)
-        let name: StaticString = facts.command == .evalsha ? "eval" : "eval_ro"
+        guard metadata.command.namesScript,
+            case .success(let text) = Scripting.scriptText(metadata.command, arguments, on: &shard)
+        else { return request.add(arguments) }
+        request.beginCommand(argumentCount: arguments.count)
+        let name: StaticString = metadata.command == .evalsha ? "eval" : "eval_ro"
         let source = text.bytes
-        request.add(word: name.bytes)
-        request.add(word: source.bytes)
-        request.add(words, from: 2)
+        request.add(argument: name.bytes)
+        request.add(argument: source.bytes)
+        request.add(arguments, from: 2)
     }
 
     // MARK: Several slots
 
-    /// Passes one command for each group, or for each slot of a strong table, and joins the replies.
-    private static func split(
-        _ connection: Connection, _ session: RESPSessionID, _ passing: PassedCommands,
-        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+    /// Forwards one command for each group, or for each slot of a strong table, and joins the
+    /// replies.
+    private static func splitAcrossGroups(
+        _ connection: Connection, _ session: RESPSessionID, forwarding: ForwardedCommands,
+        metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        let settings = GuestLinks.settings(of: session, on: shard)
-        let step = Int(facts.keyStep)
-        guard (words.count - 1) % step == 0 else {
-            shard[.redis].out.wrongArity(facts.command)
-            return .isAnswered
+        let settings = ProxyLinks.settings(of: session, on: shard)
+        let step = Int(metadata.keyStep)
+        guard (arguments.count - 1) % step == 0 else {
+            shard[.redis].out.writeWrongArityError(metadata.command)
+            return .handled
         }
-        guard words.count / step <= splitKeysMax else {
+        guard arguments.count / step <= splitKeysMax else {
             return StrongCommands.refuseCommand(
                 "ERR a command on several slots takes at most 16384 keys", on: &shard)
         }
         let isStrong = shard.store.isStrong(settings.table)
         var bySlot: [UInt16: [Int]] = [:]
-        for place in facts.keyIndices(in: words) {
-            let slot = SpreadKeys.tableSlot(of: words[place], in: settings.table, on: &shard).slot
+        for index in metadata.keyIndices(in: arguments) {
+            let slot = SpreadKeys.tableSlot(of: arguments[index], in: settings.table, on: &shard)
+                .slot
             bySlot[isStrong ? slot : slot - slot % UInt16(Slot.slotsPerGroup), default: []]
-                .append(place)
+                .append(index)
         }
-        var parts: [(group: Int, node: Origin, places: [Int])] = []
-        for (slot, places) in bySlot {
+        var parts: [(group: Int, node: Origin, indices: [Int])] = []
+        for (slot, indices) in bySlot {
             let group = Slot.group(of: slot)
             guard let node = shard.chooseReplica(ofGroup: group) else {
                 return StrongCommands.refuseCommand(replicasDown, on: &shard)
             }
-            if mayOvertake(connection, passing, group, at: node, on: shard) {
-                return GuestLinks.awaitPassed(connection, passing, on: &shard)
+            if mayOvertake(connection, forwarding, group: group, at: node, on: shard) {
+                return ProxyLinks.waitForForwardedCommands(connection, forwarding, on: &shard)
             }
-            parts.append((group, node, places))
+            parts.append((group, node, indices))
         }
-        let whole = PassedRequest()
-        guard reserve(words.packedBytes, for: whole, on: &shard) else {
-            return StrongCommands.refuseCommand(RedisError.outOfRoom, on: &shard)
+        let whole = ForwardedRequest()
+        guard reserveMemory(arguments.packedBytes, for: whole, on: &shard) else {
+            return StrongCommands.refuseCommand(RedisError.outOfClientMemory, on: &shard)
         }
-        guard let answer = GuestLinks.awaitPassedReply(connection, pauses: false, on: &shard) else {
-            return .isAnswered
+        guard let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: false, on: &shard)
+        else {
+            return .handled
         }
-        let command = facts.command
-        let places = parts.map(\.places)
-        let collect = collector(of: parts.count, for: shard.tenant(of: connection), on: shard) {
+        let command = metadata.command
+        let indices = parts.map(\.indices)
+        let collect = makeReplyCollector(
+            of: parts.count, for: shard.tenant(of: connection), on: shard
+        ) {
             shard, replies in
-            answer(&shard, joined(replies, of: command, at: places))
+            sendReply(&shard, mergeReplies(replies, of: command, at: indices))
         }
-        for (number, part) in parts.enumerated() {
-            let request = PassedRequest()
+        for (index, part) in parts.enumerated() {
+            let request = ForwardedRequest()
             request.group = part.group
             request.held = whole.held
-            request.writes = facts.flags.contains(.write)
-            request.begin(words: 1 + step * part.places.count)
-            request.add(word: words[0])
-            for place in part.places {
-                for word in place..<place + step {
-                    request.add(word: words[word])
+            request.writes = metadata.flags.contains(.write)
+            request.beginCommand(argumentCount: 1 + step * part.indices.count)
+            request.add(argument: arguments[0])
+            for index in part.indices {
+                for position in index..<index + step {
+                    request.add(argument: arguments[position])
                 }
             }
-            request.finish = { collect(&$0, number, $1) }
-            GuestLinks.pass(
+            request.finish = { collect(&$0, index, $1) }
+            ProxyLinks.forward(
                 request,
-                to: GuestLinks.guestLink(
-                    at: part.node, settings, passing, shard: part.group, on: &shard), passing,
+                to: ProxyLinks.findOrOpenLink(
+                    at: part.node, settings: settings, forwarding: forwarding, shard: part.group,
+                    on: &shard), forwarding: forwarding,
                 on: &shard)
         }
-        return .isAnswered
+        return .handled
     }
 
-    private static func joined(_ replies: [[UInt8]], of command: RESPCommand, at places: [[Int]])
+    private static func mergeReplies(
+        _ replies: [[UInt8]], of command: RESPCommand, at indices: [[Int]]
+    )
         -> [UInt8]
     {
         if let error = firstError(in: replies) { return error }
         guard command == .mget else { return command == .mset ? RESPText.ok : sum(of: replies) }
-        var values = [[UInt8]](repeating: [], count: places.reduce(0) { $0 + $1.count })
-        for (reply, places) in zip(replies, places) {
-            for (place, value) in zip(places, RESPText.splitElements(reply)) {
-                values[place - 1] = value
+        var values = [[UInt8]](repeating: [], count: indices.reduce(0) { $0 + $1.count })
+        for (reply, indices) in zip(replies, indices) {
+            for (index, value) in zip(indices, RESPText.splitElements(reply)) {
+                values[index - 1] = value
             }
         }
         return values.reduce(into: RESPText.arrayHead(count: values.count)) { $0 += $1 }
@@ -312,18 +352,18 @@ enum SpreadCommands {
     }
 
     /// Returns a function that takes the reply to each part, and calls `then` after the last.
-    static func collector(
-        of count: Int, for payer: Tenant, on shard: borrowing Shard,
+    static func makeReplyCollector(
+        of count: Int, for tenant: Tenant, on shard: borrowing Shard,
         _ then: @escaping (inout Shard, [[UInt8]]) -> Void
     ) -> (inout Shard, Int, [UInt8]) -> Void {
         var replies = [[UInt8]](repeating: [], count: count)
         var left = count
-        let held = HeldBytes(countedIn: shard.clientMemory, for: payer)
-        return { shard, number, reply in
+        let held = HeldBytes(countedIn: shard.clientMemory, for: tenant)
+        return { shard, index, reply in
             let isShort = reply.count <= RESPTransaction.replyHeadBytes
             let fits = isShort || held.tryGrow(by: reply.count)
             if !fits { shard.replyMemory.signalMemoryPressure() }
-            replies[number] = fits ? reply : RESPTransaction.outOfRoom
+            replies[index] = fits ? reply : RESPTransaction.outOfClientMemory
             left -= 1
             if left == 0 { then(&shard, replies) }
         }
@@ -331,27 +371,27 @@ enum SpreadCommands {
 
     // MARK: WAIT
 
-    /// Asks the guests that have written. Then WAIT is parsed again and runs here, and its answer
-    /// is the lowest of all.
-    private static func passWait(
-        _ connection: Connection, _ passing: PassedCommands, _ words: RESPArguments,
+    /// Asks the proxied sessions that have written. Then WAIT is parsed again and runs here, and
+    /// its reply is the lowest of all.
+    private static func forwardWait(
+        _ connection: Connection, _ forwarding: ForwardedCommands, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        let guests = passing.guests.filter(\.hasWritten)
-        guard !guests.isEmpty, passing.receiptsMax == nil,
-            let wanted = RESPNumber.parseInteger(words[1]),
-            RESPNumber.parseInteger(words[2]) ?? -1 >= 0, !shard[.redis].mutes
+        let links = forwarding.links.filter(\.hasWritten)
+        guard !links.isEmpty, forwarding.receiptsMax == nil,
+            let wanted = RESPNumber.parseInteger(arguments[1]),
+            RESPNumber.parseInteger(arguments[2]) ?? -1 >= 0, !shard[.redis].isReplyMuted
         else { return nil }
-        for guest in guests {
-            let request = PassedRequest()
-            request.add(words)
+        for link in links {
+            let request = ForwardedRequest()
+            request.add(arguments)
             request.finish = { _, reply in
                 let count = Int(RESPText.parseInteger(reply) ?? 0)
-                if count >= wanted, wanted > 0 { guest.hasWritten = false }
-                passing.receiptsMax = min(count, passing.receiptsMax ?? count)
+                if count >= wanted, wanted > 0 { link.hasWritten = false }
+                forwarding.receiptsMax = min(count, forwarding.receiptsMax ?? count)
             }
-            GuestLinks.pass(request, to: guest, passing, on: &shard)
+            ProxyLinks.forward(request, to: link, forwarding: forwarding, on: &shard)
         }
-        return GuestLinks.awaitPassed(connection, passing, on: &shard)
+        return ProxyLinks.waitForForwardedCommands(connection, forwarding, on: &shard)
     }
 }

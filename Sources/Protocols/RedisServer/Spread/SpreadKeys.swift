@@ -36,43 +36,46 @@ enum SpreadKeys {
         return TableSlot(table: table, slot: slot)
     }
 
-    static func spreadUse(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+    static func slotScope(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> SpreadUse {
         let table = context.table
-        switch facts.command {
+        switch metadata.command {
         case .flushall, .save, .bgsave: return shard.store.spreadsDatabases ? .everything : .none
         case .move, .copy:
-            guard let target = Execution.targetTable(facts, words, context, on: shard),
+            guard
+                let target = Execution.targetTable(
+                    metadata, arguments, context: context, on: shard),
                 target != table
             else { break }
             return shard.store.isSpread(target) || shard.store.isSpread(table)
                 ? .refused(crossSlot) : .none
         default: break
         }
-        guard !facts.flags.contains(.pubsub), shard.store.isSpread(table) else { return .none }
-        switch facts.command {
+        guard !metadata.flags.contains(.pubsub), shard.store.isSpread(table) else { return .none }
+        switch metadata.command {
         case .keys, .scan, .dbsize, .randomkey, .flushdb: return .everything
-        case .debug where words[1].equalsOption("populate"):
+        case .debug where arguments[1].equalsOption("populate"):
             return .refused("ERR DEBUG POPULATE does not work on a spread table")
         case .object, .memory, .debug:
             let hasKey =
-                words.count > 2
-                && (facts.command == .object || words[1].equalsOption("usage")
-                    || words[1].equalsOption("object") || words[1].equalsOption("digest-value"))
-            return hasKey ? .slot(tableSlot(of: words[2], in: table, on: &shard)) : .none
+                arguments.count > 2
+                && (metadata.command == .object || arguments[1].equalsOption("usage")
+                    || arguments[1].equalsOption("object")
+                    || arguments[1].equalsOption("digest-value"))
+            return hasKey ? .slot(tableSlot(of: arguments[2], in: table, on: &shard)) : .none
         case .sort, .sortRO:
-            if SortingAcross.sortsByOtherKeys(words) {
+            if CrossShardSort.sortsByOtherKeys(arguments) {
                 return .refused("ERR SORT takes no patterns in BY and GET on a spread table")
             }
         default: break
         }
         var found: TableSlot?
-        for place in facts.keyIndices(in: words) {
-            let one = tableSlot(of: words[place], in: table, on: &shard)
+        for index in metadata.keyIndices(in: arguments) {
+            let one = tableSlot(of: arguments[index], in: table, on: &shard)
             if let found, found != one {
-                let splits = facts.acrossShards == .split && facts.command != .msetnx
+                let splits = metadata.acrossShards == .split && metadata.command != .msetnx
                 return splits ? .slots : .refused(crossSlot)
             }
             found = one
@@ -80,23 +83,24 @@ enum SpreadKeys {
         return found.map(SpreadUse.slot) ?? .none
     }
 
-    /// Like `spreadUse`, for a command that a client has sent by itself.
-    static func spreadUse(
-        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+    /// Like `slotScope`, for a command that a client has sent by itself.
+    static func slotScope(
+        _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> SpreadUse {
-        if facts.command == .exec { return spreadUse(ofTransaction: session, on: &shard) }
+        if metadata.command == .exec { return slotScope(ofTransaction: session, on: &shard) }
         let context = shard[.sessions][session].context
         // Only a replica knows the owner of the topic's record.
-        guard facts.command == .publish, let path = TopicChannels.topic(ofChannel: words[1]) else {
-            return spreadUse(facts, words, context, on: &shard)
+        guard metadata.command == .publish, let path = TopicChannels.topic(ofChannel: arguments[1])
+        else {
+            return slotScope(metadata, arguments, context: context, on: &shard)
         }
         let table = shard.store.resolveTable(path.table.bytes, for: context.caller, writes: true)
         guard let table, shard.store.isSpread(table) else { return .none }
         return .slot(tableSlot(of: path.key.bytes, in: table, on: &shard))
     }
 
-    private static func spreadUse(ofTransaction session: RESPSessionID, on shard: inout Shard)
+    private static func slotScope(ofTransaction session: RESPSessionID, on shard: inout Shard)
         -> SpreadUse
     {
         guard var queue = shard[.sessions][session].queue, !queue.isBroken else { return .none }
@@ -111,18 +115,18 @@ enum SpreadKeys {
             }
             slots.append(tableSlot(of: one.key.bytes, in: one.table, on: &shard))
         }
-        for (number, entry) in queue.entries.enumerated() {
-            switch queue.withWords(
-                number, { spreadUse(entry.facts, $0, entry.context, on: &shard) })
+        for (index, entry) in queue.entries.enumerated() {
+            switch queue.withArguments(
+                at: index, { slotScope(entry.metadata, $0, context: entry.context, on: &shard) })
             {
             case .slot(let slot): slots.append(slot)
             case .slots: return .refused(crossSlot)
-            case .refused(let why): return .refused(why)
+            case .refused(let reason): return .refused(reason)
             case .everything:
                 return .refused("EXECABORT A transaction cannot cover a whole spread table")
             case .none:
-                if usesRecords(entry.facts) { hasOthers = true }
-                if [.select, .client, .hello, .acl].contains(entry.facts.command) {
+                if usesRecords(entry.metadata) { hasOthers = true }
+                if [.select, .client, .hello, .acl].contains(entry.metadata.command) {
                     changesSession = true
                 }
             }
@@ -134,17 +138,17 @@ enum SpreadKeys {
             "EXECABORT A transaction on a spread table takes no SELECT, CLIENT, HELLO or ACL")
     }
 
-    private static func usesRecords(_ facts: CommandMetadata) -> Bool {
-        !facts.flags.isDisjoint(with: [.write, .readonly]) && !facts.flags.contains(.pubsub)
+    private static func usesRecords(_ metadata: CommandMetadata) -> Bool {
+        !metadata.flags.isDisjoint(with: [.write, .readonly]) && !metadata.flags.contains(.pubsub)
     }
 
     /// Whether a script may run a command. It has the slot of its declared keys, and no other.
     @inline(never)
     static func staysInSlot(
-        _ run: ScriptRun, _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+        _ run: ScriptRun, metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        switch spreadUse(facts, words, run.context, on: &shard) {
-        case .none: run.slot == nil || !usesRecords(facts)
+        switch slotScope(metadata, arguments, context: run.context, on: &shard) {
+        case .none: run.slot == nil || !usesRecords(metadata)
         case .slot(let slot): slot == run.slot
         case .slots, .everything, .refused: false
         }

@@ -17,125 +17,134 @@ enum WholeTables {
     private static var tableWalksMax: Int { 64 }
 
     /// A command that is on its way to the nodes.
-    private struct Survey {
+    private struct FanOut {
         let command: RESPCommand
-        let words: [[UInt8]]
-        let settings: GuestSettings
-        let passing: PassedCommands
+        let arguments: [[UInt8]]
+        let settings: ProxiedSessionSettings
+        let forwarding: ForwardedCommands
         var retry: Retry
-        let answer: GuestLinks.ReplyTaker
+        let sendReply: ProxyLinks.ReplyHandler
     }
 
-    static func coverGroups(
-        _ connection: Connection, _ session: RESPSessionID, _ passing: PassedCommands,
-        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+    static func runOnAllGroups(
+        _ connection: Connection, _ session: RESPSessionID, forwarding: ForwardedCommands,
+        metadata: CommandMetadata, arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        let settings = GuestLinks.settings(of: session, on: shard)
+        let settings = ProxyLinks.settings(of: session, on: shard)
         // A cluster client asks every node itself.
-        if facts.command != .flushall, Redirects.isRedirected(settings.table, on: &shard) {
-            return coverLedGroups(connection, session, facts, words, on: &shard)
+        if metadata.command != .flushall, Redirects.usesRedirects(for: settings.table, on: &shard) {
+            return runOnPrimaryGroups(
+                connection, session, metadata: metadata, arguments: arguments, on: &shard)
         }
-        // No valid command has more words, and each node gets a copy.
-        guard words.count <= 8, words.packedBytes <= 4 * Key.bytesMax else {
+        // No valid command has more arguments, and each node gets a copy.
+        guard arguments.count <= 8, arguments.packedBytes <= 4 * Key.bytesMax else {
             return StrongCommands.refuseCommand(RedisError.syntax, on: &shard)
         }
         // The connection's earlier writes may still be on their way to other shards.
         guard connection.pendingCount == 0 else {
-            return GuestLinks.awaitPassed(connection, passing, on: &shard)
+            return ProxyLinks.waitForForwardedCommands(connection, forwarding, on: &shard)
         }
-        guard let answer = GuestLinks.awaitPassedReply(connection, pauses: true, on: &shard) else {
-            return .isAnswered
+        guard let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: true, on: &shard)
+        else {
+            return .handled
         }
-        ask(
-            Survey(
-                command: facts.command, words: (0..<words.count).map { Array(words[$0]) },
-                settings: settings, passing: passing,
-                retry: Retry(at: shard.turn.nowMs, timeoutMs: GuestLinks.bouncingMsMax),
-                answer: answer), on: &shard)
-        return .isAnswered
+        queryAllNodes(
+            FanOut(
+                command: metadata.command,
+                arguments: (0..<arguments.count).map { Array(arguments[$0]) },
+                settings: settings, forwarding: forwarding,
+                retry: Retry(at: shard.turn.nowMs, timeoutMs: ProxyLinks.retryMsMax),
+                sendReply: sendReply), on: &shard)
+        return .handled
     }
 
-    private static func ask(_ survey: Survey, on shard: inout Shard) {
-        guard let mapView = shard.store.mapView, !survey.passing.isOver else {
-            return survey.answer(&shard, RESPText.error(GuestLinks.noAnswer))
+    private static func queryAllNodes(_ fanOut: FanOut, on shard: inout Shard) {
+        guard let mapView = shard.store.mapView, !fanOut.forwarding.isClosed else {
+            return fanOut.sendReply(&shard, RESPText.error(ProxyLinks.noReplicaError))
         }
         let primaries = (0..<Slot.groups).compactMap(mapView.firstReplica)
         guard primaries.count == Slot.groups else {
-            return survey.answer(
+            return fanOut.sendReply(
                 &shard, RESPText.error("CLUSTERDOWN Some keys have no live replica"))
         }
-        if survey.command == .scan {
-            let word = survey.words[1]
-            let cursor = SpreadCursor(word.bytes, primaries: primaries)
+        if fanOut.command == .scan {
+            let cursorText = fanOut.arguments[1]
+            let cursor = SpreadCursor(cursorText.bytes, primaries: primaries)
             guard let cursor else {
-                return survey.answer(&shard, RESPText.error("ERR invalid cursor"))
+                return fanOut.sendReply(&shard, RESPText.error("ERR invalid cursor"))
             }
-            return scan(survey, from: cursor, primaries, found: [], on: &shard)
+            return scanAcrossNodes(
+                fanOut, from: cursor, primaries: primaries, found: [], on: &shard)
         }
         let nodes = Set(primaries)
-        let collect = SpreadCommands.collector(
-            of: nodes.count, for: Tenant(survey.settings.caller), on: shard
+        let collect = SpreadCommands.makeReplyCollector(
+            of: nodes.count, for: Tenant(fanOut.settings.caller), on: shard
         ) {
             shard, replies in
-            if !endsEarly(survey, replies, on: &shard) {
-                survey.answer(&shard, joined(replies, survey))
+            if !failOrRetryIfNeeded(fanOut, replies, on: &shard) {
+                fanOut.sendReply(&shard, mergeReplies(replies, for: fanOut))
             }
         }
-        for (number, node) in nodes.enumerated() {
-            ask(node, survey.words, survey, primaries, on: &shard) { collect(&$0, number, $1) }
+        for (index, node) in nodes.enumerated() {
+            queryNode(
+                node, arguments: fanOut.arguments, for: fanOut, primaries: primaries, on: &shard
+            ) { collect(&$0, index, $1) }
         }
     }
 
-    private static func ask(
-        _ node: Origin, _ words: [[UInt8]], _ survey: Survey, _ primaries: [Origin],
-        on shard: inout Shard, then finish: @escaping GuestLinks.ReplyTaker
+    private static func queryNode(
+        _ node: Origin, arguments: [[UInt8]], for fanOut: FanOut, primaries: [Origin],
+        on shard: inout Shard, then finish: @escaping ProxyLinks.ReplyHandler
     ) {
-        let request = PassedRequest()
-        let passing = survey.passing
+        let request = ForwardedRequest()
+        let forwarding = fanOut.forwarding
         let groups = GroupSet { primaries[$0] == node }
         request.finish = finish
-        request.writes = survey.command == .flushdb || survey.command == .flushall
+        request.writes = fanOut.command == .flushdb || fanOut.command == .flushall
         // A flush must also delete what other clients have written on other replicas.
         request.catchesUp = request.writes
         for group in groups {
-            if passing.mayMissWrites(in: group, on: node) { request.catchesUp = true }
-            if request.writes { passing.note(group, on: node, writes: true) }
+            if forwarding.mayMissWrites(in: group, on: node) { request.catchesUp = true }
+            if request.writes { forwarding.recordCommand(group: group, on: node, writes: true) }
         }
-        request.add(encoded: GuestTalk.expect(groups))
-        request.begin(words: words.count)
-        for word in words { request.add(word: word.bytes) }
-        if !request.writes, survey.command != .bgsave {
+        request.add(encoded: ProxyControl.expectPrimaryCommand(groups))
+        request.beginCommand(argumentCount: arguments.count)
+        for argument in arguments { request.add(argument: argument.bytes) }
+        if !request.writes, fanOut.command != .bgsave {
             // The map may change while the node goes through its keys.
-            request.add(encoded: GuestTalk.expect(groups))
+            request.add(encoded: ProxyControl.expectPrimaryCommand(groups))
             request.trailing = 1
         }
-        let guest = GuestLinks.guestLink(
-            at: node, survey.settings, passing, shard: Int(passing.connection), on: &shard)
-        GuestLinks.pass(request, to: guest, passing, on: &shard)
+        let link = ProxyLinks.findOrOpenLink(
+            at: node, settings: fanOut.settings, forwarding: forwarding,
+            shard: Int(forwarding.connection), on: &shard)
+        ProxyLinks.forward(request, to: link, forwarding: forwarding, on: &shard)
     }
 
     /// Handles an error, and asks again if a node had another map or gave no reply.
-    private static func endsEarly(_ survey: Survey, _ replies: [[UInt8]], on shard: inout Shard)
+    private static func failOrRetryIfNeeded(
+        _ fanOut: FanOut, _ replies: [[UInt8]], on shard: inout Shard
+    )
         -> Bool
     {
         if let error = SpreadCommands.firstError(in: replies) {
-            survey.answer(&shard, error)
+            fanOut.sendReply(&shard, error)
             return true
         }
-        guard replies.contains(where: { GuestTalk.Reply($0) == .notRun }) else { return false }
-        var next = survey
+        guard replies.contains(where: { ProxyControl.Reply($0) == .notRun }) else { return false }
+        var next = fanOut
         if next.retry.recordFailure(isWrite: false, mayHaveRun: false, at: shard.turn.nowMs)
             == .again
         {
-            shard.after(ms: next.retry.pauseMs) { [next] in ask(next, on: &$0) }
+            shard.after(ms: next.retry.pauseMs) { [next] in queryAllNodes(next, on: &$0) }
         } else {
-            survey.answer(&shard, RESPText.error(GuestLinks.noAnswer))
+            fanOut.sendReply(&shard, RESPText.error(ProxyLinks.noReplicaError))
         }
         return true
     }
 
-    private static func joined(_ replies: [[UInt8]], _ survey: Survey) -> [UInt8] {
-        switch survey.command {
+    private static func mergeReplies(_ replies: [[UInt8]], for fanOut: FanOut) -> [UInt8] {
+        switch fanOut.command {
         case .dbsize: return SpreadCommands.sum(of: replies)
         case .randomkey:
             return replies.filter { RESPText.parseBulk($0) != nil }.randomElement() ?? replies[0]
@@ -147,26 +156,28 @@ enum WholeTables {
         }
     }
 
-    private static func scan(
-        _ survey: Survey, from cursor: SpreadCursor, _ primaries: [Origin], found: [[UInt8]],
+    private static func scanAcrossNodes(
+        _ fanOut: FanOut, from cursor: SpreadCursor, primaries: [Origin], found: [[UInt8]],
         on shard: inout Shard
     ) {
-        var words = survey.words
-        words[1] = Array("\(cursor.inner)".utf8)
-        ask(cursor.node, words, survey, primaries, on: &shard) { shard, reply in
-            if endsEarly(survey, [reply], on: &shard) { return }
+        var arguments = fanOut.arguments
+        arguments[1] = Array("\(cursor.inner)".utf8)
+        queryNode(cursor.node, arguments: arguments, for: fanOut, primaries: primaries, on: &shard)
+        { shard, reply in
+            if failOrRetryIfNeeded(fanOut, [reply], on: &shard) { return }
             // The elements are the cursor, the head of the key array, and the keys.
             let elements = RESPText.splitElements(reply)
             let found = found + elements.dropFirst(2)
             var next = cursor
             next.advance(
                 to: RESPText.parseBulkNumber(elements.first ?? []) ?? 0, primaries: primaries)
-            if next.node > cursor.node, found.count < scannedKeysMin, !survey.passing.isOver {
-                return scan(survey, from: next, primaries, found: found, on: &shard)
+            if next.node > cursor.node, found.count < scannedKeysMin, !fanOut.forwarding.isClosed {
+                return scanAcrossNodes(
+                    fanOut, from: next, primaries: primaries, found: found, on: &shard)
             }
             let text = "\(next.number)"
             let head = Array("*2\r\n$\(text.utf8.count)\r\n\(text)\r\n*\(found.count)\r\n".utf8)
-            survey.answer(&shard, found.reduce(into: head) { $0 += $1 })
+            fanOut.sendReply(&shard, found.reduce(into: head) { $0 += $1 })
         }
     }
 
@@ -174,22 +185,24 @@ enum WholeTables {
 
     /// DBSIZE and FLUSHDB go through the records, because a table's count includes groups that
     /// other nodes lead. nil: the command runs as usual.
-    static func coverLedGroups(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func runOnPrimaryGroups(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
         let context = shard[.sessions][session].context
-        guard facts.command == .dbsize || facts.command == .flushdb,
+        guard metadata.command == .dbsize || metadata.command == .flushdb,
             shard.store.isSpread(context.table), let groups = shard.store.mapView?.primaryGroups
         else { return nil }
-        if let verdict = StrongCommands.takeStrong(connection, session, facts, words, on: &shard),
+        if let verdict = StrongCommands.admitCommand(
+            connection, session, metadata: metadata, arguments: arguments, on: &shard),
             verdict != .proceed
         {
             return verdict
         }
         let hasOption =
-            words.count == 2 && (words[1].equalsOption("async") || words[1].equalsOption("sync"))
-        guard words.count == 1 || hasOption else {
+            arguments.count == 2
+            && (arguments[1].equalsOption("async") || arguments[1].equalsOption("sync"))
+        guard arguments.count == 1 || hasOption else {
             return StrongCommands.refuseCommand(RedisError.syntax, on: &shard)
         }
         let everyKey = RawSpan()
@@ -201,24 +214,26 @@ enum WholeTables {
         }
         // A walk goes on after its client has left, so connections do not bound their number.
         guard shard[.redis].tableWalks < tableWalksMax else {
-            return StrongCommands.refuseCommand(TransactionJournal.busy, on: &shard)
+            return StrongCommands.refuseCommand(TransactionJournal.busyError, on: &shard)
         }
-        guard let answer = GuestLinks.awaitPassedReply(connection, pauses: true, on: &shard) else {
-            return .isAnswered
+        guard let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: true, on: &shard)
+        else {
+            return .handled
         }
-        InfoCommand.countCommand(facts, on: &shard)
+        InfoCommand.countCommand(metadata, on: &shard)
         shard[.redis].tableWalks += 1
         let finish = { (shard: inout Shard, parts: [PrefixResult]) in
             shard[.redis].tableWalks -= 1
             let tally = PrefixResult(joining: parts)
             if let failure = tally.failure {
-                return answer(&shard, RESPText.error("ERR \(failure.message)"))
+                return sendReply(&shard, RESPText.error("ERR \(failure.message)"))
             }
-            answer(&shard, facts.command == .dbsize ? RESPText.integer(tally.count) : RESPText.ok)
+            sendReply(
+                &shard, metadata.command == .dbsize ? RESPText.integer(tally.count) : RESPText.ok)
         }
         let walk = PrefixWalk(context.table)
         let node = Credential(caller: .admin)
-        if facts.command == .dbsize {
+        if metadata.command == .dbsize {
             let job = PrefixCount(walk: walk, credential: node, groups: groups)
             shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         } else {
@@ -227,6 +242,6 @@ enum WholeTables {
             job.groups = groups
             shard.runOnAllShards(job, for: Tenant(context.caller), then: finish)
         }
-        return .isAnswered
+        return .handled
     }
 }

@@ -10,35 +10,37 @@ enum CommandLocks {
     /// The keys that a command uses on this shard. Commands that go through all keys, such as SCAN,
     /// wait for no lock and delay nobody.
     static func lockSet(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> KeyLocks.LockSet {
         var lockSet = KeyLocks.LockSet()
-        switch facts.command {
+        switch metadata.command {
         case _ where context.step != .whole:
-            // A step has other words than its command, so any of them may be a key. Only a
+            // A step has other arguments than its command, so any of them may be a key. Only a
             // transaction's steps use keys.
-            for place in 1..<words.count
-            where context.ownsLocks && words[place].count <= Key.bytesMax {
-                lockSet.keys.insert(shard.store.keyspace.hasher.hash(context.table, words[place]))
+            for index in 1..<arguments.count
+            where context.ownsLocks && arguments[index].count <= Key.bytesMax {
+                lockSet.keys.insert(
+                    shard.store.keyspace.hasher.hash(context.table, arguments[index]))
             }
         case .flushdb, .flushall: lockSet.isAll = true
         case .object:
-            if words.count == 3 {
-                lockSet.keys.insert(shard.store.keyspace.hasher.hash(context.table, words[2]))
+            if arguments.count == 3 {
+                lockSet.keys.insert(shard.store.keyspace.hasher.hash(context.table, arguments[2]))
             }
         default:
-            for place in facts.keyIndices(in: words) {
+            for index in metadata.keyIndices(in: arguments) {
                 let table =
-                    facts.command == .copy && place == 2
-                    ? Execution.targetTable(facts, words, context, on: shard) ?? context.table
+                    metadata.command == .copy && index == 2
+                    ? Execution.targetTable(metadata, arguments, context: context, on: shard)
+                        ?? context.table
                     : context.table
-                lockSet.keys.insert(shard.store.keyspace.hasher.hash(table, words[place]))
+                lockSet.keys.insert(shard.store.keyspace.hasher.hash(table, arguments[index]))
             }
-            if facts.command == .move,
-                let table = Execution.targetTable(facts, words, context, on: shard)
+            if metadata.command == .move,
+                let table = Execution.targetTable(metadata, arguments, context: context, on: shard)
             {
-                lockSet.keys.insert(shard.store.keyspace.hasher.hash(table, words[1]))
+                lockSet.keys.insert(shard.store.keyspace.hasher.hash(table, arguments[1]))
             }
         }
         return lockSet
@@ -46,31 +48,31 @@ enum CommandLocks {
 
     /// Whether a command has to wait for a lock.
     static func mustWait(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> Bool {
         if shard.transactions.skipsLockCheck { return false }
-        let lockSet = Self.lockSet(facts, words, context, on: &shard)
+        let lockSet = Self.lockSet(metadata, arguments, context: context, on: &shard)
         if lockSet.isEmpty { return false }
         return shard.transactions.locks.mustWait(for: lockSet)
     }
 
     /// Whether a command may lock its keys, or make others wait behind it for them.
     static func mayLock(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> Bool {
         guard context.caller.isOrdinaryUser, !context.ownsLocks else { return true }
-        for place in facts.keyIndices(in: words) {
+        for index in metadata.keyIndices(in: arguments) {
             let target =
-                facts.command == .copy && place == 2
-                ? Execution.targetTable(facts, words, context, on: shard) : nil
-            guard shard.mayLock(words[place], in: target ?? context.table, user: context.caller)
+                metadata.command == .copy && index == 2
+                ? Execution.targetTable(metadata, arguments, context: context, on: shard) : nil
+            guard shard.mayLock(arguments[index], in: target ?? context.table, user: context.caller)
             else {
                 return false
             }
         }
-        for hash in lockSet(facts, words, context, on: &shard).keys.all {
+        for hash in lockSet(metadata, arguments, context: context, on: &shard).keys.all {
             guard
                 let record = unsafe shard.store.keyspace.record(
                     withHash: hash, at: shard.turn.wallMs)
@@ -85,13 +87,13 @@ enum CommandLocks {
     /// Takes the right to write from a command that names a key which its transaction could not
     /// lock. The record may be gone by now, and then nothing else would refuse the write.
     @inline(never)
-    static func restrictToLocked(
-        _ head: inout Message.Command, _ words: RESPArguments, on shard: inout Shard
+    static func denyWritesIfKeysUnlocked(
+        _ head: inout Message.Command, _ arguments: RESPArguments, on shard: inout Shard
     ) {
         guard let unlocked = shard.transactions.unlockedKeys[head.context.transaction] else {
             return
         }
-        let named = lockSet(head.facts, words, head.context, on: &shard).keys
+        let named = lockSet(head.metadata, arguments, context: head.context, on: &shard).keys
         if named.intersects(unlocked) {
             head.context.caller = head.context.caller.adding(.writesNothing)
         }

@@ -10,114 +10,158 @@ import Wire
 enum CommandParts {
     /// Sends the parts of a command's next step, or builds the command's reply after the last step.
     /// False: replies are pending.
-    static func sendParts(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
-        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
+    static func continueCommand(
+        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
+        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         let step = transaction.step
-        if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
-            let error = "ERR wrong number of arguments for '\(facts.command.rawValue)' command"
-            return answered(transaction, number, RESPText.error(error))
+        if metadata.command == .mset || metadata.command == .msetnx, arguments.count % 2 == 0 {
+            let error = "ERR wrong number of arguments for '\(metadata.command.rawValue)' command"
+            return completeCommand(transaction, at: commandIndex, reply: RESPText.error(error))
         }
-        switch facts.acrossShards {
+        switch metadata.acrossShards {
         case .split:
             if step == 0 {
                 // Nothing is written or deleted unless all writes are permitted and have space in
                 // the journals.
-                let checks = context.step != .allow && facts.flags.contains(.write)
-                splitByShard(transaction, facts, context, words, on: &shard)
+                let checks = context.step != .allow && metadata.flags.contains(.write)
+                splitByShard(
+                    transaction, metadata: metadata, context: context, arguments: arguments,
+                    on: &shard)
                 var stepContext = context
                 if checks { stepContext.step = .check }
                 transaction.step = checks ? 1 : 2
-                return sendSplit(transaction, facts, stepContext, words, on: &shard)
+                return sendAllParts(
+                    transaction, metadata: metadata, context: stepContext, arguments: arguments,
+                    on: &shard)
             }
             if step == 1 {
-                if let refusal = firstRefusal(transaction) {
-                    return answered(transaction, number, refusal)
+                if let refusal = firstNonStatusReply(in: transaction) {
+                    return completeCommand(transaction, at: commandIndex, reply: refusal)
                 }
                 transaction.step = 2
-                return sendSplit(transaction, facts, context, words, on: &shard)
+                return sendAllParts(
+                    transaction, metadata: metadata, context: context, arguments: arguments,
+                    on: &shard)
             }
             if context.step == .allow {
-                let answer = firstRefusal(transaction) ?? RESPText.ok
-                return answered(transaction, number, answer)
+                let result = firstNonStatusReply(in: transaction) ?? RESPText.ok
+                return completeCommand(transaction, at: commandIndex, reply: result)
             }
-            return answered(transaction, number, joined(transaction, facts, context, words))
+            return completeCommand(
+                transaction, at: commandIndex,
+                reply: mergeReplies(
+                    transaction, metadata: metadata, context: context, arguments: arguments))
         case .everyShard:
             if step == 0 {
-                addressEveryShard(transaction, words: Array(0..<words.count), on: shard)
-                return sendSplit(transaction, facts, context, words, on: &shard)
+                preparePartsForAllShards(
+                    transaction, argumentIndices: Array(0..<arguments.count), on: shard)
+                return sendAllParts(
+                    transaction, metadata: metadata, context: context, arguments: arguments,
+                    on: &shard)
             }
-            return answered(transaction, number, joined(transaction, facts, context, words))
+            return completeCommand(
+                transaction, at: commandIndex,
+                reply: mergeReplies(
+                    transaction, metadata: metadata, context: context, arguments: arguments))
         case .lend:
-            return RemoteKeys.sendLending(transaction, number, facts, context, words, on: &shard)
-        case .move: return sendCopy(transaction, number, facts, context, words, on: &shard)
-        case .moveElement: return sendMove(transaction, number, facts, context, words, on: &shard)
+            return RemoteKeys.continueWithLentRecords(
+                transaction, at: commandIndex, metadata: metadata, context: context,
+                arguments: arguments, on: &shard)
+        case .move:
+            return continueCopyOrRename(
+                transaction, at: commandIndex, metadata: metadata, context: context,
+                arguments: arguments, on: &shard)
+        case .moveElement:
+            return continueListMove(
+                transaction, at: commandIndex, metadata: metadata, context: context,
+                arguments: arguments, on: &shard)
         case .tryEachKey:
-            return RemoteKeys.sendInTurn(transaction, number, facts, context, words, on: &shard)
+            return RemoteKeys.continueMultiKeyPop(
+                transaction, at: commandIndex, metadata: metadata, context: context,
+                arguments: arguments, on: &shard)
         case .custom, .none: break
         }
-        switch facts.command {
-        case .scan: return sendFirstScan(transaction, number, facts, context, words, on: &shard)
-        case .info: return sendInfo(transaction, number, facts, context, words, on: &shard)
-        case .client: return sendClients(transaction, number, context, words, on: &shard)
-        case .randomkey: return sendRandomKey(transaction, number, facts, context, on: &shard)
+        switch metadata.command {
+        case .scan:
+            return continueFirstScan(
+                transaction, at: commandIndex, metadata: metadata, context: context,
+                arguments: arguments, on: &shard)
+        case .info:
+            return continueInfo(
+                transaction, at: commandIndex, metadata: metadata, context: context,
+                arguments: arguments, on: &shard)
+        case .client:
+            return continueClientCommand(
+                transaction, at: commandIndex, context: context, arguments: arguments, on: &shard)
+        case .randomkey:
+            return continueRandomKey(
+                transaction, at: commandIndex, metadata: metadata, context: context, on: &shard)
         case .xread, .xreadgroup:
-            return StreamsAcross.sendStreamReads(
-                transaction, number, facts, context, words, on: &shard)
-        case .smove: return RemoteKeys.sendMember(transaction, number, context, words, on: &shard)
+            return CrossShardStreamRead.continueStreamReads(
+                transaction, at: commandIndex, metadata: metadata, context: context,
+                arguments: arguments, on: &shard)
+        case .smove:
+            return RemoteKeys.continueSetMove(
+                transaction, at: commandIndex, context: context, arguments: arguments, on: &shard)
         case .sort, .sortRO:
-            return SortingAcross.sendSorting(transaction, number, facts, context, words, on: &shard)
+            return CrossShardSort.continueSort(
+                transaction, at: commandIndex, metadata: metadata, context: context,
+                arguments: arguments, on: &shard)
         default:
-            return answered(
-                transaction, number, RESPText.error("ERR the keys are on different shards"))
+            return completeCommand(
+                transaction, at: commandIndex,
+                reply: RESPText.error("ERR the keys are on different shards"))
         }
     }
 
-    static func answered(_ transaction: RESPTransaction, _ number: Int, _ reply: [UInt8]) -> Bool {
-        transaction.replies[number] = reply
+    static func completeCommand(
+        _ transaction: RESPTransaction, at commandIndex: Int, reply: [UInt8]
+    ) -> Bool {
+        transaction.replies[commandIndex] = reply
         transaction.step = 0
         transaction.parts = []
-        transaction.kept = []
+        transaction.savedReply = []
         return true
     }
 
     // MARK: One part for each shard
 
     private static func splitByShard(
-        _ transaction: RESPTransaction, _ facts: CommandMetadata, _ context: RESPContext,
-        _ words: RESPArguments, on shard: inout Shard
+        _ transaction: RESPTransaction, metadata: CommandMetadata, context: RESPContext,
+        arguments: RESPArguments, on shard: inout Shard
     ) {
         var parts: [RESPTransaction.Part] = []
-        for place in facts.keyIndices(in: words) {
-            let target = shard.store.shard(of: words[place], in: context.table)
-            let places = Array(place..<(place + Int(facts.keyStep)))
+        for index in metadata.keyIndices(in: arguments) {
+            let target = shard.store.shard(of: arguments[index], in: context.table)
+            let indices = Array(index..<(index + Int(metadata.keyStep)))
             if let part = parts.firstIndex(where: { $0.shard == target }) {
-                parts[part].words += places
+                parts[part].argumentIndices += indices
             } else {
-                parts.append(RESPTransaction.Part(shard: target, words: [0] + places))
+                parts.append(RESPTransaction.Part(shard: target, argumentIndices: [0] + indices))
             }
         }
         transaction.parts = parts
     }
 
-    private static func sendSplit(
-        _ transaction: RESPTransaction, _ facts: CommandMetadata, _ context: RESPContext,
-        _ words: RESPArguments, on shard: inout Shard
+    private static func sendAllParts(
+        _ transaction: RESPTransaction, metadata: CommandMetadata, context: RESPContext,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         for part in transaction.parts.indices {
-            let chosen = transaction.parts[part].words.map {
-                Array(words[$0])
+            let chosen = transaction.parts[part].argumentIndices.map {
+                Array(arguments[$0])
             }
-            sendPart(transaction, part, facts, context, chosen, on: &shard)
+            sendPart(
+                transaction, part: part, metadata: metadata, context: context, arguments: chosen,
+                on: &shard)
         }
         return false
     }
 
     static func sendPart(
-        _ transaction: RESPTransaction, _ part: Int, _ facts: CommandMetadata,
-        _ context: RESPContext,
-        _ words: [[UInt8]], on shard: inout Shard
+        _ transaction: RESPTransaction, part: Int, metadata: CommandMetadata, context: RESPContext,
+        arguments: [[UInt8]], on shard: inout Shard
     ) {
         let target = transaction.parts[part].shard
         transaction.parts[part].reply = []
@@ -126,41 +170,42 @@ enum CommandParts {
             transaction.parts[part].reply = RESPText.error("ERR the server is too busy")
             return
         }
-        let ticket = Coordinator.awaitReply(
+        let ticket = Coordinator.reserveReplyTicket(
             RESPTransaction.partSlot + part, of: transaction, in: slot, on: &shard)
         transaction.pending += 1
-        PackedCommand(words).withWords {
-            CommandMail.post(facts, $0, context, to: target, ticket: ticket, on: &shard)
+        PackedCommand(arguments).withArguments {
+            CommandMail.postCommand(
+                metadata, $0, context: context, to: target, ticket: ticket, on: &shard)
         }
     }
 
-    static func firstError(_ transaction: RESPTransaction) -> [UInt8]? {
+    static func firstError(in transaction: RESPTransaction) -> [UInt8]? {
         transaction.parts.first { RESPText.kind(of: $0.reply) == .error }?.reply
     }
 
-    private static func firstRefusal(_ transaction: RESPTransaction) -> [UInt8]? {
+    private static func firstNonStatusReply(in transaction: RESPTransaction) -> [UInt8]? {
         transaction.parts.first { RESPText.kind(of: $0.reply) != .simple }?.reply
     }
 
     // MARK: Joining
 
-    private static func joined(
-        _ transaction: RESPTransaction, _ facts: CommandMetadata, _ context: RESPContext,
-        _ words: RESPArguments
+    private static func mergeReplies(
+        _ transaction: RESPTransaction, metadata: CommandMetadata, context: RESPContext,
+        arguments: RESPArguments
     ) -> [UInt8] {
         let parts = transaction.parts
-        if let error = firstError(transaction) { return error }
-        switch facts.command {
+        if let error = firstError(in: transaction) { return error }
+        switch metadata.command {
         case .mget:
-            var values = Array(repeating: [UInt8](), count: words.count)
+            var values = Array(repeating: [UInt8](), count: arguments.count)
             for part in parts {
                 let elements = RESPText.splitElements(part.reply)
-                for (place, element) in zip(part.words.dropFirst(), elements) {
-                    values[place] = element
+                for (index, element) in zip(part.argumentIndices.dropFirst(), elements) {
+                    values[index] = element
                 }
             }
-            return RESPText.arrayHead(count: words.count - 1) + values.joined()
-        case .debug where words[1].equalsOption("digest"):
+            return RESPText.arrayHead(count: arguments.count - 1) + values.joined()
+        case .debug where arguments[1].equalsOption("digest"):
             let digests = parts.map {
                 String(decoding: RESPText.parseLine($0.reply), as: UTF8.self)
             }
@@ -173,7 +218,7 @@ enum CommandParts {
             }
             let count = lists.reduce(0) { $0 + $1.count }
             return RESPText.arrayHead(count: count) + lists.joined().joined()
-        case .pubsub: return PubSub.joinedChannels(parts, words)
+        case .pubsub: return PubSub.mergePubSubReplies(parts, arguments)
         default:
             let sum = parts.reduce(Int64(0)) { sum, part in
                 sum + (RESPText.parseInteger(part.reply) ?? 0)
@@ -188,16 +233,18 @@ enum CommandParts {
     private static var joinedKeysMax: Int { 1024 }
 
     /// `SCAN 0` asks all shards, because programs expect all keys of a small database at once.
-    private static func sendFirstScan(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
-        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
+    private static func continueFirstScan(
+        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
+        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         if transaction.step == 0 {
-            addressEveryShard(transaction, words: Array(0..<words.count), on: shard)
-            return sendSplit(transaction, facts, context, words, on: &shard)
+            preparePartsForAllShards(
+                transaction, argumentIndices: Array(0..<arguments.count), on: shard)
+            return sendAllParts(
+                transaction, metadata: metadata, context: context, arguments: arguments, on: &shard)
         }
-        if let error = firstError(transaction) {
-            return answered(transaction, number, error)
+        if let error = firstError(in: transaction) {
+            return completeCommand(transaction, at: commandIndex, reply: error)
         }
         var cursor: [UInt8] = []
         var keys: [[UInt8]] = []
@@ -207,48 +254,51 @@ enum CommandParts {
             cursor = elements.first ?? []
             keys += elements.dropFirst(2)
             let next = RESPText.parseBulkNumber(cursor)
-            guard next == ScanCursor(shard: part.shard + 1).text, keys.count < joinedKeysMax
+            guard next == ScanCursor(shard: part.shard + 1).encoded, keys.count < joinedKeysMax
             else { break }
         }
         let head = RESPText.arrayHead(count: 2) + cursor + RESPText.arrayHead(count: keys.count)
-        return answered(transaction, number, head + keys.joined())
+        return completeCommand(transaction, at: commandIndex, reply: head + keys.joined())
     }
 
     // MARK: INFO
 
-    private static func sendInfo(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
-        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
+    private static func continueInfo(
+        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
+        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         if transaction.step == 0 {
-            addressEveryShard(transaction, words: [0], on: shard)
+            preparePartsForAllShards(transaction, argumentIndices: [0], on: shard)
             var stepContext = context
             stepContext.step = .databases
-            return sendSplit(transaction, facts, stepContext, words, on: &shard)
+            return sendAllParts(
+                transaction, metadata: metadata, context: stepContext, arguments: arguments,
+                on: &shard)
         }
         let texts = transaction.parts.map { part in
             RESPText.parseBulk(part.reply) ?? []
         }
-        let reply = written(context.version, on: &shard) { shard, out in
-            InfoCommand.info(words, DatabaseMetrics.sum(texts), into: &out, on: &shard)
+        let reply = captureReply(version: context.version, on: &shard) { shard, out in
+            InfoCommand.writeInfo(
+                arguments, databases: DatabaseMetrics.sum(texts), into: &out, on: &shard)
         }
-        return answered(transaction, number, reply)
+        return completeCommand(transaction, at: commandIndex, reply: reply)
     }
 
     /// Prepares one request for each shard, made of the command's arguments at these positions.
     /// The transaction's next step handles the replies.
-    private static func addressEveryShard(
-        _ transaction: RESPTransaction, words: [Int], on shard: borrowing Shard
+    private static func preparePartsForAllShards(
+        _ transaction: RESPTransaction, argumentIndices: [Int], on shard: borrowing Shard
     ) {
         transaction.parts = (0..<shard.shardCount).map {
-            RESPTransaction.Part(shard: $0, words: words)
+            RESPTransaction.Part(shard: $0, argumentIndices: argumentIndices)
         }
         transaction.step = 1
     }
 
     /// The reply that `write` writes, as bytes.
-    static func written(
-        _ version: UInt8, on shard: inout Shard, _ write: (inout Shard, inout RESPWriter) -> Void
+    static func captureReply(
+        version: UInt8, on shard: inout Shard, _ write: (inout Shard, inout RESPWriter) -> Void
     ) -> [UInt8] {
         let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
@@ -261,38 +311,41 @@ enum CommandParts {
 
     // MARK: CLIENT LIST and KILL
 
-    private static func sendClients(
-        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext,
-        _ words: RESPArguments,
+    private static func continueClientCommand(
+        _ transaction: RESPTransaction, at commandIndex: Int, context: RESPContext,
+        arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         if transaction.step > 0 {
-            return answered(transaction, number, transaction.parts[0].reply)
+            return completeCommand(transaction, at: commandIndex, reply: transaction.parts[0].reply)
         }
         var filter: ClientFilter?
-        let refusal = written(context.version, on: &shard) { _, out in
-            filter = ClientFilter.read(words, into: &out)
+        let refusal = captureReply(version: context.version, on: &shard) { _, out in
+            filter = ClientFilter.parse(arguments, into: &out)
         }
-        guard let filter else { return answered(transaction, number, refusal) }
-        transaction.parts = [RESPTransaction.Part(shard: shard.shardIndex, words: [])]
+        guard let filter else {
+            return completeCommand(transaction, at: commandIndex, reply: refusal)
+        }
+        transaction.parts = [RESPTransaction.Part(shard: shard.shardIndex, argumentIndices: [])]
         transaction.step = 1
         transaction.pending += 1
-        let caller = clientNumber(transaction, on: &shard)
+        let caller = clientID(of: transaction, on: &shard)
         shard.collectFromAllShards {
-            ClientList.clients(filter, caller: caller, on: &$0)
-        } then: { shard, answers in
-            let reply = written(context.version, on: &shard) {
-                filter.reply(to: answers, into: &$1)
+            ClientList.listOrKillOnThisShard(filter, caller: caller, on: &$0)
+        } then: { shard, replies in
+            let reply = captureReply(version: context.version, on: &shard) {
+                filter.writeReply(merging: replies, into: &$1)
             }
-            let kept = Coordinator.keep(
+            let kept = Coordinator.retainReply(
                 reply.bytes, of: transaction, isNeeded: filter.kills, on: &shard)
-            Coordinator.transactionReplied(transaction, RESPTransaction.partSlot, kept, on: &shard)
+            Coordinator.handleReply(
+                transaction, slot: RESPTransaction.partSlot, reply: kept, on: &shard)
         }
         return false
     }
 
     /// The client's id; 0 if the client is gone.
-    private static func clientNumber(_ transaction: RESPTransaction, on shard: inout Shard)
+    private static func clientID(of transaction: RESPTransaction, on shard: inout Shard)
         -> UInt64
     {
         guard let session = shard.connection(ofTicket: transaction.ticket)?.resp else { return 0 }
@@ -301,37 +354,43 @@ enum CommandParts {
 
     // MARK: RANDOMKEY
 
-    private static func sendRandomKey(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
-        _ context: RESPContext, on shard: inout Shard
+    private static func continueRandomKey(
+        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
+        context: RESPContext, on shard: inout Shard
     ) -> Bool {
-        guard let sizes = shard[.redis].facts(of: .dbsize) else { return true }
+        guard let sizes = shard[.redis].metadata(of: .dbsize) else { return true }
         let null = RESPText.null(version: context.version)
         switch transaction.step {
         case 0:
-            Self.addressEveryShard(transaction, words: [], on: shard)
+            Self.preparePartsForAllShards(transaction, argumentIndices: [], on: shard)
             for part in transaction.parts.indices {
-                sendPart(transaction, part, sizes, context, [Array("dbsize".utf8)], on: &shard)
+                sendPart(
+                    transaction, part: part, metadata: sizes, context: context,
+                    arguments: [Array("dbsize".utf8)], on: &shard)
             }
             return false
         case 1:
-            if let refusal = firstError(transaction) {
-                return answered(transaction, number, refusal)
+            if let refusal = firstError(in: transaction) {
+                return completeCommand(transaction, at: commandIndex, reply: refusal)
             }
             let counts = transaction.parts.map { part in
                 RESPText.parseInteger(part.reply) ?? 0
             }
             let total = counts.reduce(0, +)
-            guard total > 0 else { return answered(transaction, number, null) }
+            guard total > 0 else {
+                return completeCommand(transaction, at: commandIndex, reply: null)
+            }
             var chosen = Int64.random(in: 0..<total)
             var target = 0
             while chosen >= counts[target] {
                 chosen -= counts[target]
                 target += 1
             }
-            transaction.parts = [RESPTransaction.Part(shard: target, words: [])]
+            transaction.parts = [RESPTransaction.Part(shard: target, argumentIndices: [])]
             transaction.step = 2
-            sendPart(transaction, 0, facts, context, [Array("randomkey".utf8)], on: &shard)
+            sendPart(
+                transaction, part: 0, metadata: metadata, context: context,
+                arguments: [Array("randomkey".utf8)], on: &shard)
             return false
         default:
             // Perhaps the client may read none of the chosen shard's keys, but some of another
@@ -340,196 +399,224 @@ enum CommandParts {
             let shards = shard.shardCount
             let tried = transaction.step - 1
             guard reply == null, tried < shards else {
-                return answered(transaction, number, reply)
+                return completeCommand(transaction, at: commandIndex, reply: reply)
             }
             let next = (transaction.parts[0].shard + 1) % shards
-            transaction.parts = [RESPTransaction.Part(shard: next, words: [])]
+            transaction.parts = [RESPTransaction.Part(shard: next, argumentIndices: [])]
             transaction.step += 1
-            sendPart(transaction, 0, facts, context, [Array("randomkey".utf8)], on: &shard)
+            sendPart(
+                transaction, part: 0, metadata: metadata, context: context,
+                arguments: [Array("randomkey".utf8)], on: &shard)
             return false
         }
     }
 
     // MARK: RENAME and COPY
 
-    private static func sendCopy(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
-        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
+    private static func continueCopyOrRename(
+        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
+        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let source = Array(words[1])
-        let isMove = facts.command == .move
-        let target = isMove ? source : Array(words[2])
+        let source = Array(arguments[1])
+        let isMove = metadata.command == .move
+        let target = isMove ? source : Array(arguments[2])
         // RENAME and MOVE delete the source key.
-        let isRename = facts.command != .copy
+        let isRename = metadata.command != .copy
         var options: CopyOptions?
-        let refusal = written(context.version, on: &shard) { shard, out in
-            options = Execution.withCall(facts, words, context, into: &out, on: &shard) {
-                $0.copyOptions()
+        let refusal = captureReply(version: context.version, on: &shard) { shard, out in
+            options = Execution.withCall(
+                metadata, arguments, context: context, into: &out, on: &shard
+            ) {
+                $0.parseCopyOptions()
             }
         }
-        guard let copying = options else { return answered(transaction, number, refusal) }
+        guard let copying = options else {
+            return completeCommand(transaction, at: commandIndex, reply: refusal)
+        }
         switch transaction.step {
         case 0:
-            let index = shard.store.shard(of: words[1], in: context.table)
-            transaction.parts = [RESPTransaction.Part(shard: index, words: [])]
+            let shardIndex = shard.store.shard(of: arguments[1], in: context.table)
+            transaction.parts = [RESPTransaction.Part(shard: shardIndex, argumentIndices: [])]
             transaction.step = 1
             var stepContext = context
             stepContext.step = .dump
-            let word = isRename ? "rename" : "copy"
-            sendPart(transaction, 0, facts, stepContext, [Array(word.utf8), source], on: &shard)
+            let name = isRename ? "rename" : "copy"
+            sendPart(
+                transaction, part: 0, metadata: metadata, context: stepContext,
+                arguments: [Array(name.utf8), source], on: &shard)
             return false
         case 1:
             let reply = transaction.parts[0].reply
             if RESPText.kind(of: reply) == .error {
-                return answered(transaction, number, reply)
+                return completeCommand(transaction, at: commandIndex, reply: reply)
             }
             guard let block = RESPText.parseBulk(reply) else {
                 let missing =
                     isRename && !isMove ? RESPText.error("ERR no such key") : RESPText.integer(0)
-                return answered(transaction, number, missing)
+                return completeCommand(transaction, at: commandIndex, reply: missing)
             }
-            let index = shard.store.shard(of: target.bytes, in: copying.table)
-            transaction.parts = [RESPTransaction.Part(shard: index, words: [])]
+            let shardIndex = shard.store.shard(of: target.bytes, in: copying.table)
+            transaction.parts = [RESPTransaction.Part(shard: shardIndex, argumentIndices: [])]
             transaction.step = 2
             var stepContext = context
             stepContext.step = .restore
             stepContext.table = copying.table
             sendPart(
-                transaction, 0, facts, stepContext,
-                [Array("copy".utf8), target, block, Array((copying.replaces ? "1" : "0").utf8)],
+                transaction, part: 0, metadata: metadata, context: stepContext,
+                arguments: [
+                    Array("copy".utf8), target, block, Array((copying.replaces ? "1" : "0").utf8),
+                ],
                 on: &shard)
             return false
         case 2:
             let reply = transaction.parts[0].reply
             guard isRename, RESPText.parseInteger(reply) == 1 else {
-                return answered(transaction, number, reply)
+                return completeCommand(transaction, at: commandIndex, reply: reply)
             }
-            guard let del = shard[.redis].facts(of: .del) else { return true }
-            let index = shard.store.shard(of: words[1], in: context.table)
-            transaction.parts = [RESPTransaction.Part(shard: index, words: [])]
+            guard let del = shard[.redis].metadata(of: .del) else { return true }
+            let shardIndex = shard.store.shard(of: arguments[1], in: context.table)
+            transaction.parts = [RESPTransaction.Part(shard: shardIndex, argumentIndices: [])]
             transaction.step = 3
-            sendPart(transaction, 0, del, context, [Array("del".utf8), source], on: &shard)
+            sendPart(
+                transaction, part: 0, metadata: del, context: context,
+                arguments: [Array("del".utf8), source], on: &shard)
             return false
         default:
-            if let refusal = firstError(transaction) {
-                return answered(transaction, number, refusal)
+            if let refusal = firstError(in: transaction) {
+                return completeCommand(transaction, at: commandIndex, reply: refusal)
             }
-            let done = facts.command == .rename ? RESPText.ok : RESPText.integer(1)
-            return answered(transaction, number, done)
+            let done = metadata.command == .rename ? RESPText.ok : RESPText.integer(1)
+            return completeCommand(transaction, at: commandIndex, reply: done)
         }
     }
 
     // MARK: LMOVE
 
-    private static func sendMove(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
-        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
+    private static func continueListMove(
+        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
+        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         var move: (fromFront: Bool, toFront: Bool, waitsMs: UInt64?)?
-        let refusal = written(context.version, on: &shard) { shard, out in
-            move = Execution.withCall(facts, words, context, into: &out, on: &shard) {
-                $0.elementMove()
+        let refusal = captureReply(version: context.version, on: &shard) { shard, out in
+            move = Execution.withCall(metadata, arguments, context: context, into: &out, on: &shard)
+            {
+                $0.parseListMove()
             }
         }
         guard let (fromFront, toFront, _) = move else {
-            return answered(transaction, number, refusal)
+            return completeCommand(transaction, at: commandIndex, reply: refusal)
         }
-        let source = Array(words[1])
-        let target = Array(words[2])
+        let source = Array(arguments[1])
+        let target = Array(arguments[2])
         let shards = [
-            shard.store.shard(of: words[1], in: context.table),
-            shard.store.shard(of: words[2], in: context.table),
+            shard.store.shard(of: arguments[1], in: context.table),
+            shard.store.shard(of: arguments[2], in: context.table),
         ]
-        guard let index = shard[.redis].facts(of: .lindex),
-            let length = shard[.redis].facts(of: .llen),
-            let push = shard[.redis].facts(of: toFront ? .lpush : .rpush),
-            let pop = shard[.redis].facts(of: fromFront ? .lpop : .rpop),
-            let undo = shard[.redis].facts(of: toFront ? .lpop : .rpop)
+        guard let lindex = shard[.redis].metadata(of: .lindex),
+            let length = shard[.redis].metadata(of: .llen),
+            let push = shard[.redis].metadata(of: toFront ? .lpush : .rpush),
+            let pop = shard[.redis].metadata(of: fromFront ? .lpop : .rpop),
+            let undo = shard[.redis].metadata(of: toFront ? .lpop : .rpop)
         else { return true }
         switch transaction.step {
         case 0:
             // Read the element, check that the target is a list, and check that the source may be
             // changed.
             transaction.parts = (shards + [shards[0]]).map {
-                RESPTransaction.Part(shard: $0, words: [])
+                RESPTransaction.Part(shard: $0, argumentIndices: [])
             }
             transaction.step = 1
-            let place = Array((fromFront ? "0" : "-1").utf8)
+            let position = Array((fromFront ? "0" : "-1").utf8)
             var checked = context
             checked.step = .check
             sendPart(
-                transaction, 0, index, context, [Array("lindex".utf8), source, place], on: &shard)
-            sendPart(transaction, 1, length, context, [Array("llen".utf8), target], on: &shard)
-            sendPart(transaction, 2, pop, checked, [Array("pop".utf8), source], on: &shard)
+                transaction, part: 0, metadata: lindex, context: context,
+                arguments: [Array("lindex".utf8), source, position], on: &shard)
+            sendPart(
+                transaction, part: 1, metadata: length, context: context,
+                arguments: [Array("llen".utf8), target], on: &shard)
+            sendPart(
+                transaction, part: 2, metadata: pop, context: checked,
+                arguments: [Array("pop".utf8), source], on: &shard)
             return false
         case 1:
             let reply = transaction.parts[0].reply
             guard let element = RESPText.parseBulk(reply) else {
-                guard RESPText.kind(of: reply) == .null, facts.flags.contains(.blocking) else {
-                    return answered(transaction, number, reply)
+                guard RESPText.kind(of: reply) == .null, metadata.flags.contains(.blocking) else {
+                    return completeCommand(transaction, at: commandIndex, reply: reply)
                 }
-                return Blocking.wait(
-                    transaction, number, facts, context, words, [1], reply, on: &shard)
+                return Blocking.blockAcrossShards(
+                    transaction, at: commandIndex, metadata: metadata, context: context,
+                    arguments: arguments, keys: [1], emptyReply: reply, on: &shard)
             }
-            if let refusal = firstError(transaction) {
-                return answered(transaction, number, refusal)
+            if let refusal = firstError(in: transaction) {
+                return completeCommand(transaction, at: commandIndex, reply: refusal)
             }
-            transaction.kept = reply
+            transaction.savedReply = reply
             transaction.parts = [
-                RESPTransaction.Part(shard: shards[1], words: [])
+                RESPTransaction.Part(shard: shards[1], argumentIndices: [])
             ]
             transaction.step = 2
             sendPart(
-                transaction, 0, push, context, [Array("push".utf8), target, element], on: &shard)
+                transaction, part: 0, metadata: push, context: context,
+                arguments: [Array("push".utf8), target, element], on: &shard)
             return false
         case 2:
             let reply = transaction.parts[0].reply
             if RESPText.kind(of: reply) == .error {
-                return answered(transaction, number, reply)
+                return completeCommand(transaction, at: commandIndex, reply: reply)
             }
             transaction.parts = [
-                RESPTransaction.Part(shard: shards[0], words: [])
+                RESPTransaction.Part(shard: shards[0], argumentIndices: [])
             ]
             transaction.step = 3
-            sendPart(transaction, 0, pop, context, [Array("pop".utf8), source], on: &shard)
+            sendPart(
+                transaction, part: 0, metadata: pop, context: context,
+                arguments: [Array("pop".utf8), source], on: &shard)
             return false
         case 3:
-            guard let refusal = firstError(transaction) else {
-                return answered(transaction, number, transaction.kept)
+            guard let refusal = firstError(in: transaction) else {
+                return completeCommand(transaction, at: commandIndex, reply: transaction.savedReply)
             }
             // The element could not be removed from the source, for lack of memory: remove it from
             // the target again.
-            transaction.kept = refusal
+            transaction.savedReply = refusal
             transaction.parts = [
-                RESPTransaction.Part(shard: shards[1], words: [])
+                RESPTransaction.Part(shard: shards[1], argumentIndices: [])
             ]
             transaction.step = 4
-            sendPart(transaction, 0, undo, context, [Array("pop".utf8), target], on: &shard)
+            sendPart(
+                transaction, part: 0, metadata: undo, context: context,
+                arguments: [Array("pop".utf8), target], on: &shard)
             return false
         default:
-            return answered(transaction, number, transaction.kept)
+            return completeCommand(transaction, at: commandIndex, reply: transaction.savedReply)
         }
     }
 
     // MARK: A participant's side
 
     /// Executes a step that a coordinator asks for, other than a whole command.
-    static func executeStep(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+    static func executeCoordinatorStep(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
         switch context.step {
-        case .whole, .weigh: break
-        case .keyEvent: PubSub.deliverKeyEvent(words, context, on: &shard)
-        case .monitor: Monitors.deliverToMonitors(words, context, on: &shard)
+        case .whole, .estimateCost: break
+        case .keyEvent: PubSub.deliverKeyEvent(arguments, context, on: &shard)
+        case .monitor: Monitors.deliverToMonitors(arguments, context, on: &shard)
 
         case .databases:
             out.writeBulk(DatabaseMetrics.encode(DatabaseMetrics.all(in: &shard.store)))
-        case .wait, .leave, .call:
-            Blocking.executeWaiting(facts, words, context, into: &out, on: &shard)
-        case .borrow: RemoteKeys.executeWithLent(facts, words, context, into: &out, on: &shard)
+        case .wait, .leave, .wake:
+            Blocking.handleWaitNotice(metadata, arguments, context: context, into: &out, on: &shard)
+        case .borrow:
+            RemoteKeys.executeWithLentRecords(
+                metadata, arguments, context: context, into: &out, on: &shard)
         case .stamp, .check, .allow, .lend, .dump, .restore:
-            Execution.withCall(facts, words, context, into: &out, on: &shard) { $0.runStep() }
+            Execution.withCall(metadata, arguments, context: context, into: &out, on: &shard) {
+                $0.executeCoordinatorStep()
+            }
         }
     }
 }

@@ -24,61 +24,66 @@ enum Coordinator {
     private static var readingMsMax: UInt64 { 10_000 }
 
     /// Starts a command that involves several shards.
-    static func coordinate(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func beginCoordinatedCommand(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
-            shard[.redis].out.wrongArity(facts.command)
+        if metadata.command == .mset || metadata.command == .msetnx, arguments.count % 2 == 0 {
+            shard[.redis].out.writeWrongArityError(metadata.command)
             return true
         }
         if Scripting.hasOverdueScript(on: &shard) {
             shard[.redis].out.writeError(Scripting.busyScript)
             return true
         }
-        guard let queue = makeQueue(session, facts, words, on: &shard) else {
+        guard let queue = makeQueue(session, metadata: metadata, arguments: arguments, on: &shard)
+        else {
             shard.replyMemory.signalMemoryPressure()
-            shard[.redis].out.writeError(RedisError.outOfRoom)
+            shard[.redis].out.writeError(RedisError.outOfClientMemory)
             return true
         }
-        return beginTransaction(connection, .single, queue, watched: [], on: &shard)
+        return beginTransaction(
+            for: connection, kind: .single, queue: queue, watched: [], on: &shard)
     }
 
     /// A queue of one command; nil: client memory is full.
     private static func makeQueue(
-        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+        _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> CommandQueue? {
         let context = shard[.sessions][session].context
-        if KeyBatches.isDivided(facts, words), let arrived = shard[.sessions][session].arriving {
-            shard.replyMemory.dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
+        if KeyBatches.needsBatches(metadata, arguments),
+            let arrived = shard[.sessions][session].arriving
+        {
+            shard.replyMemory.dropUnusedTexts(for: CommandQueue.memoryCost(of: arrived))
             var queue = CommandQueue(heldBy: shard.makeMemoryReservation(for: context.caller))
-            return unsafe queue.adopt(facts, context, arrived) ? queue : nil
+            return unsafe queue.appendWithoutCopying(metadata, context: context, command: arrived)
+                ? queue : nil
         }
         // A long command is copied for each shard that takes part, so its memory is counted.
-        let isLong = words.packedBytes > ReplyMemory.inlineBytesMax
+        let isLong = arguments.packedBytes > ReplyMemory.inlineBytesMax
         var queue = CommandQueue(
             heldBy: isLong ? shard.makeMemoryReservation(for: context.caller) : nil)
-        if isLong { shard.replyMemory.dropUnusedTexts(for: 2 * words.packedBytes) }
-        return queue.append(facts, context, words) ? queue : nil
+        if isLong { shard.replyMemory.dropUnusedTexts(for: 2 * arguments.packedBytes) }
+        return queue.append(metadata, context: context, arguments: arguments) ? queue : nil
     }
 
     /// Starts a transaction. False: the node is too busy now, and nothing was started.
     static func beginTransaction(
-        _ connection: Connection, _ kind: RESPTransaction.Kind, _ queue: CommandQueue,
+        for connection: Connection, kind: RESPTransaction.Kind, queue: CommandQueue,
         watched: [WatchedKey], on shard: inout Shard
     ) -> Bool {
         let state = unsafe shard.stateAddress(of: .redis)
         guard let slot = shard.replySlots.reserve(for: .request) else {
             guard shard[.redis].mustSend else { return false }
-            shard[.redis].out.writeError(TransactionJournal.busy)
+            shard[.redis].out.writeError(TransactionJournal.busyError)
             return true
         }
         var reservedBytes = 0
         if queue.writes {
             reservedBytes = TransactionEnd.encodedBytes(otherParticipants: shard.shardCount - 1)
             guard shard.store.reserveJournalSpace(reservedBytes) else {
-                unsafe TransactionJournal.refuseUnjournaled(
+                unsafe TransactionJournal.refuseForFullJournal(
                     kind, into: &state.pointee.out, on: &shard)
                 return true
             }
@@ -97,15 +102,15 @@ enum Coordinator {
         )
         register(transaction, on: &shard)
         transaction.reservedBytes = reservedBytes
-        transaction.isMuted = shard[.redis].mutes
+        transaction.isMuted = shard[.redis].isReplyMuted
         if let session = connection.resp {
             transaction.caller = shard[.sessions][session].context.caller
         }
         if kind != .watch { prepareLocking(transaction, on: &shard) }
         // The transaction's messages have a line of their own, so they could overtake.
-        let payer = Tenant(transaction.caller)
-        if hasEarlierMail, WaitingMail.Line.letsLocksOvertake(payer) {
-            shard.afterEarlierMail(of: payer) { beginLocking(transaction, on: &$0) }
+        let tenant = Tenant(transaction.caller)
+        if hasEarlierMail, WaitingMail.Line.letsLocksOvertake(tenant) {
+            shard.afterEarlierMail(of: tenant) { beginLocking(transaction, on: &$0) }
         } else {
             beginLocking(transaction, on: &shard)
         }
@@ -129,15 +134,15 @@ enum Coordinator {
 
     private static func beginLocking(_ transaction: RESPTransaction, on shard: inout Shard) {
         if transaction.kind == .watch {
-            lockNext(transaction, on: &shard)
+            lockNextShard(transaction, on: &shard)
         } else {
-            findLockSets(transaction, on: &shard)
+            collectLockSets(transaction, on: &shard)
         }
     }
 
-    /// Retries a blocked command. False: the journal has no room for the transaction's end record.
-    static func beginTransaction(
-        again parked: ParkedCommand, _ ticket: UInt64, on shard: inout Shard
+    /// Retries a blocked command. False: the journal has no space for the transaction's end record.
+    static func retryTransaction(
+        _ parked: ParkedCommand, ticket: UInt64, on shard: inout Shard
     ) -> Bool {
         let others = shard.shardCount - 1
         let reservedBytes =
@@ -163,57 +168,59 @@ enum Coordinator {
 
     /// Collects the keys of the transaction's commands by shard. There may be a million, so this
     /// can take several turns.
-    private static func findLockSets(_ transaction: RESPTransaction, on shard: inout Shard) {
+    private static func collectLockSets(_ transaction: RESPTransaction, on shard: inout Shard) {
         let queue = transaction.queue
         while transaction.scanned.command < queue.entries.count {
-            let number = transaction.scanned.command
-            let entry = queue.entries[number]
-            let isAll = queue.withWords(number) { words in
-                findLockSets(transaction, entry.facts, words, entry.context, on: &shard)
+            let commandIndex = transaction.scanned.command
+            let entry = queue.entries[commandIndex]
+            let isAll = queue.withArguments(at: commandIndex) { arguments in
+                collectLockSets(
+                    transaction, metadata: entry.metadata, arguments: arguments,
+                    context: entry.context, on: &shard)
             }
-            if isAll { transaction.scanned = (number + 1, 0) }
+            if isAll { transaction.scanned = (commandIndex + 1, 0) }
             if transaction.scanned.command < queue.entries.count,
-                !isAll || number & 31 == 31, shard.isTimeShareUsedUp()
+                !isAll || commandIndex & 31 == 31, shard.isTimeShareUsedUp()
             {
-                return pause(transaction, on: &shard)
+                return yieldUntilNextTurn(transaction, on: &shard)
             }
         }
         for one in transaction.watched {
-            addLock(one.key.bytes, one.table, transaction, on: &shard)
+            addLock(key: one.key.bytes, table: one.table, to: transaction, on: &shard)
         }
         transaction.scanned.command = .max
         transaction.lockSets.removeAll { $0.lockSet.isEmpty }
-        lockNext(transaction, on: &shard)
+        lockNextShard(transaction, on: &shard)
     }
 
     /// Collects some of a command's keys. True: these were the last.
-    private static func findLockSets(
-        _ transaction: RESPTransaction, _ facts: CommandMetadata, _ words: RESPArguments,
-        _ context: RESPContext, on shard: inout Shard
+    private static func collectLockSets(
+        _ transaction: RESPTransaction, metadata: CommandMetadata, arguments: RESPArguments,
+        context: RESPContext, on shard: inout Shard
     ) -> Bool {
-        if facts.command.runsScript,
-            !Scripting.locksDeclaredKeys(
-                facts, words, isAlone: transaction.kind == .single, on: &shard)
+        if metadata.command.runsScript,
+            !Scripting.locksOnlyDeclaredKeys(
+                metadata, arguments, isAlone: transaction.kind == .single, on: &shard)
         {
             for index in transaction.lockSets.indices {
                 transaction.lockSets[index].lockSet.isAll = true
             }
             return true
         }
-        switch facts.command {
+        switch metadata.command {
         case .flushdb, .flushall:
             for index in transaction.lockSets.indices {
                 transaction.lockSets[index].lockSet.isAll = true
             }
             return true
-        case .object where words.count == 3:
-            addLock(words[2], context.table, transaction, on: &shard)
+        case .object where arguments.count == 3:
+            addLock(key: arguments[2], table: context.table, to: transaction, on: &shard)
             return true
         default: break
         }
-        if transaction.scanned.word == 0, words.count > keysPerStep {
+        if transaction.scanned.argument == 0, arguments.count > keysPerStep {
             let shards = transaction.lockSets.count
-            let keys = words.count / Int(max(1, facts.keyStep)) / shards
+            let keys = arguments.count / Int(max(1, metadata.keyStep)) / shards
             for index in transaction.lockSets.indices {
                 guard
                     transaction.lockSets[index].lockSet.keys.reserveCapacityIncrementally(
@@ -222,33 +229,38 @@ enum Coordinator {
             }
         }
         var left = keysPerStep
-        for place in facts.keyIndices(in: words).dropping(before: transaction.scanned.word) {
+        for index in metadata.keyIndices(in: arguments).dropping(
+            before: transaction.scanned.argument)
+        {
             guard left > 0 else {
-                transaction.scanned.word = place
+                transaction.scanned.argument = index
                 return false
             }
             left -= 1
-            let isTarget = facts.command == .copy && place == 2
-            let table = isTarget ? Execution.targetTable(facts, words, context, on: shard) : nil
-            addLock(words[place], table ?? context.table, transaction, on: &shard)
+            let isTarget = metadata.command == .copy && index == 2
+            let table =
+                isTarget
+                ? Execution.targetTable(metadata, arguments, context: context, on: shard) : nil
+            addLock(
+                key: arguments[index], table: table ?? context.table, to: transaction, on: &shard)
         }
-        if facts.command == .move,
-            let table = Execution.targetTable(facts, words, context, on: shard)
+        if metadata.command == .move,
+            let table = Execution.targetTable(metadata, arguments, context: context, on: shard)
         {
-            addLock(words[1], table, transaction, on: &shard)
+            addLock(key: arguments[1], table: table, to: transaction, on: &shard)
         }
         return true
     }
 
     private static func addLock(
-        _ key: RawSpan, _ table: TableNumber, _ transaction: RESPTransaction, on shard: inout Shard
+        key: RawSpan, table: TableNumber, to transaction: RESPTransaction, on shard: inout Shard
     ) {
         let user = transaction.caller
-        let number = transaction.scanned.command
+        let commandIndex = transaction.scanned.command
         if user.isOrdinaryUser, !shard.mayLock(key, in: table, user: user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
-            if number < transaction.queue.entries.count {
-                transaction.queue.entries[number].context.caller = user.adding(.writesNothing)
+            if commandIndex < transaction.queue.entries.count {
+                transaction.queue.entries[commandIndex].context.caller = user.adding(.writesNothing)
             }
             return
         }
@@ -257,18 +269,19 @@ enum Coordinator {
         transaction.lockSets[target].lockSet.keys.insert(hash)
     }
 
-    static func lockNext(_ transaction: RESPTransaction, on shard: inout Shard) {
+    static func lockNextShard(_ transaction: RESPTransaction, on shard: inout Shard) {
         let lockedCount = transaction.lockedCount
         guard lockedCount < transaction.lockSets.count else {
-            return locksGranted(transaction, on: &shard)
+            return didAcquireLocks(transaction, on: &shard)
         }
         // Those that wait for a first lock must leave slots for those that hold some already.
         guard
             let slot = lockedCount == 0
                 ? shard.replySlots.reserve(for: .lockRequest)
                 : shard.replySlots.reserveOrSpare(for: .lockRequest)
-        else { return stall(transaction, on: &shard) }
-        let ticket = awaitReply(RESPTransaction.grantSlot, of: transaction, in: slot, on: &shard)
+        else { return stallUntilReplyOrNextTurn(transaction, on: &shard) }
+        let ticket = reserveReplyTicket(
+            RESPTransaction.grantSlot, of: transaction, in: slot, on: &shard)
         let (target, lockSet) = transaction.lockSets[lockedCount]
         // All transactions lock the shards in one order, which rules out a deadlock.
         invariant(
@@ -278,8 +291,8 @@ enum Coordinator {
             lockSet, for: transaction.id, of: target, ticket: ticket, user: transaction.caller)
     }
 
-    /// The ticket for one of a transaction's replies. `transactionReplied` gets its `index`.
-    static func awaitReply(
+    /// The ticket for one of a transaction's replies. `handleReply` gets its `index`.
+    static func reserveReplyTicket(
         _ index: Int, of transaction: RESPTransaction, in slot: consuming SlotReservation,
         on shard: inout Shard
     ) -> UInt64 {
@@ -289,15 +302,15 @@ enum Coordinator {
 
     /// Pauses a transaction until the next reply arrives, or until the next turn if no reply is
     /// pending.
-    static func stall(_ transaction: RESPTransaction, on shard: inout Shard) {
+    static func stallUntilReplyOrNextTurn(_ transaction: RESPTransaction, on shard: inout Shard) {
         guard transaction.pending == 0, !transaction.isStalled else { return }
         transaction.isStalled = true
         shard[.redis].stalled.append(transaction)
     }
 
     /// Pauses a transaction that has used up its time. It continues in the next turn.
-    static func pause(_ transaction: RESPTransaction, on shard: inout Shard) {
-        stall(transaction, on: &shard)
+    static func yieldUntilNextTurn(_ transaction: RESPTransaction, on shard: inout Shard) {
+        stallUntilReplyOrNextTurn(transaction, on: &shard)
         shard.transactions.hasUnfinishedWork = true
     }
 
@@ -316,20 +329,20 @@ enum Coordinator {
         shard[.redis].stalled.removeAll()
         let startNs = Clock.monotonicNs()
         shard.turn.shareStartNs = startNs
-        for place in stalled.indices {
+        for index in stalled.indices {
             guard !shard.isResumeBudgetUsedUp(since: startNs) else {
-                shard[.redis].stalled.insert(contentsOf: stalled[place...], at: 0)
+                shard[.redis].stalled.insert(contentsOf: stalled[index...], at: 0)
                 shard.transactions.hasUnfinishedWork = true
                 break
             }
-            let transaction = stalled[place]
+            let transaction = stalled[index]
             transaction.isStalled = false
             if transaction.scanned.command < transaction.queue.entries.count,
                 transaction.kind != .watch
             {
-                findLockSets(transaction, on: &shard)
+                collectLockSets(transaction, on: &shard)
             } else if transaction.lockedCount < transaction.lockSets.count {
-                lockNext(transaction, on: &shard)
+                lockNextShard(transaction, on: &shard)
             } else {
                 continueTransaction(transaction, on: &shard)
             }
@@ -338,8 +351,8 @@ enum Coordinator {
     }
 
     /// Handles a reply: a lock grant, or the reply to a whole command or to a part of one.
-    static func transactionReplied(
-        _ transaction: RESPTransaction, _ slot: Int, _ reply: [UInt8], on shard: inout Shard
+    static func handleReply(
+        _ transaction: RESPTransaction, slot: Int, reply: [UInt8], on shard: inout Shard
     ) {
         if slot == RESPTransaction.grantSlot {
             invariant(
@@ -347,36 +360,38 @@ enum Coordinator {
                 "a lock was granted that nobody asked for")
             transaction.lockedCount += 1
             if !reply.isEmpty { transaction.locksForeignKeys = true }
-            return lockNext(transaction, on: &shard)
+            return lockNextShard(transaction, on: &shard)
         }
         invariant(transaction.pending > 0, "a transaction got a reply that it did not await")
         transaction.pending -= 1
-        if transaction.weighing != nil {
-            transaction.weighing?.add(reply)
+        if transaction.costEstimate != nil {
+            transaction.costEstimate?.addShardEstimate(reply)
         } else if slot >= RESPTransaction.partSlot {
             let part = slot - RESPTransaction.partSlot
             transaction.parts[part].reply = reply
         } else {
             transaction.replies[slot] = reply
         }
-        if !transaction.isSending { continueInTurn(transaction, on: &shard) }
+        if !transaction.isSending { continueWithinBudget(transaction, on: &shard) }
     }
 
     /// Replies never wait, but the work that follows them is the caller's.
-    private static func continueInTurn(_ transaction: RESPTransaction, on shard: inout Shard) {
-        let payer = Tenant(transaction.caller)
-        if shard.turn.isBusy, transaction.pending == 0, !shard.scheduling.scheduler.hasBudget(payer)
+    private static func continueWithinBudget(_ transaction: RESPTransaction, on shard: inout Shard)
+    {
+        let tenant = Tenant(transaction.caller)
+        if shard.turn.isBusy, transaction.pending == 0,
+            !shard.scheduling.scheduler.hasBudget(tenant)
         {
-            return pause(transaction, on: &shard)
+            return yieldUntilNextTurn(transaction, on: &shard)
         }
         shard.beginTimedStep()
         continueTransaction(transaction, on: &shard)
-        shard.endTimedStep(of: payer)
+        shard.endTimedStep(of: tenant)
     }
 
     /// Stores a short reply until the transaction ends. If client memory is full, an error takes
     /// the place of the reply.
-    static func keep(
+    static func retainReply(
         _ bytes: RawSpan, of transaction: RESPTransaction, isNeeded: Bool, on shard: inout Shard
     ) -> [UInt8] {
         if bytes.isEmpty { return [] }
@@ -387,59 +402,61 @@ enum Coordinator {
             by: RESPTransaction.replyHeadBytes + bytes.count, isNeeded: isNeeded)
         guard isHeld else {
             shard.replyMemory.signalMemoryPressure()
-            return RESPTransaction.outOfRoom
+            return RESPTransaction.outOfClientMemory
         }
         return Array(bytes)
     }
 
     // MARK: Executing
 
-    /// All locks are granted. The commands are weighed first, and then the watched keys are checked.
-    private static func locksGranted(_ transaction: RESPTransaction, on shard: inout Shard) {
+    /// All locks are granted. The cost of the commands is estimated first, and then the watched
+    /// keys are checked.
+    private static func didAcquireLocks(_ transaction: RESPTransaction, on shard: inout Shard) {
         transaction.lockedSinceMs = shard.turn.nowMs
         switch transaction.kind {
         case .single, .exec:
-            transaction.weighing = Weighing()
+            transaction.costEstimate = CostEstimate()
             continueTransaction(transaction, on: &shard)
         case .watch:
             let queue = transaction.queue
             let table = queue.entries[0].context.table
-            let keys = queue.withWords(0) { words in
-                (1..<words.count).filter { words[$0].count <= Key.bytesMax }.map {
-                    WatchedKey(table: table, key: Array(words[$0]), stamp: 0)
+            let keys = queue.withArguments(at: 0) { arguments in
+                (1..<arguments.count).filter { arguments[$0].count <= Key.bytesMax }.map {
+                    WatchedKey(table: table, key: Array(arguments[$0]), stamp: 0)
                 }
             }
             transaction.watched = keys
             transaction.step = -1
-            askStamps(transaction, keys, on: &shard)
+            requestWatchStamps(transaction, watched: keys, on: &shard)
         }
     }
 
-    private static func askStamps(
-        _ transaction: RESPTransaction, _ watched: [WatchedKey], on shard: inout Shard
+    private static func requestWatchStamps(
+        _ transaction: RESPTransaction, watched: [WatchedKey], on shard: inout Shard
     ) {
         transaction.parts = watched.map {
-            RESPTransaction.Part(shard: Multi.shardNumber(of: $0, on: &shard), words: [])
+            RESPTransaction.Part(shard: Multi.shardNumber(of: $0, on: &shard), argumentIndices: [])
         }
-        guard let facts = shard[.redis].facts(of: .watch) else { return }
+        guard let metadata = shard[.redis].metadata(of: .watch) else { return }
         let isWatch = transaction.kind == .watch
         transaction.isSending = true
-        for number in watched.indices {
+        for index in watched.indices {
             // If no slot is free for the reply, the key counts as changed.
             guard let slot = shard.replySlots.reserve(for: isWatch ? .lockRequest : .lockOwner)
             else {
                 continue
             }
-            let ticket = awaitReply(
-                RESPTransaction.partSlot + number, of: transaction, in: slot, on: &shard)
+            let ticket = reserveReplyTicket(
+                RESPTransaction.partSlot + index, of: transaction, in: slot, on: &shard)
             transaction.pending += 1
-            var context = RESPContext(table: watched[number].table)
+            var context = RESPContext(table: watched[index].table)
             context.caller = transaction.caller
             context.transaction = transaction.id
             context.step = .stamp
-            PackedCommand([Array("watch".utf8), watched[number].key]).withWords { words in
-                CommandMail.post(
-                    facts, words, context, to: transaction.parts[number].shard, ticket: ticket,
+            PackedCommand([Array("watch".utf8), watched[index].key]).withArguments { arguments in
+                CommandMail.postCommand(
+                    metadata, arguments, context: context, to: transaction.parts[index].shard,
+                    ticket: ticket,
                     on: &shard)
             }
         }
@@ -453,22 +470,23 @@ enum Coordinator {
         invariant(!transaction.hasEnded, "a transaction continues after its end")
         // The transaction may have ended on return.
         let first = transaction.queue.entries.first
-        let command = transaction.kind == .single ? first?.facts.command : nil
+        let command = transaction.kind == .single ? first?.metadata.command : nil
         let caller = first?.context.caller ?? transaction.caller
         let start = Clock.cycleCount()
         defer { shard.chargeTime(to: caller, since: start, for: command ?? .exec) }
-        if transaction.weighing != nil {
-            guard Weighing.weigh(transaction, on: &shard), Weighing.admit(transaction, on: &shard)
+        if transaction.costEstimate != nil {
+            guard CostEstimate.continueEstimating(transaction, on: &shard),
+                CostEstimate.admitTransaction(transaction, on: &shard)
             else { return }
             let watched = transaction.watched
             if !watched.isEmpty {
                 transaction.step = -1
-                return askStamps(transaction, watched, on: &shard)
+                return requestWatchStamps(transaction, watched: watched, on: &shard)
             }
         }
         if transaction.step == -1 {
             guard transaction.pending == 0 else { return }
-            guard handleStamps(transaction, on: &shard) else { return }
+            guard storeOrCompareWatchStamps(transaction, on: &shard) else { return }
         }
         invariant(
             transaction.lockedCount == transaction.lockSets.count,
@@ -480,21 +498,22 @@ enum Coordinator {
             transaction.next = count
         }
         sending: while transaction.next < count {
-            let number = transaction.next
-            let entry = transaction.queue.entries[number]
+            let commandIndex = transaction.next
+            let entry = transaction.queue.entries[commandIndex]
             let queue = transaction.queue
             var isDone = true
-            if let refusal = lateRefusal(transaction, entry.facts, on: &shard) {
-                transaction.replies[number] = RESPText.error(refusal)
+            if let refusal = midwayRefusal(transaction, entry.metadata, on: &shard) {
+                transaction.replies[commandIndex] = RESPText.error(refusal)
             } else {
-                isDone = queue.withWords(number) {
-                    sendOne(transaction, number, entry, $0, on: &shard)
+                isDone = queue.withArguments(at: commandIndex) {
+                    sendCommand(
+                        transaction, at: commandIndex, entry: entry, arguments: $0, on: &shard)
                 }
             }
             if isDone { transaction.next += 1 }
             if transaction.next < count, shard.isTimeShareUsedUp() {
                 // If a reply is pending, its arrival continues the transaction.
-                if transaction.pending == 0 { pause(transaction, on: &shard) }
+                if transaction.pending == 0 { yieldUntilNextTurn(transaction, on: &shard) }
                 break sending
             }
             if isDone { continue }
@@ -505,7 +524,7 @@ enum Coordinator {
         }
         transaction.isSending = false
         if transaction.next == count, transaction.pending == 0, !transaction.isStalled {
-            finish(transaction, on: &shard)
+            commit(transaction, on: &shard)
         }
     }
 
@@ -518,129 +537,146 @@ enum Coordinator {
             && shard.turn.nowMs &- transaction.lockedSinceMs > Shard.halfOpenMsMax
     }
 
-    /// Why a command of a running MULTI is refused: it does far more than the weighing foresaw. A
+    /// Why a command of a running MULTI is refused: it does far more than was estimated. A
     /// write is refused only to protect the disk, as when the disk is full.
-    private static func lateRefusal(
-        _ transaction: RESPTransaction, _ facts: CommandMetadata, on shard: inout Shard
+    private static func midwayRefusal(
+        _ transaction: RESPTransaction, _ metadata: CommandMetadata, on shard: inout Shard
     ) -> StaticString? {
         guard transaction.kind == .exec && transaction.step == 0,
             transaction.batches == nil, !transaction.lockSets.isEmpty
         else { return nil }
-        if facts.mayJournalMuch, shard.store.isThrottled(transaction.caller, isMidway: true) {
+        if metadata.mayJournalMuch, shard.store.isThrottled(transaction.caller, isMidway: true) {
             return Store.throttledError
         }
-        guard facts.flags.contains(.readonly),
+        guard metadata.flags.contains(.readonly),
             shard.turn.nowMs &- transaction.lockedSinceMs > readingMsMax
         else { return nil }
         return "ERR the transaction has held its locks for too long and may not read more"
     }
 
     /// Sends one command of the transaction. False: it must wait for pending replies.
-    private static func sendOne(
-        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ words: RESPArguments, on shard: inout Shard
+    private static func sendCommand(
+        _ transaction: RESPTransaction, at commandIndex: Int, entry: CommandQueue.Entry,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
         var context = entry.context
         context.transaction = transaction.id
-        context.isWeighed = transaction.kind == .exec && !transaction.queue.runsScripts
-        if entry.facts.flags.contains(.write) {
+        context.isCostEstimated = transaction.kind == .exec && !transaction.queue.runsScripts
+        if entry.metadata.flags.contains(.write) {
             transaction.hasBegunWriting = true
         }
         // An earlier FUNCTION may still be on its way to another shard.
-        if entry.facts.command == .function, transaction.pending > 0 { return false }
-        if entry.facts.command.runsScript {
-            return Scripting.sendScript(transaction, number, entry, words, on: &shard)
+        if entry.metadata.command == .function, transaction.pending > 0 { return false }
+        if entry.metadata.command.runsScript {
+            return Scripting.continueScript(
+                transaction, at: commandIndex, entry: entry, arguments: arguments, on: &shard)
         }
-        if KeyBatches.isDivided(entry.facts, words) {
-            return KeyBatches.sendDivided(transaction, number, entry, context, words, on: &shard)
+        if KeyBatches.needsBatches(entry.metadata, arguments) {
+            return KeyBatches.continueBatches(
+                transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
+                on: &shard)
         }
-        return sendOne(transaction, number, entry, context, words, on: &shard)
+        return routeCommand(
+            transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
+            on: &shard)
     }
 
-    static func sendOne(
-        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
+    static func routeCommand(
+        _ transaction: RESPTransaction, at commandIndex: Int, entry: CommandQueue.Entry,
+        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        switch Dispatch.reach(of: entry.facts, words, context, on: &shard) {
-        case .here where !entry.facts.hasKeys && !worksOnRecords(entry.facts):
-            answerHere(transaction, number, entry, words, on: &shard)
+        switch Dispatch.route(
+            of: entry.metadata, arguments: arguments, context: context, on: &shard)
+        {
+        case .here where !entry.metadata.hasKeys && !isKeylessRecordCommand(entry.metadata):
+            executeLocally(
+                transaction, at: commandIndex, entry: entry, arguments: arguments, on: &shard)
             return true
         case .here:
-            return sendWhole(
-                transaction, number, entry, context, words, shard.shardIndex, on: &shard)
+            return sendWholeCommand(
+                transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
+                target: shard.shardIndex, on: &shard)
         case .shard(let target):
-            return sendWhole(transaction, number, entry, context, words, target, on: &shard)
+            return sendWholeCommand(
+                transaction, at: commandIndex, entry: entry, context: context, arguments: arguments,
+                target: target, on: &shard)
         case .many:
             // The parts depend on the effects of earlier commands, and later commands on the
             // effects of the parts.
             guard transaction.pending == 0 else { return false }
             // The parts of a step are sent together or not at all.
             guard shard.replySlots.hasFreeSlots(.lockOwner, count: shard.shardCount) else {
-                stall(transaction, on: &shard)
+                stallUntilReplyOrNextTurn(transaction, on: &shard)
                 return false
             }
-            return CommandParts.sendParts(
-                transaction, number, entry.facts, context, words, on: &shard)
+            return CommandParts.continueCommand(
+                transaction, at: commandIndex, metadata: entry.metadata, context: context,
+                arguments: arguments, on: &shard)
         }
     }
 
     /// Whether a command without key arguments works on the shard's records, not on the session.
-    private static func worksOnRecords(_ facts: CommandMetadata) -> Bool {
-        switch facts.command {
+    private static func isKeylessRecordCommand(_ metadata: CommandMetadata) -> Bool {
+        switch metadata.command {
         case .scan, .keys, .flushdb, .flushall, .function: true
         default: false
         }
     }
 
-    private static func sendWhole(
-        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ context: RESPContext, _ words: RESPArguments, _ target: Int, on shard: inout Shard
+    private static func sendWholeCommand(
+        _ transaction: RESPTransaction, at commandIndex: Int, entry: CommandQueue.Entry,
+        context: RESPContext, arguments: RESPArguments, target: Int, on shard: inout Shard
     ) -> Bool {
-        let mayBeLong = entry.facts.flags.contains(.scansValue) || entry.facts.command == .keys
+        let mayBeLong =
+            entry.metadata.flags.contains(.scansValue) || entry.metadata.command == .keys
         var window = windowMax
-        if entry.facts.flags.contains(.costly) { window = costlyWindowMax }
+        if entry.metadata.flags.contains(.costly) { window = costlyWindowMax }
         if mayBeLong { window = longWindowMax }
         guard transaction.pending < window else { return false }
         guard let slot = shard.replySlots.reserve(for: .lockOwner) else {
-            stall(transaction, on: &shard)
+            stallUntilReplyOrNextTurn(transaction, on: &shard)
             return false
         }
-        let ticket = awaitReply(number, of: transaction, in: slot, on: &shard)
+        let ticket = reserveReplyTicket(commandIndex, of: transaction, in: slot, on: &shard)
         transaction.pending += 1
-        CommandMail.post(entry.facts, words, context, to: target, ticket: ticket, on: &shard)
+        CommandMail.postCommand(
+            entry.metadata, arguments, context: context, to: target, ticket: ticket, on: &shard)
         return true
     }
 
     /// Executes a command without keys on the coordinator itself.
-    private static func answerHere(
-        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
-        _ words: RESPArguments, on shard: inout Shard
+    private static func executeLocally(
+        _ transaction: RESPTransaction, at commandIndex: Int, entry: CommandQueue.Entry,
+        arguments: RESPArguments, on shard: inout Shard
     ) {
         let state = unsafe shard.stateAddress(of: .redis)
         let start = shard[.redis].out.count
         shard[.redis].out.version = entry.context.version
-        switch entry.facts.command {
+        switch entry.metadata.command {
         case .unwatch: shard[.redis].out.writeOK()
         case .select, .client, .hello, .acl:
             if let connection = shard.connection(ofTicket: transaction.ticket),
                 let session = connection.resp
             {
-                SessionCommands.sessionCommand(connection, session, entry.facts, words, on: &shard)
+                SessionCommands.handleSessionCommand(
+                    connection, session, metadata: entry.metadata, arguments: arguments, on: &shard)
             } else {
                 shard[.redis].out.writeOK()
             }
         default:
             shard[.redis].scratch.isInTransaction = transaction.kind == .exec
             unsafe Execution.execute(
-                entry.facts, words, entry.context, into: &state.pointee.out, on: &shard)
+                entry.metadata, arguments, context: entry.context, into: &state.pointee.out,
+                on: &shard)
             shard[.redis].scratch.isInTransaction = false
         }
         let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
-        let parts = LongReplies.parts(shard[.redis].out, from: start)
+        let parts = LongReplies.referencedParts(of: shard[.redis].out, from: start)
         if parts.isEmpty {
-            transaction.replies[number] = keep(reply, of: transaction, isNeeded: false, on: &shard)
+            transaction.replies[commandIndex] = retainReply(
+                reply, of: transaction, isNeeded: false, on: &shard)
         } else {
-            transaction.longReplies[number] = LongText(Array(reply), parts)
+            transaction.longReplies[commandIndex] = LongText(Array(reply), parts)
         }
         shard[.redis].out.rewind(to: start)
     }
@@ -649,13 +685,14 @@ enum Coordinator {
 
     /// Handles the stamps of the watched keys: WATCH stores them, EXEC compares them. False: a key
     /// has changed, and the transaction was aborted.
-    private static func handleStamps(_ transaction: RESPTransaction, on shard: inout Shard) -> Bool
-    {
+    private static func storeOrCompareWatchStamps(
+        _ transaction: RESPTransaction, on shard: inout Shard
+    ) -> Bool {
         let watched = transaction.watched
         let stamps = transaction.parts.map { part in
             RESPText.parseBulkNumber(part.reply)
         }
-        let refusal = CommandParts.firstError(transaction)
+        let refusal = CommandParts.firstError(in: transaction)
         transaction.parts = []
         transaction.step = 0
         if transaction.kind == .watch {
@@ -665,9 +702,9 @@ enum Coordinator {
                 return true
             }
             if let session = shard.connection(ofTicket: transaction.ticket)?.resp {
-                for number in watched.indices {
-                    var one = watched[number]
-                    one.stamp = stamps[number] ?? UInt64.max
+                for index in watched.indices {
+                    var one = watched[index]
+                    one.stamp = stamps[index] ?? UInt64.max
                     shard[.sessions][session].watched.append(one)
                 }
             }
@@ -675,7 +712,7 @@ enum Coordinator {
             transaction.next = 1
             return true
         }
-        for number in watched.indices where stamps[number] != watched[number].stamp {
+        for index in watched.indices where stamps[index] != watched[index].stamp {
             abort(transaction, on: &shard)
             return false
         }
@@ -685,61 +722,64 @@ enum Coordinator {
     /// Ends a transaction without executing it, because a watched key has changed.
     private static func abort(_ transaction: RESPTransaction, on shard: inout Shard) {
         let version = transaction.queue.entries.first?.context.version ?? 2
-        end(transaction, RESPText.nullArray(version: version), on: &shard)
+        releaseAndReply(transaction, reply: RESPText.nullArray(version: version), on: &shard)
     }
 
     // MARK: Ending
 
-    private static func finish(_ transaction: RESPTransaction, on shard: inout Shard) {
+    private static func commit(_ transaction: RESPTransaction, on shard: inout Shard) {
         if transaction.isAbandoned {
             let refusal = "ERR the client has stopped sending, and others wait for the keys"
-            return end(transaction, RESPText.error(refusal), on: &shard)
+            return releaseAndReply(transaction, reply: RESPText.error(refusal), on: &shard)
         }
         let isAlone = transaction.kind != .exec
         let reply = isAlone ? transaction.replies.first : nil
-        guard !transaction.lasts.isEmpty else {
-            return end(transaction, reply, on: &shard)
+        guard !transaction.lastPositions.isEmpty else {
+            return releaseAndReply(transaction, reply: reply, on: &shard)
         }
         // The locks are held until the end record is as durable as `--fsync` promises. Otherwise
         // others could read writes that a crash still undoes.
-        TransactionJournal.decide(transaction, reply, on: &shard)
+        TransactionJournal.writeCommitRecord(transaction, reply: reply, on: &shard)
     }
 
     /// Releases the locks, frees the transaction and replies to the client. Without `reply`, the
     /// replies to the single commands are sent.
-    static func end(_ transaction: RESPTransaction, _ reply: [UInt8]?, on shard: inout Shard) {
+    static func releaseAndReply(
+        _ transaction: RESPTransaction, reply: [UInt8]?, on shard: inout Shard
+    ) {
         invariant(!transaction.hasEnded, "a transaction ends twice")
         invariant(transaction.pending == 0, "a transaction ends before its replies have arrived")
         invariant(!transaction.isStalled, "a transaction ends while it waits for the next turn")
         shard.store.releaseJournalSpace(transaction.reservedBytes)
-        Weighing.endWriter(transaction, on: &shard)
+        CostEstimate.unregisterWriter(transaction, on: &shard)
         if transaction.leaseRound != 0 { ClusterCommands.unpinLease(for: transaction, on: &shard) }
         let waitsOn = transaction.waitsOn
         let isParked = transaction.isParked && shard.connection(ofTicket: transaction.ticket) != nil
-        if isParked { Blocking.park(transaction, on: &shard) }
-        for (index, _) in transaction.lockSets {
-            shard.requestLockRelease(transaction.id, of: index)
+        if isParked { Blocking.parkBlockedCommand(transaction, on: &shard) }
+        for (shardIndex, _) in transaction.lockSets {
+            shard.requestLockRelease(transaction.id, of: shardIndex)
         }
         let ticket = transaction.ticket
         let isMuted = transaction.isMuted
         if !isParked, let connection = shard.connection(ofTicket: ticket) {
-            ErrorCounting.countErrors(of: transaction, reply, connection, on: &shard)
+            ErrorCounting.countErrors(of: transaction, reply: reply, for: connection, on: &shard)
         }
         shard[.redis].coordinated.remove(transaction.slotID)
-        var replies = transaction.end()
+        var replies = transaction.takeReplies()
         defer { replies.held.shrink(by: replies.held.count) }
         if isParked { return }
-        Blocking.leaveQueues(ticket, waitsOn, on: &shard)
+        Blocking.leaveWaitQueues(ticket, shards: waitsOn, on: &shard)
         shard.deliverReplyInOrder(ticket) { shard, connection, _ in
             if connection.flags.contains(.logsRefusals), let reply {
-                RefusedCommands.logRefusal(connection, ticket, reply: reply.bytes, on: &shard)
+                RefusedCommands.logRefusal(
+                    connection, ticket: ticket, reply: reply.bytes, on: &shard)
             }
             if isMuted { return }
             let isSent =
                 if let reply {
                     shard.appendOutput(connection, reply.bytes, isNeeded: true)
                 } else {
-                    LongReplies.append(connection, replies: &replies, on: &shard)
+                    LongReplies.appendExecReplies(to: connection, replies: &replies, on: &shard)
                 }
             if !isSent { shard.close(connection) }
         }

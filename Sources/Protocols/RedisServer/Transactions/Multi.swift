@@ -8,18 +8,18 @@ import Wire
 
 /// MULTI, EXEC, DISCARD, WATCH and UNWATCH on a connection.
 enum Multi {
-    static func transaction(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, on shard: inout Shard
+    static func handleTransactionCommand(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        switch facts.command {
+        switch metadata.command {
         case .multi:
             if shard[.sessions][session].queue != nil {
                 shard[.redis].out.writeError("ERR MULTI calls can not be nested")
                 return true
             }
             shard[.sessions][session].queue = CommandQueue(
-                heldBy: Sessions.memory(forRedis: connection, on: &shard))
+                heldBy: Sessions.makeMemoryReservation(for: connection, on: &shard))
             shard[.redis].out.writeOK()
         case .discard:
             guard shard[.sessions][session].queue != nil else {
@@ -31,18 +31,18 @@ enum Multi {
         case .unwatch:
             shard[.sessions][session].unwatch()
             shard[.redis].out.writeOK()
-        case .watch: return watch(connection, session, words, on: &shard)
-        default: return exec(connection, session, on: &shard)
+        case .watch: return watchKeys(connection, session, arguments: arguments, on: &shard)
+        default: return handleExec(connection, session, on: &shard)
         }
         return true
     }
 
     /// Queues a command after MULTI. False: the command must run now.
-    static func queue(
-        _ session: RESPSessionID, _ facts: CommandMetadata, _ words: RESPArguments,
+    static func queueCommand(
+        _ session: RESPSessionID, metadata: CommandMetadata, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        switch facts.command {
+        switch metadata.command {
         case .multi, .exec, .discard, .watch, .quit, .reset: return false
         case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
             .sunsubscribe, .save, .monitor:
@@ -50,12 +50,12 @@ enum Multi {
             shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
             return true
         case .hello:
-            for place in 2..<max(2, words.count) where words[place].equalsOption("auth") {
+            for index in 2..<max(2, arguments.count) where arguments[index].equalsOption("auth") {
                 shard[.sessions][session].queue?.isBroken = true
                 shard[.redis].out.writeError("ERR Command not allowed inside a transaction")
                 return true
             }
-        case .select where RESPDatabases.isTableName(words[1]):
+        case .select where RESPDatabases.isTableName(arguments[1]):
             shard[.sessions][session].queue?.selectsByName += 1
             if shard[.sessions][session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
                 shard[.sessions][session].queue?.isBroken = true
@@ -67,43 +67,45 @@ enum Multi {
         }
         let context = shard[.sessions][session].context
         if context.caller.isOrdinaryUser,
-            shard[.sessions][session].queue?.entries.count == Weighing.commandsMax
+            shard[.sessions][session].queue?.entries.count == CostEstimate.commandsMax
         {
             shard[.sessions][session].queue?.isBroken = true
             shard[.redis].out.writeError("ERR a transaction takes at most 250000 commands")
             return true
         }
-        shard.replyMemory.dropUnusedTexts(for: 2 * words.packedBytes)
+        shard.replyMemory.dropUnusedTexts(for: 2 * arguments.packedBytes)
         let isQueued: Bool?
         if let arrived = shard[.sessions][session].arriving,
-            words.packedBytes >= CommandQueue.adoptedBytesMin
+            arguments.packedBytes >= CommandQueue.adoptedBytesMin
         {
-            isQueued = unsafe shard[.sessions][session].queue?.adopt(facts, context, arrived)
+            isQueued = unsafe shard[.sessions][session].queue?.appendWithoutCopying(
+                metadata, context: context, command: arrived)
         } else {
-            isQueued = shard[.sessions][session].queue?.append(facts, context, words)
+            isQueued = shard[.sessions][session].queue?.append(
+                metadata, context: context, arguments: arguments)
         }
         guard isQueued ?? false else {
             shard[.sessions][session].queue?.isBroken = true
-            refuseToHold(shard[.sessions][session].queue?.held, on: &shard)
+            writeOutOfMemoryError(shard[.sessions][session].queue?.held, on: &shard)
             return true
         }
         shard[.redis].out.writeSimpleString("QUEUED")
         return true
     }
 
-    private static func refuseToHold(_ held: HeldBytes?, on shard: inout Shard) {
+    private static func writeOutOfMemoryError(_ held: HeldBytes?, on shard: inout Shard) {
         if held?.isOverShare == true {
             return shard[.redis].out.writeError(
                 "OOM The open transactions of this user hold their share of --client-memory")
         }
         shard.replyMemory.signalMemoryPressure()
-        shard[.redis].out.writeError(RedisError.outOfRoom)
+        shard[.redis].out.writeError(RedisError.outOfClientMemory)
     }
 
     // MARK: WATCH
 
-    private static func watch(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
+    private static func watchKeys(
+        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         if shard[.sessions][session].queue != nil {
@@ -111,28 +113,31 @@ enum Multi {
             return true
         }
         let context = shard[.sessions][session].context
-        guard mayWatch(connection, session, words, on: &shard) else {
-            refuseToHold(shard[.sessions][session].watchedBytes, on: &shard)
+        guard reserveWatchMemory(connection, session, arguments: arguments, on: &shard) else {
+            writeOutOfMemoryError(shard[.sessions][session].watchedBytes, on: &shard)
             return true
         }
         var isLocal = !shard.hasLocks
-        for place in 1..<words.count where words[place].count <= Key.bytesMax {
-            if shard.store.shard(of: words[place], in: context.table) != shard.shardIndex {
+        for index in 1..<arguments.count where arguments[index].count <= Key.bytesMax {
+            if shard.store.shard(of: arguments[index], in: context.table) != shard.shardIndex {
                 isLocal = false
             }
         }
         guard isLocal else {
-            let facts = shard[.redis].lookup.find(words[0])
-            guard let facts else { return true }
+            let metadata = shard[.redis].lookup.find(arguments[0])
+            guard let metadata else { return true }
             var queue = CommandQueue()
-            queue.append(facts, context, words)
-            return Coordinator.beginTransaction(connection, .watch, queue, watched: [], on: &shard)
+            queue.append(metadata, context: context, arguments: arguments)
+            return Coordinator.beginTransaction(
+                for: connection, kind: .watch, queue: queue, watched: [], on: &shard)
         }
         var watched: [WatchedKey] = []
-        for place in 1..<words.count {
-            let key = words[place]
+        for index in 1..<arguments.count {
+            let key = arguments[index]
             guard key.count <= Key.bytesMax else { continue }
-            guard let stamp = shard.store.stamp(key, context.table, for: context.caller) else {
+            guard
+                let stamp = shard.store.watchStamp(of: key, in: context.table, for: context.caller)
+            else {
                 shard[.redis].out.writeError(RedisError.noPermission)
                 return true
             }
@@ -145,18 +150,18 @@ enum Multi {
 
     /// Reserves client memory for more watched keys. False: client memory is full. A name that is
     /// too long for a key can never exist or change, so nothing is stored for it.
-    static func mayWatch(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
+    static func reserveWatchMemory(
+        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
         var bytes = 0
-        for place in 1..<words.count {
-            let count = words[place].count
+        for index in 1..<arguments.count {
+            let count = arguments[index].count
             if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
         }
         let held =
             shard[.sessions][session].watchedBytes
-            ?? Sessions.memory(forRedis: connection, on: &shard)
+            ?? Sessions.makeMemoryReservation(for: connection, on: &shard)
         shard[.sessions][session].watchedBytes = held
         shard.replyMemory.dropUnusedTexts(for: bytes)
         return held.tryGrow(by: bytes)
@@ -164,7 +169,7 @@ enum Multi {
 
     // MARK: EXEC
 
-    private static func exec(
+    private static func handleExec(
         _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
     ) -> Bool {
         let state = unsafe shard.stateAddress(of: .redis)
@@ -185,12 +190,14 @@ enum Multi {
         // commands.
         var isLocal =
             !queue.runsScripts && !LongCommands.isLong(queue, on: &shard)
-            && (!shard.hasLocks || isFree(queue, watched, on: &shard))
+            && (!shard.hasLocks || areKeysUnlocked(queue, watched: watched, on: &shard))
         if isLocal, shard.shardCount > 1 {
-            for number in queue.entries.indices {
-                let entry = queue.entries[number]
-                let isHere = queue.withWords(number) { words in
-                    Dispatch.reach(of: entry.facts, words, entry.context, on: &shard) == .here
+            for index in queue.entries.indices {
+                let entry = queue.entries[index]
+                let isHere = queue.withArguments(at: index) { arguments in
+                    Dispatch.route(
+                        of: entry.metadata, arguments: arguments, context: entry.context, on: &shard
+                    ) == .here
                 }
                 if !isHere { isLocal = false }
             }
@@ -199,7 +206,8 @@ enum Multi {
             }
         }
         guard isLocal else {
-            if Coordinator.beginTransaction(connection, .exec, queue, watched: watched, on: &shard)
+            if Coordinator.beginTransaction(
+                for: connection, kind: .exec, queue: queue, watched: watched, on: &shard)
             {
                 return true
             }
@@ -210,8 +218,8 @@ enum Multi {
             return false
         }
         for one in watched {
-            let stamp = shard.store.stamp(
-                one.key.bytes, one.table, for: shard[.sessions][session].context.caller)
+            let stamp = shard.store.watchStamp(
+                of: one.key.bytes, in: one.table, for: shard[.sessions][session].context.caller)
             if stamp != one.stamp {
                 shard[.redis].out.version = shard[.sessions][session].context.version
                 shard[.redis].out.writeNullArray()
@@ -224,43 +232,45 @@ enum Multi {
         defer { shard[.redis].scratch.isInTransaction = false }
         let writes = queue.writes
         if writes { shard.store.beginAtomicWrites() }
-        for number in queue.entries.indices {
-            let facts = queue.entries[number].facts
-            queue.withWords(number) { words in
-                switch facts.command {
+        for index in queue.entries.indices {
+            let metadata = queue.entries[index].metadata
+            queue.withArguments(at: index) { arguments in
+                switch metadata.command {
                 case .select, .client, .hello, .acl:
-                    SessionCommands.sessionCommand(connection, session, facts, words, on: &shard)
+                    SessionCommands.handleSessionCommand(
+                        connection, session, metadata: metadata, arguments: arguments, on: &shard)
                 case .unwatch: shard[.redis].out.writeOK()
                 default:
                     shard[.redis].out.version = shard[.sessions][session].context.version
                     unsafe Execution.execute(
-                        facts, words, shard[.sessions][session].context, into: &state.pointee.out,
+                        metadata, arguments, context: shard[.sessions][session].context,
+                        into: &state.pointee.out,
                         on: &shard)
                 }
             }
             if !shard[.redis].out.isPlain {
-                ErrorCounting.countWrittenError(connection, of: facts.command, on: &shard)
+                ErrorCounting.countWrittenError(connection, of: metadata.command, on: &shard)
             }
         }
         if writes { shard.store.endAtomicWrites() }
         shard[.redis].scratch.isInTransaction = false
-        Blocking.serveWaiting(on: &shard)
+        Blocking.serveBlockedClients(on: &shard)
         return true
     }
 
     /// Whether none of a transaction's keys is locked or waited for.
-    private static func isFree(
-        _ queue: CommandQueue, _ watched: [WatchedKey], on shard: inout Shard
+    private static func areKeysUnlocked(
+        _ queue: CommandQueue, watched: [WatchedKey], on shard: inout Shard
     ) -> Bool {
         var lockSet = KeyLocks.LockSet()
-        for number in queue.entries.indices {
-            let entry = queue.entries[number]
-            switch entry.facts.command {
+        for index in queue.entries.indices {
+            let entry = queue.entries[index]
+            switch entry.metadata.command {
             case .flushdb, .flushall: return false
             default: break
             }
-            let one = queue.withWords(number) {
-                CommandLocks.lockSet(entry.facts, $0, entry.context, on: &shard)
+            let one = queue.withArguments(at: index) {
+                CommandLocks.lockSet(entry.metadata, $0, context: entry.context, on: &shard)
             }
             for hash in one.keys.all { lockSet.keys.insert(hash) }
         }
@@ -280,11 +290,11 @@ enum Multi {
         _ queue: inout CommandQueue, _ session: RESPSessionID, on shard: inout Shard
     ) {
         var context = shard[.sessions][session].context
-        for number in queue.entries.indices {
-            queue.entries[number].context = context
-            guard queue.entries[number].facts.command == .select else { continue }
-            let selected = queue.withWords(number) {
-                Databases.table(selectedBy: $0[1], context, on: &shard)
+        for index in queue.entries.indices {
+            queue.entries[index].context = context
+            guard queue.entries[index].metadata.command == .select else { continue }
+            let selected = queue.withArguments(at: index) {
+                Databases.table(selectedBy: $0[1], context: context, on: &shard)
             }
             if case .table(let table) = selected { context.table = table }
         }

@@ -19,7 +19,7 @@ final class RESPTransaction {
 
     let id: UInt64
     let kind: Kind
-    /// Its place in `RESPState.coordinated`, by which pending replies name it; `null` after its end.
+    /// Its slot in `RESPState.coordinated`, by which pending replies name it; `null` after its end.
     var slotID = SlotID<RESPTransaction>.null
     /// The slot of the client's pending reply.
     let ticket: UInt64
@@ -30,12 +30,12 @@ final class RESPTransaction {
     /// Whether any of its commands may write.
     let writes: Bool
     /// The position of the transaction's last record in the journal of each participant.
-    var lasts: [TransactionEnd.Participant] = []
+    var lastPositions: [TransactionEnd.Participant] = []
     /// Space reserved in the coordinator's journal for the end record.
     var reservedBytes = 0
     /// The position of the end record in the coordinator's journal, and the reply that is sent once
     /// that record is durable.
-    var decided: CommitPosition = 0
+    var endPosition: CommitPosition = 0
     var reply: [UInt8]? = nil
     /// The client memory that the replies use until they are sent.
     let heldReplies: HeldBytes
@@ -47,7 +47,7 @@ final class RESPTransaction {
     /// When the last participant granted its locks.
     var lockedSinceMs: UInt64 = 0
     /// Set from then until the transaction may run its commands.
-    var weighing: Weighing? = nil
+    var costEstimate: CostEstimate? = nil
     /// A user has locked a record of another owner.
     var locksForeignKeys = false
     /// The transaction may take long, so a snapshot waits for it before it stops short ones.
@@ -76,15 +76,15 @@ final class RESPTransaction {
     var step = 0
     var parts: [Part] = []
     /// A reply that a later step needs.
-    var kept: [UInt8] = []
+    var savedReply: [UInt8] = []
     /// The progress of a command with very many keys, which is executed part by part.
     var batches: KeyBatches? = nil
-    var streams = StreamsAcross()
+    var streams = CrossShardStreamRead()
     /// The script that runs as the current command.
     var script: ScriptRun? = nil
-    /// The progress of collecting the keys to lock: the current command, and the current word of
-    /// it.
-    var scanned = (command: 0, word: 0)
+    /// The progress of collecting the keys to lock: the current command, and the current argument
+    /// of it.
+    var scanned = (command: 0, argument: 0)
 
     /// For a blocking command: its deadline (0: none), the shards that will wake its client, and
     /// whether it keeps waiting.
@@ -98,24 +98,24 @@ final class RESPTransaction {
 
     /// Whether a command's reply goes to the client unchanged, so that the coordinator need not
     /// read it.
-    func passesOn(_ slot: Int) -> Bool {
+    func relaysReplyUnchanged(slot: Int) -> Bool {
         guard kind == .exec, slot < Self.partSlot else { return false }
-        return queue.entries[slot].facts.hasOneKey
-            || queue.entries[slot].facts.flags.contains(.costly)
+        return queue.entries[slot].metadata.hasOneKey
+            || queue.entries[slot].metadata.flags.contains(.costly)
     }
 
-    /// Notes the position of a participant's last record.
-    func note(_ last: CommitPosition, of shard: Int) {
-        guard let place = lasts.firstIndex(where: { $0.shard == shard }) else {
-            return lasts.append(TransactionEnd.Participant(shard: shard, last: last))
+    /// Records the position of a participant's last record.
+    func recordLastPosition(_ last: CommitPosition, of shard: Int) {
+        guard let index = lastPositions.firstIndex(where: { $0.shard == shard }) else {
+            return lastPositions.append(TransactionEnd.Participant(shard: shard, last: last))
         }
-        lasts[place].last = max(lasts[place].last, last)
+        lastPositions[index].last = max(lastPositions[index].last, last)
     }
 
     struct Part {
         var shard: Int
-        /// The positions of the command's words that this part contains.
-        var words: [Int]
+        /// The positions of the command's arguments that this part contains.
+        var argumentIndices: [Int]
         var reply: [UInt8] = []
     }
 
@@ -125,7 +125,7 @@ final class RESPTransaction {
     /// The memory that a reply needs in addition to its bytes.
     static let replyHeadBytes = 64
     /// Shared by all replies, because every command in the queue may get this error.
-    static let outOfRoom = RESPText.error(RedisError.outOfRoom)
+    static let outOfClientMemory = RESPText.error(RedisError.outOfClientMemory)
 
     /// Slots of the transaction's pending replies: a whole command has its number, parts count from
     /// `partSlot`, and a lock grant has `grantSlot`.
@@ -150,7 +150,7 @@ final class RESPTransaction {
 
     /// Hands over the replies, and frees the other memory. Callers may refer to the transaction for
     /// a little longer, but the client's reply needs that memory now.
-    func end() -> TransactionReplies {
+    func takeReplies() -> TransactionReplies {
         let all = TransactionReplies(short: replies, long: longReplies, held: heldReplies)
         slotID = .null
         replies = []

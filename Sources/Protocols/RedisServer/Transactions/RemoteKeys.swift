@@ -9,190 +9,215 @@ import Wire
 enum RemoteKeys {
     /// Unions, intersections and the like: the sources are sent as blocks to the shard of the first
     /// key, which runs the whole command.
-    static func sendLending(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
-        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
+    static func continueWithLentRecords(
+        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
+        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let keys = facts.keyIndices(in: words)
+        let keys = metadata.keyIndices(in: arguments)
         guard let first = keys.first else { return true }
-        let home = shard.store.shard(of: words[first], in: context.table)
+        let home = shard.store.shard(of: arguments[first], in: context.table)
         switch transaction.step {
         case 0:
             var parts: [RESPTransaction.Part] = []
             var seen = Set<[UInt8]>()
-            for place in keys {
-                let target = shard.store.shard(of: words[place], in: context.table)
+            for index in keys {
+                let target = shard.store.shard(of: arguments[index], in: context.table)
                 // A key that is named again is lent once.
-                if target == home || !seen.insert(Array(words[place])).inserted { continue }
+                if target == home || !seen.insert(Array(arguments[index])).inserted { continue }
                 if let part = parts.firstIndex(where: { $0.shard == target }) {
-                    parts[part].words.append(place)
+                    parts[part].argumentIndices.append(index)
                 } else {
-                    parts.append(RESPTransaction.Part(shard: target, words: [place]))
+                    parts.append(RESPTransaction.Part(shard: target, argumentIndices: [index]))
                 }
             }
             transaction.parts = parts
             transaction.step = 1
-            var asked = context
-            asked.step = .lend
+            var stepContext = context
+            stepContext.step = .lend
             for part in parts.indices {
-                let names = parts[part].words.map { Array(words[$0]) }
+                let names = parts[part].argumentIndices.map { Array(arguments[$0]) }
                 CommandParts.sendPart(
-                    transaction, part, facts, asked, [Array("lend".utf8)] + names, on: &shard)
+                    transaction, part: part, metadata: metadata, context: stepContext,
+                    arguments: [Array("lend".utf8)] + names, on: &shard)
             }
             return false
         case 1:
-            if let refusal = CommandParts.firstError(transaction) {
-                return CommandParts.answered(transaction, number, refusal)
+            if let refusal = CommandParts.firstError(in: transaction) {
+                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
             }
             // `LentRecords` reads this layout.
-            var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
-            for place in 0..<words.count { all.append(Array(words[place])) }
+            var all = [Array("borrow".utf8), Array("\(arguments.count)".utf8)]
+            for index in 0..<arguments.count { all.append(Array(arguments[index])) }
             for part in transaction.parts {
                 let blocks = RESPText.splitElements(part.reply)
-                for (place, block) in zip(part.words, blocks) {
-                    all.append(Array(words[place]))
+                for (index, block) in zip(part.argumentIndices, blocks) {
+                    all.append(Array(arguments[index]))
                     all.append(RESPText.parseBulk(block) ?? [])
                 }
             }
-            transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
+            transaction.parts = [RESPTransaction.Part(shard: home, argumentIndices: [])]
             transaction.step = 2
-            var asked = context
-            asked.step = .borrow
-            CommandParts.sendPart(transaction, 0, facts, asked, all, on: &shard)
+            var stepContext = context
+            stepContext.step = .borrow
+            CommandParts.sendPart(
+                transaction, part: 0, metadata: metadata, context: stepContext, arguments: all,
+                on: &shard)
             return false
         default:
             let reply = transaction.parts[0].reply
-            return CommandParts.answered(transaction, number, reply)
+            return CommandParts.completeCommand(transaction, at: commandIndex, reply: reply)
         }
     }
 
     /// Runs a command that arrives together with its lent source records.
-    static func executeWithLent(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+    static func executeWithLentRecords(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         into out: inout RESPWriter, on shard: inout Shard
     ) {
-        let command = LentRecords.command(in: words)
-        shard[.redis].scratch.lent = LentRecords(words)
+        let command = LentRecords.command(in: arguments)
+        shard[.redis].scratch.lent = LentRecords(arguments)
         var whole = context
         whole.step = .whole
-        if !Execution.refusesWork(facts, command, whole, into: &out, on: &shard) {
-            Execution.executeWhole(facts, command, whole, into: &out, on: &shard)
+        if !Execution.refuseIfTooCostly(metadata, command, context: whole, into: &out, on: &shard) {
+            Execution.executeWholeCommand(metadata, command, context: whole, into: &out, on: &shard)
         }
         shard[.redis].scratch.lent = nil
     }
 
     /// Whether a command with lent records must run in slices.
-    static func isLongWithLent(
-        _ facts: CommandMetadata, _ words: RESPArguments, _ context: RESPContext,
+    static func isLongWithLentRecords(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, context: RESPContext,
         on shard: inout Shard
     ) -> Bool {
-        guard facts.slices == .members else { return false }
-        let command = LentRecords.command(in: words)
-        shard[.redis].scratch.lent = LentRecords(words)
+        guard metadata.slices == .members else { return false }
+        let command = LentRecords.command(in: arguments)
+        shard[.redis].scratch.lent = LentRecords(arguments)
         defer { shard[.redis].scratch.lent = nil }
-        return LongCommands.isLong(facts, command, context, on: &shard)
+        return LongCommands.isLong(metadata, command, context: context, on: &shard)
     }
 
     // MARK: One key after another
 
     /// LMPOP and ZMPOP: asks the shard of each key in turn until one returns elements. The blocking
     /// forms do the same as long as a key has elements.
-    static func sendInTurn(
-        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandMetadata,
-        _ context: RESPContext, _ words: RESPArguments, on shard: inout Shard
+    static func continueMultiKeyPop(
+        _ transaction: RESPTransaction, at commandIndex: Int, metadata: CommandMetadata,
+        context: RESPContext, arguments: RESPArguments, on shard: inout Shard
     ) -> Bool {
-        let keys = facts.keyIndices(in: words)
+        let keys = metadata.keyIndices(in: arguments)
         guard let first = keys.first else { return true }
         let step = transaction.step
         let next = keys.dropping(before: first + step).first
         if step > 0 {
             let reply = transaction.parts[0].reply
             let isNothing = RESPText.kind(of: reply) == .null
-            if !isNothing { return CommandParts.answered(transaction, number, reply) }
+            if !isNothing {
+                return CommandParts.completeCommand(transaction, at: commandIndex, reply: reply)
+            }
             if next == nil {
-                return Blocking.wait(
-                    transaction, number, facts, context, words, Array(keys), reply, on: &shard)
+                return Blocking.blockAcrossShards(
+                    transaction, at: commandIndex, metadata: metadata, context: context,
+                    arguments: arguments, keys: Array(keys), emptyReply: reply, on: &shard)
             }
         }
-        let place = next ?? first
-        var one = [Array(words[0])]
-        if facts.countAt > 0 {
+        let index = next ?? first
+        var one = [Array(arguments[0])]
+        if metadata.countAt > 0 {
             // Build the command for one key, with the same arguments before and after the keys.
-            for word in 1..<Int(facts.countAt) { one.append(Array(words[word])) }
+            for position in 1..<Int(metadata.countAt) { one.append(Array(arguments[position])) }
             one.append(Array("1".utf8))
-            one.append(Array(words[place]))
+            one.append(Array(arguments[index]))
             let end = keys.last + 1
-            for word in end..<max(end, words.count) { one.append(Array(words[word])) }
+            for position in end..<max(end, arguments.count) {
+                one.append(Array(arguments[position]))
+            }
         } else {
-            one += [Array(words[place]), Array(words[words.count - 1])]
+            one += [Array(arguments[index]), Array(arguments[arguments.count - 1])]
         }
-        let target = shard.store.shard(of: words[place], in: context.table)
-        transaction.parts = [RESPTransaction.Part(shard: target, words: [])]
+        let target = shard.store.shard(of: arguments[index], in: context.table)
+        transaction.parts = [RESPTransaction.Part(shard: target, argumentIndices: [])]
         transaction.step = step + 1
-        CommandParts.sendPart(transaction, 0, facts, context, one, on: &shard)
+        CommandParts.sendPart(
+            transaction, part: 0, metadata: metadata, context: context, arguments: one, on: &shard)
         return false
     }
 
     // MARK: SMOVE
 
-    static func sendMember(
-        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext,
-        _ words: RESPArguments,
+    static func continueSetMove(
+        _ transaction: RESPTransaction, at commandIndex: Int, context: RESPContext,
+        arguments: RESPArguments,
         on shard: inout Shard
     ) -> Bool {
-        let source = Array(words[1])
-        let target = Array(words[2])
-        let member = Array(words[3])
+        let source = Array(arguments[1])
+        let target = Array(arguments[2])
+        let member = Array(arguments[3])
         let shards = [
-            shard.store.shard(of: words[1], in: context.table),
-            shard.store.shard(of: words[2], in: context.table),
+            shard.store.shard(of: arguments[1], in: context.table),
+            shard.store.shard(of: arguments[2], in: context.table),
         ]
-        guard let count = shard[.redis].facts(of: .scard),
-            let look = shard[.redis].facts(of: .sismember),
-            let add = shard[.redis].facts(of: .sadd), let remove = shard[.redis].facts(of: .srem)
+        guard let count = shard[.redis].metadata(of: .scard),
+            let isMember = shard[.redis].metadata(of: .sismember),
+            let add = shard[.redis].metadata(of: .sadd),
+            let remove = shard[.redis].metadata(of: .srem)
         else { return true }
         let none = RESPText.integer(0)
         switch transaction.step {
         case 0:
             transaction.parts = [0, 0, 1, 0, 1].map {
-                RESPTransaction.Part(shard: shards[$0], words: [])
+                RESPTransaction.Part(shard: shards[$0], argumentIndices: [])
             }
             transaction.step = 1
             var checked = context
             checked.step = .check
             let name = Array("smove".utf8)
-            CommandParts.sendPart(transaction, 0, count, context, [name, source], on: &shard)
             CommandParts.sendPart(
-                transaction, 1, look, context, [name, source, member], on: &shard)
-            CommandParts.sendPart(transaction, 2, count, context, [name, target], on: &shard)
-            CommandParts.sendPart(transaction, 3, remove, checked, [name, source], on: &shard)
-            CommandParts.sendPart(transaction, 4, add, checked, [name, target], on: &shard)
+                transaction, part: 0, metadata: count, context: context, arguments: [name, source],
+                on: &shard)
+            CommandParts.sendPart(
+                transaction, part: 1, metadata: isMember, context: context,
+                arguments: [name, source, member], on: &shard)
+            CommandParts.sendPart(
+                transaction, part: 2, metadata: count, context: context, arguments: [name, target],
+                on: &shard)
+            CommandParts.sendPart(
+                transaction, part: 3, metadata: remove, context: checked,
+                arguments: [name, source], on: &shard)
+            CommandParts.sendPart(
+                transaction, part: 4, metadata: add, context: checked, arguments: [name, target],
+                on: &shard)
             return false
         case 1:
             let counts = transaction.parts.map { RESPText.parseInteger($0.reply) }
             // If the source does not exist, Redis does not check the target.
-            if counts[0] == 0 { return CommandParts.answered(transaction, number, none) }
-            if let refusal = CommandParts.firstError(transaction) {
-                return CommandParts.answered(transaction, number, refusal)
+            if counts[0] == 0 {
+                return CommandParts.completeCommand(transaction, at: commandIndex, reply: none)
             }
-            if counts[1] == 0 { return CommandParts.answered(transaction, number, none) }
-            transaction.parts = [RESPTransaction.Part(shard: shards[1], words: [])]
+            if let refusal = CommandParts.firstError(in: transaction) {
+                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
+            }
+            if counts[1] == 0 {
+                return CommandParts.completeCommand(transaction, at: commandIndex, reply: none)
+            }
+            transaction.parts = [RESPTransaction.Part(shard: shards[1], argumentIndices: [])]
             transaction.step = 2
             CommandParts.sendPart(
-                transaction, 0, add, context, [Array("sadd".utf8), target, member], on: &shard)
+                transaction, part: 0, metadata: add, context: context,
+                arguments: [Array("sadd".utf8), target, member], on: &shard)
             return false
         case 2:
-            if let refusal = CommandParts.firstError(transaction) {
-                return CommandParts.answered(transaction, number, refusal)
+            if let refusal = CommandParts.firstError(in: transaction) {
+                return CommandParts.completeCommand(transaction, at: commandIndex, reply: refusal)
             }
-            transaction.parts = [RESPTransaction.Part(shard: shards[0], words: [])]
+            transaction.parts = [RESPTransaction.Part(shard: shards[0], argumentIndices: [])]
             transaction.step = 3
             CommandParts.sendPart(
-                transaction, 0, remove, context, [Array("srem".utf8), source, member], on: &shard)
+                transaction, part: 0, metadata: remove, context: context,
+                arguments: [Array("srem".utf8), source, member], on: &shard)
             return false
         default:
             let reply = transaction.parts[0].reply
-            return CommandParts.answered(transaction, number, reply)
+            return CommandParts.completeCommand(transaction, at: commandIndex, reply: reply)
         }
     }
 }

@@ -8,34 +8,34 @@ import Wire
 
 /// Begins and commits the transactions of Redis clients. `Store` journals them.
 enum TransactionJournal {
-    static var busy: StaticString { "TRYAGAIN the server is too busy" }
+    static var busyError: StaticString { "TRYAGAIN the server is too busy" }
 
     // MARK: On this shard alone
 
     /// Whether a command that `writesSeveralKeys` names more than one, and is not part of a
     /// transaction already.
     @inline(never)
-    static func mayWriteSeveral(
-        _ facts: CommandMetadata, _ words: RESPArguments, on shard: inout Shard
+    static func needsAtomicWrites(
+        _ metadata: CommandMetadata, _ arguments: RESPArguments, on shard: inout Shard
     )
         -> Bool
     {
         guard shard.store.journalRange.transaction == 0 else { return false }
-        return !facts.hasKeys || words.count > Int(facts.firstKey + facts.keyStep)
+        return !metadata.hasKeys || arguments.count > Int(metadata.firstKey + metadata.keyStep)
     }
 
     /// Begins a transaction whose only command writes on this shard alone, in several turns. False: a
     /// snapshot has to end first.
-    static func beginWriting(_ transaction: UInt64, on shard: inout Shard) -> Bool {
+    static func beginLongWrite(_ transaction: UInt64, on shard: inout Shard) -> Bool {
         if shard.transactions.blocksLongWriters { return false }
         shard.transactions.longWriters += 1
-        // If the journal has no room for the end record, the command's first write fails too.
+        // If the journal has no space for the end record, the command's first write fails too.
         _ = shard.store.reserveJournalSpace(TransactionEnd.fixedBytes, for: transaction)
         return true
     }
 
-    /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
-    static func endWriting(_ transaction: UInt64, hasWritten: Bool, on shard: inout Shard) {
+    /// Ends a transaction begun by `beginLongWrite`. The caller releases its locks.
+    static func endLongWrite(_ transaction: UInt64, hasWritten: Bool, on shard: inout Shard) {
         invariant(shard.transactions.longWriters > 0, "a long writer ends that was not counted")
         shard.transactions.longWriters -= 1
         shard.store.releaseJournalSpace(for: transaction)
@@ -47,13 +47,13 @@ enum TransactionJournal {
 
     // MARK: Over shards
 
-    /// Refuses a transaction because the journal has no room for its end record.
-    static func refuseUnjournaled(
+    /// Refuses a transaction because the journal has no space for its end record.
+    static func refuseForFullJournal(
         _ kind: RESPTransaction.Kind, into out: inout RESPWriter, on shard: inout Shard
     ) {
         guard kind == .exec else {
             return out.writeError(
-                RedisError.refusal(.unwritable, isInCluster: shard.store.isInCluster))
+                RedisError.message(for: .unwritable, isInCluster: shard.store.isInCluster))
         }
         out.writeError(
             "EXECABORT Transaction discarded because of: MISCONF The node cannot write to its disk, so it refuses writes; see /ready"
@@ -62,18 +62,20 @@ enum TransactionJournal {
 
     /// Commits a transaction after all its commands have run: its end record goes into the journal. The
     /// client gets the reply when that record is safe.
-    static func decide(_ transaction: RESPTransaction, _ reply: [UInt8]?, on shard: inout Shard) {
-        let others = transaction.lasts.filter { $0.shard != shard.shardIndex }
+    static func writeCommitRecord(
+        _ transaction: RESPTransaction, reply: [UInt8]?, on shard: inout Shard
+    ) {
+        let others = transaction.lastPositions.filter { $0.shard != shard.shardIndex }
         transaction.reply = reply
-        transaction.decided = shard.store.appendTransactionEnd(
+        transaction.endPosition = shard.store.appendTransactionEnd(
             TransactionEnd(id: transaction.id, others: others))
-        if mayEndAtOnce(transaction, on: shard) {
+        if mayReleaseLocksBeforeDurable(transaction, on: shard) {
             if let connection = shard.connection(ofTicket: transaction.ticket) {
                 connection.revealedTurn = shard.turn.number
             }
-            return Coordinator.end(transaction, reply, on: &shard)
+            return Coordinator.releaseAndReply(transaction, reply: reply, on: &shard)
         }
-        shard[.redis].decided.append(transaction)
+        shard[.redis].committing.append(transaction)
         guard shard.store.hasStrongTables else { return }
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
@@ -84,7 +86,9 @@ enum TransactionJournal {
 
     /// A script on this shard alone is safe at the turn's commit point, like a plain write. Holding
     /// its locks until then would limit a busy key to one script per turn.
-    private static func mayEndAtOnce(_ transaction: RESPTransaction, on shard: borrowing Shard)
+    private static func mayReleaseLocksBeforeDurable(
+        _ transaction: RESPTransaction, on shard: borrowing Shard
+    )
         -> Bool
     {
         guard !shard.store.commitPoint.waitsForDisk, !shard.store.hasStrongTables else {
@@ -96,9 +100,9 @@ enum TransactionJournal {
     }
 
     /// Whether the reply to a committed transaction can be sent.
-    static func hasDecided(on shard: inout Shard) -> Bool {
-        if shard[.redis].decided.isEmpty { return false }
-        return shard[.redis].decided[0].decided <= shard.store.commitPoint.safe
+    static func hasTransactionReadyToFinish(on shard: inout Shard) -> Bool {
+        if shard[.redis].committing.isEmpty { return false }
+        return shard[.redis].committing[0].endPosition <= shard.store.commitPoint.safe
             || hasJournalFailed(on: &shard)
     }
 
@@ -109,15 +113,15 @@ enum TransactionJournal {
 
     /// Finishes the transactions whose end record is safe. Requests that wait for their keys then
     /// continue, so this must happen before the turn's commit point.
-    static func endDecided(on shard: inout Shard) {
-        while hasDecided(on: &shard) {
-            let first = shard[.redis].decided.removeFirst()
-            if first.decided <= shard.store.commitPoint.safe {
-                Coordinator.end(first, first.reply, on: &shard)
+    static func finishCommittedTransactions(on shard: inout Shard) {
+        while hasTransactionReadyToFinish(on: &shard) {
+            let first = shard[.redis].committing.removeFirst()
+            if first.endPosition <= shard.store.commitPoint.safe {
+                Coordinator.releaseAndReply(first, reply: first.reply, on: &shard)
             } else {
                 let refusal =
                     "-MISCONF The disk failed: this write may or may not have been applied\r\n"
-                Coordinator.end(first, Array(refusal.utf8), on: &shard)
+                Coordinator.releaseAndReply(first, reply: Array(refusal.utf8), on: &shard)
             }
         }
     }

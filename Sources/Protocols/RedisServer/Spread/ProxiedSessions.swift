@@ -8,10 +8,11 @@ import Storage
 import Synchronization
 import Wire
 
-/// The replica's side: a guest runs the commands of a client of another node, as any session does.
-enum Guests {
-    static func introduction(
-        _ settings: GuestSettings, of connection: Connection, on shard: inout Shard
+/// The replica's side: a proxied session runs the commands of a client of another node, as any
+/// session does.
+enum ProxiedSessions {
+    static func encodeHandshake(
+        _ settings: ProxiedSessionSettings, of connection: Connection, on shard: inout Shard
     ) -> [UInt8] {
         var packer = Packer()
         shard.packCaller(settings.caller, into: &packer)
@@ -24,7 +25,8 @@ enum Guests {
         return packer.bytes
     }
 
-    static func acceptRedisGuest(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
+    static func acceptProxiedSession(_ flow: Flow, handshake first: [UInt8], on shard: inout Shard)
+    {
         var from = Unpacker(first)
         guard shard.store.mapView != nil || flow.peer == shard.store.pendingChanges.origin,
             let caller = shard.unpackCaller(from: &from, for: flow),
@@ -45,116 +47,122 @@ enum Guests {
         shard[.sessions][session].address = from.readText()
         Sessions.applyLogin(connection, session, on: &shard)
         flow.handler = { shard, _, event in
-            guard case .message(let error, GuestTalk.unblockTag) = event else {
+            guard case .message(let error, ProxyControl.unblockTag) = event else {
                 return shard.handleProxiedSessionEvent(connection, event: event)
             }
-            _ = Blocking.unblock(
+            _ = Blocking.unblockClient(
                 connection, error: error.isEmpty ? nil : String(decoding: error, as: UTF8.self),
                 on: &shard)
         }
     }
 
     /// Bounces a command about a group that this node does not serve. nil: the command runs.
-    static func takeAsGuest(
-        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandMetadata,
-        _ words: RESPArguments, _ use: SpreadKeys.SpreadUse, on shard: inout Shard
+    static func bounceIfGroupNotServed(
+        _ connection: Connection, _ session: RESPSessionID, metadata: CommandMetadata,
+        arguments: RESPArguments, use: SpreadKeys.SpreadUse, on shard: inout Shard
     ) -> Monitors.HookVerdict? {
-        if facts.command == .echo { return takeTalk(connection, session, words, on: &shard) }
+        if metadata.command == .echo {
+            return handleControlCommand(connection, session, arguments: arguments, on: &shard)
+        }
         var groups = GroupSet.all
         switch use {
         case .slot(let slot): groups = GroupSet(group: slot.group)
         case .slots:
             let table = shard[.sessions][session].context.table
-            groups = GroupSet(group: shard.store.group(of: words[1], in: table))
+            groups = GroupSet(group: shard.store.group(of: arguments[1], in: table))
         case .none, .everything, .refused: break
         }
         let refused = shard[.sessions][session].refusedGroups ?? []
         let isServed = groups == .all || groups.isSubset(of: shard.store.mapView?.served ?? .all)
         guard isServed, refused != .all, groups == .all || !groups.isSubset(of: refused) else {
             // The commands around a transaction must not bounce without it.
-            if [.multi, .unwatch, .client].contains(facts.command) { return nil }
+            if [.multi, .unwatch, .client].contains(metadata.command) { return nil }
             shard[.sessions][session].refusedGroups = refused.union(groups)
-            return SpreadCommands.refuse(session, GuestTalk.elsewhere, on: &shard)
+            return SpreadCommands.replyAndDiscardTransaction(
+                session, ProxyControl.notRunReply, on: &shard)
         }
-        return WholeTables.coverLedGroups(connection, session, facts, words, on: &shard)
+        return WholeTables.runOnPrimaryGroups(
+            connection, session, metadata: metadata, arguments: arguments, on: &shard)
     }
 
-    private static func takeTalk(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPArguments,
+    private static func handleControlCommand(
+        _ connection: Connection, _ session: RESPSessionID, arguments: RESPArguments,
         on shard: inout Shard
     ) -> Monitors.HookVerdict {
-        if words[1].equalsOption("catch-up") {
-            guard let answer = GuestLinks.awaitPassedReply(connection, pauses: true, on: &shard)
+        if arguments[1].equalsOption("catch-up") {
+            guard
+                let sendReply = ProxyLinks.reserveReplyHandler(connection, pauses: true, on: &shard)
             else {
-                return .isAnswered
+                return .handled
             }
             let id = shard[.sessions][session].id
-            catchUp(on: &shard) { shard, hasAll in
+            catchUpWithPeers(on: &shard) { shard, hasAll in
                 if !hasAll,
                     let session = Sessions.session(of: connection, withClientID: id, on: shard)
                 {
                     shard[.sessions][session].refusedGroups = .all
                 }
-                answer(&shard, RESPText.ok)
+                sendReply(&shard, RESPText.ok)
             }
-            return .isAnswered
+            return .handled
         }
-        guard let groups = UInt128(String(decoding: words[1])) else {
+        guard let groups = UInt128(String(decoding: arguments[1])) else {
             shard[.sessions][session].refusedGroups = []
-            return SpreadCommands.refuse(session, RESPText.ok, on: &shard)
+            return SpreadCommands.replyAndDiscardTransaction(session, RESPText.ok, on: &shard)
         }
         if shard.store.mapView?.primaryGroups.rawValue == groups {
-            return SpreadCommands.refuse(session, RESPText.ok, on: &shard)
+            return SpreadCommands.replyAndDiscardTransaction(session, RESPText.ok, on: &shard)
         }
         shard[.sessions][session].refusedGroups = .all
-        return SpreadCommands.refuse(session, GuestTalk.elsewhere, on: &shard)
+        return SpreadCommands.replyAndDiscardTransaction(
+            session, ProxyControl.notRunReply, on: &shard)
     }
 
     /// Calls `step` once this node has every write that a living member has acknowledged. After a
-    /// move many guests ask at once, so they share the queries.
-    private static func catchUp(
+    /// move many proxied sessions ask at once, so they share the queries.
+    private static func catchUpWithPeers(
         on shard: inout Shard, _ step: @escaping (inout Shard, Bool) -> Void
     ) {
         shard[.redis].catchUps.append(step)
-        if shard[.redis].catchUps.count == 1 { askForAllWrites(on: &shard) }
+        if shard[.redis].catchUps.count == 1 { requestAllWrites(on: &shard) }
     }
 
-    private static func askForAllWrites(on shard: inout Shard) {
+    private static func requestAllWrites(on shard: inout Shard) {
         let count = shard[.redis].catchUps.count
         shard.queryPeers(.allWrites) { shard, result in
             let steps = shard[.redis].catchUps.prefix(count)
             for step in steps { step(&shard, result != nil) }
             shard[.redis].catchUps.removeFirst(count)
-            if !shard[.redis].catchUps.isEmpty { askForAllWrites(on: &shard) }
+            if !shard[.redis].catchUps.isEmpty { requestAllWrites(on: &shard) }
         }
     }
 
     /// The node stops. The client's node learns which commands have not run.
-    static func dismissGuest(_ connection: Connection, on shard: inout Shard) {
+    static func dismissSessionForShutdown(_ connection: Connection, on shard: inout Shard) {
         guard !connection.flags.contains(.closeAfterReply) else { return }
-        _ = Blocking.unblock(connection, error: Shard.notHereReply, on: &shard)
+        _ = Blocking.unblockClient(connection, error: Shard.notHereReply, on: &shard)
         connection.flags.remove(.waiting)
-        PubSub.push(to: connection, on: &shard) { out in out.writeRaw(GuestTalk.farewell) }
+        PubSub.push(to: connection, on: &shard) { out in out.writeRaw(ProxyControl.farewell) }
         connection.flags.insert(.closeAfterReply)
     }
 
     // MARK: A new map
 
-    static func adoptForRedis(replacing old: MapView?, on shard: inout Shard) {
+    static func handleMapChange(replacing old: MapView?, on shard: inout Shard) {
         guard let mapView = shard.store.mapView else { return }
         if !(old?.served ?? .all).isSubset(of: mapView.served)
             || old?.map.exceptions != mapView.map.exceptions
         {
-            Tracking.forgetTracked(on: &shard)
-            for client in shard[.redis].waiting.all { releaseIfMoved(client, on: &shard) }
+            Tracking.invalidateAllKeys(on: &shard)
+            for client in shard[.redis].waiting.all { unblockIfKeyMoved(client, on: &shard) }
         }
         let changed = GroupSet { old?.firstReplica(of: $0) != mapView.firstReplica(of: $0) }
-        if !changed.isEmpty { Redirects.noteNewPrimaries(of: changed, on: &shard) }
+        if !changed.isEmpty { Redirects.recordNewPrimaries(of: changed, on: &shard) }
     }
 
-    /// Ends the wait of a client whose key this node no longer serves. A guest's command is then
-    /// sent to the new replica.
-    static func releaseIfMoved(_ client: WaitingClients.Client, on shard: inout Shard) {
+    /// Ends the wait of a client whose key this node no longer serves. A proxied session's command
+    /// is then sent to the new replica.
+    static func unblockIfKeyMoved(_ client: WaitingClients.Client, on shard: inout Shard) {
         let hasMoved = client.keys.contains { key in
             shard.store.location(of: key.name.bytes, in: key.table)
                 != .here
@@ -163,7 +171,7 @@ enum Guests {
         let ticket = client.ticket
         shard.runLater(onShard: client.caller) { shard in
             guard let connection = shard.connection(ofTicket: ticket) else { return }
-            _ = Blocking.unblock(connection, error: Shard.notHereReply, on: &shard)
+            _ = Blocking.unblockClient(connection, error: Shard.notHereReply, on: &shard)
         }
     }
 }
