@@ -12,12 +12,12 @@ import Testing
             let frames = (0..<300).map { _ in Frame(in: pool, capacity: size) { _ in } }
             withExtendedLifetime(frames) {}
         }
-        let none = pool.unsafeValue.giveBack(most: 1000, freed: &freed)
+        let none = pool.unsafeValue.freeUnusedFrames(limit: 1000, freed: &freed)
         #expect(!none && freed == 0, "all of them were in use since the last look")
-        let some = pool.unsafeValue.giveBack(most: 500, freed: &freed)
+        let some = pool.unsafeValue.freeUnusedFrames(limit: 500, freed: &freed)
         #expect(some && freed == 500)
-        let rest = pool.unsafeValue.giveBack(most: 1000, freed: &freed)
-        let more = pool.value.mayGiveBack
+        let rest = pool.unsafeValue.freeUnusedFrames(limit: 1000, freed: &freed)
+        let more = pool.value.hasSurplusFrames
         // 4 KiB of each size stay, and half a megabyte of one was kept at all.
         #expect(!rest && !more && freed > 530 && freed < 560)
     }
@@ -28,10 +28,10 @@ import Testing
         for _ in 0..<10 {
             var frames = (0..<100).map { _ in Frame(in: pool, capacity: 100) { _ in } }
             frames.removeAll()
-            _ = pool.unsafeValue.giveBack(most: 1000, freed: &freed)
+            _ = pool.unsafeValue.freeUnusedFrames(limit: 1000, freed: &freed)
         }
         #expect(freed == 0)
-        _ = pool.unsafeValue.giveBack(most: 1000, freed: &freed)
+        _ = pool.unsafeValue.freeUnusedFrames(limit: 1000, freed: &freed)
         #expect(freed > 80 && freed < 100)
     }
 }

@@ -16,7 +16,7 @@ import Wire
             items.beginStep()
             checkSteps += 1
             let refusal = ByteWriter.withScratch(capacity: 1024) {
-                items.continueCheck(hashing: KeyHash(seed: 1), scratch: $0)
+                items.continueValidation(hashing: KeyHash(seed: 1), scratch: $0)
             }
             #expect(refusal == nil)
         }

@@ -14,11 +14,13 @@ import Testing
             -> [StreamShares.Verdict]
         {
             (0..<count).map { _ in
-                shares.visit(streamOf: payer, queuedMs: 0, nowMs: nowMs) { count }
+                shares.verdict(forStreamOf: payer, queuedMs: 0, nowMs: nowMs) { count }
             }
         }
 
-        mutating func searches(atMs nowMs: UInt64) -> Bool { shares.beginSearch(atMs: nowMs) }
+        mutating func searches(atMs nowMs: UInt64) -> Bool {
+            shares.beginTenantSearchIfDue(atMs: nowMs)
+        }
     }
 
     @Test func `a topic is late sooner when its publisher waits`() {
@@ -30,7 +32,7 @@ import Testing
 
     @Test func `beside another payer, only a few of many streams get each round`() {
         var topic = LateTopic()
-        topic.shares.noteOtherPayer(atMs: 300)
+        topic.shares.recordOtherTenant(atMs: 300)
         for _ in 0..<2 {
             let verdicts = topic.visit(StreamShares.streamsMax + 1)
             #expect(verdicts.count { $0 == .deliver } == StreamShares.servedStreams)
@@ -41,7 +43,7 @@ import Testing
 
     @Test func `users within their share and backends lose nothing`() {
         var topic = LateTopic()
-        topic.shares.noteOtherPayer(atMs: 300)
+        topic.shares.recordOtherTenant(atMs: 300)
         for user: UInt32 in 0..<100 {
             #expect(Set(topic.visit(StreamShares.streamsMax, of: .user(user))) == [.deliver])
         }
@@ -58,7 +60,7 @@ import Testing
 
     @Test func `a payer stops losing when the others have left`() {
         var topic = LateTopic()
-        topic.shares.noteOtherPayer(atMs: 300)
+        topic.shares.recordOtherTenant(atMs: 300)
         #expect(Set(topic.visit(100, atMs: 2300)) == [.deliver])
     }
 
@@ -72,23 +74,23 @@ import Testing
 
     @Test func `more than a second is overdue for a client within its share`() {
         var topic = LateTopic()
-        topic.shares.noteBacklog(bytesByWriter: [.backend: 900, .user(2): 100], atMs: 1000)
+        topic.shares.recordBacklog(bytesByWriter: [.backend: 900, .user(2): 100], atMs: 1000)
         #expect(topic.visit(1, atMs: 1000) == [.deliver])
         #expect(topic.visit(1, atMs: 1001) == [.deliverOverdue])
     }
 
     @Test func `time behind a user's flood makes nothing overdue`() {
         var topic = LateTopic()
-        topic.shares.noteBacklog(bytesByWriter: [.backend: 100, .user(2): 900], atMs: 300)
+        topic.shares.recordBacklog(bytesByWriter: [.backend: 100, .user(2): 900], atMs: 300)
         #expect(topic.visit(1, atMs: 5000) == [.deliver])
-        topic.shares.noteBacklog(bytesByWriter: [.backend: 100], atMs: 5000)
+        topic.shares.recordBacklog(bytesByWriter: [.backend: 100], atMs: 5000)
         #expect(topic.visit(1, atMs: 6000) == [.deliver])
         #expect(topic.visit(1, atMs: 6001) == [.deliverOverdue])
     }
 
     @Test func `each withheld stream is woken once, by one timer`() {
         var streams = WithheldStreams()
-        let timers = (0..<200).map { streams.add(UInt32($0 % 100)) }
+        let timers = (0..<200).map { streams.addAndCheckIfTimerIsNeeded(UInt32($0 % 100)) }
         #expect(timers.count { $0 } == 1)
         var woken: [UInt32] = []
         while true {
@@ -98,7 +100,7 @@ import Testing
             if batch.againAfterMs == nil { break }
         }
         #expect(woken.sorted() == Array(0..<100))
-        let needsTimer = streams.add(7)
+        let needsTimer = streams.addAndCheckIfTimerIsNeeded(7)
         #expect(needsTimer)
     }
 }

@@ -11,7 +11,8 @@ public struct CallerCache: ~Copyable {
         @usableFromInline var endsAtMs: Int64 = 0
         /// The number of revocations at the time when the token was checked.
         @usableFromInline var revocationCount = 0
-        /// See `Authorization.hasLocalHead`. Only forwarded reads need it, so it is false with a single shard.
+        /// See `Authorization.hasLocalHeaders`. Only forwarded reads need it, so it is false with a
+        /// single shard.
         @usableFromInline var hasLocalHeaders = false
     }
 

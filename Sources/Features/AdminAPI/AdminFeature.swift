@@ -10,58 +10,80 @@ public struct AdminFeature: Feature {
     public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
 
     public func attach(to shard: inout Shard) {
-        attachAccounts(to: &shard[.routes])
-        attachOperations(to: &shard[.routes])
+        registerAccountRoutes(in: &shard[.routes])
+        registerOperatorRoutes(in: &shard[.routes])
 
         let backups = Backups()
-        shard[.routes].serve(.backup, with: backups.serve)
-        shard.extensions.acceptFlows(of: .backup, with: backups.servePart)
+        shard[.routes].register(.backup, handler: backups.serve)
+        shard.extensions.acceptFlows(of: .backup, with: backups.servePartToPeer)
         shard.extensions.observe(.mapChanged, with: backups.mapDidChange)
-        shard[.routes].serve(.restore, with: RestoreRoute.serve)
-        shard[.routes].serve(.snapshot) { SnapshotRoute.serve($0, $2, on: &$3) }
+        shard[.routes].register(.restore, handler: RestoreRoute.serve)
+        shard[.routes].register(.snapshot) { connection, _, format, shard in
+            SnapshotRoute.serve(connection, format, on: &shard)
+        }
 
-        shard[.routes].serve(.home) { ConsoleFiles.replyHome($0, $2, on: &$3) }
-        shard[.routes].serve(.page) { ConsoleFiles.replyPage($0, $1.path, $2, on: &$3) }
-        shard[.routes].findPages(with: ConsoleFiles.hasPage)
+        shard[.routes].register(.home) { connection, _, format, shard in
+            ConsoleFiles.replyHome(connection, format, on: &shard)
+        }
+        shard[.routes].register(.page) { connection, request, format, shard in
+            ConsoleFiles.replyPage(connection, path: request.path, format: format, on: &shard)
+        }
+        shard[.routes].registerPages(matching: ConsoleFiles.hasPage)
     }
 
-    private func attachAccounts(to routes: inout Routes) {
-        routes.serve(.login, with: AccountRoutes.logIn)
-        routes.serve(.logout, with: AccountRoutes.logOut)
-        routes.serve(.password, with: AccountRoutes.changePassword)
-        routes.serve(.users, with: AccountRoutes.listUsers)
-        routes.serve(.user, with: AccountRoutes.changeUser)
-        routes.serve(.usage) { AccountRoutes.showUsage($0, $1, $2, .usageByHour, on: &$3) }
-        routes.serve(.usageStats) { AccountRoutes.showUsage($0, $1, $2, .usageTotals, on: &$3) }
-        routes.serve(.signup, with: Self.form(postingTo: SignupRoutes.signUp))
-        routes.serve(.session, with: Self.form(postingTo: SignupRoutes.openSession))
-        routes.serve(.renewal, with: SignupRoutes.renew)
-        routes.serve(.revocation, with: RevocationRoute.serve)
-        routes.serve(.apiKeys, with: APIKeyRoutes.serve)
-        routes.serve(.apiKey, with: APIKeyRoutes.delete)
+    private func registerAccountRoutes(in routes: inout Routes) {
+        routes.register(.login, handler: AccountRoutes.logIn)
+        routes.register(.logout, handler: AccountRoutes.logOut)
+        routes.register(.password, handler: AccountRoutes.changePassword)
+        routes.register(.users, handler: AccountRoutes.listUsers)
+        routes.register(.user, handler: AccountRoutes.updateOrDeleteUser)
+        routes.register(.usage) { connection, request, format, shard in
+            AccountRoutes.replyUsage(
+                connection, request: request, format: format, form: .usageByHour, on: &shard)
+        }
+        routes.register(.usageStats) { connection, request, format, shard in
+            AccountRoutes.replyUsage(
+                connection, request: request, format: format, form: .usageTotals, on: &shard)
+        }
+        routes.register(.signup, handler: Self.formPageHandler(postingTo: SignupRoutes.signUp))
+        routes.register(
+            .session, handler: Self.formPageHandler(postingTo: SignupRoutes.logInByEMailOrUsername))
+        routes.register(.renewal, handler: SignupRoutes.refreshTokens)
+        routes.register(.revocation, handler: RevocationRoute.serve)
+        routes.register(.apiKeys, handler: APIKeyRoutes.listOrCreate)
+        routes.register(.apiKey, handler: APIKeyRoutes.revoke)
         for route in [Route.hooks, .hook, .allHooks, .anyHook, .pushKey] {
-            routes.serve(route) { HookRoutes.serve(route, $0, $1, $2, on: &$3) }
+            routes.register(route) { connection, request, format, shard in
+                HookRoutes.serve(
+                    route, for: connection, request: request, format: format, on: &shard)
+            }
         }
     }
 
-    private func attachOperations(to routes: inout Routes) {
-        routes.serve(.metrics, with: OperatorRoutes.replyMetrics)
-        routes.serve(.stats) { OperatorRoutes.replyStats($0, $2, on: &$3) }
-        routes.serve(.membership, with: OperatorRoutes.replyMembership)
-        routes.serve(.activity, with: OperatorRoutes.replyActivity)
-        routes.serve(.problems) { OperatorRoutes.replyProblems($0, $2, on: &$3) }
-        routes.serve(.connections, with: OperatorRoutes.serveConnections)
-        routes.serve(.connection, with: OperatorRoutes.serveConnections)
-        routes.serve(.tables) { TableListRoute.serve($0, $2, on: &$3) }
+    private func registerOperatorRoutes(in routes: inout Routes) {
+        routes.register(.metrics, handler: OperatorRoutes.replyMetrics)
+        routes.register(.stats) { connection, _, format, shard in
+            OperatorRoutes.replyStats(connection, format, on: &shard)
+        }
+        routes.register(.membership, handler: OperatorRoutes.replyMembership)
+        routes.register(.activity, handler: OperatorRoutes.replyActivity)
+        routes.register(.problems) { connection, _, format, shard in
+            OperatorRoutes.replyProblems(connection, format, on: &shard)
+        }
+        routes.register(.connections, handler: OperatorRoutes.serveConnections)
+        routes.register(.connection, handler: OperatorRoutes.serveConnections)
+        routes.register(.tables) { connection, _, format, shard in
+            TableListRoute.serve(connection, format, on: &shard)
+        }
     }
 
     /// A path that has a page, whose form is posted to the same path.
-    private static func form(postingTo submit: @escaping Routes.Handler)
+    private static func formPageHandler(postingTo submit: @escaping Routes.Handler)
         -> Routes.Handler
     {
-        { connection, request, shape, shard in
-            if request.method == .post { return submit(connection, request, shape, &shard) }
-            ConsoleFiles.replyPage(connection, request.path, shape, on: &shard)
+        { connection, request, format, shard in
+            if request.method == .post { return submit(connection, request, format, &shard) }
+            ConsoleFiles.replyPage(connection, path: request.path, format: format, on: &shard)
         }
     }
 }

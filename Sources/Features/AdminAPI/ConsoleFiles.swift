@@ -25,25 +25,26 @@ enum ConsoleFiles {
     }
 
     static func replyPage(
-        _ connection: Connection, _ path: RawSpan, _ shape: ReplyFormat, on shard: inout Shard
+        _ connection: Connection, path: RawSpan, format: ReplyFormat, on shard: inout Shard
     ) {
         guard let file = unsafe page(at: path) else {
-            return connection.replyError(shape, .notFound, "There is no such page", on: &shard)
+            return connection.replyError(
+                format, .notFound, message: "There is no such page", on: &shard)
         }
-        unsafe replyFile(connection, shape, file.pointee, on: &shard)
+        unsafe replyFile(connection, format: format, file: file.pointee, on: &shard)
     }
 
-    static func replyHome(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard) {
-        unsafe replyFile(connection, shape, console_home().pointee, on: &shard)
+    static func replyHome(_ connection: Connection, _ format: ReplyFormat, on shard: inout Shard) {
+        unsafe replyFile(connection, format: format, file: console_home().pointee, on: &shard)
     }
 
     private static func replyFile(
-        _ connection: Connection, _ shape: ReplyFormat, _ file: ConsoleFile, on shard: inout Shard
+        _ connection: Connection, format: ReplyFormat, file: ConsoleFile, on shard: inout Shard
     ) {
         let type = unsafe UnsafeRawBufferPointer(start: file.type, count: file.typeCount)
         let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)
-        if connection.refuseBody(shape, bytes: bytes.count, on: &shard) { return }
-        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
+        if connection.refuseIfBodyExceedsMemory(format, bytes: bytes.count, on: &shard) { return }
+        var writer = unsafe connection.beginReply(format, .ok, on: &shard)
         unsafe HTTPReplyHead.writeField("Content-Type", type.bytes, into: &writer)
         HTTPReplyHead.writeField("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.writeField("Content-Security-Policy", policy, into: &writer)
@@ -53,7 +54,7 @@ enum ConsoleFiles {
         HTTPReplyHead.writeFramingField(.length(UInt64(bytes.count)), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
         shard.commitOutput(connection, from: writer)
-        if shape.contains(.headOnly) { return }
+        if format.contains(.headOnly) { return }
         if unsafe !shard.appendOutput(connection, bytes.bytes, isNeeded: true) {
             shard.close(connection)
         }

@@ -12,44 +12,46 @@ import Wire
 /// result are bytes.
 enum ForkStep: UInt8 {
     case read = 1
-    case list, look, remove
+    case register, inspect, remove
 }
 
 /// Forks, and the deletion of logs that have some.
 ///
 /// A fork is a copy, made in slices, so it needs nothing of its source. But the protocol wants a
 /// deleted source to answer 410 while it has forks. So a log lists the forks that its owner made, and
-/// whoever wants its name looks whether they still exist. No count can go wrong that way, however a
-/// fork has ended.
+/// whoever wants its name checks whether they still exist. No count can go wrong that way, however
+/// a fork has ended.
 extension DurableCall {
     private static var sliceBytesMax: Int { 256 << 10 }
     /// An unfinished fork expires this long after its last slice, in case its client or node is gone.
-    private static var unfinishedMs: Int64 { 30_000 }
-    /// How many logs one request looks at to free a name.
+    private static var unfinishedTTLMs: Int64 { 30_000 }
+    /// How many logs one request inspects to free a name.
     private static var releaseStepsMax: Int { 256 }
     private static var forksSide: [UInt8] { Array("forks".utf8) }
 
     // MARK: Steps on other logs
 
-    func run(
-        _ kind: ForkStep, _ argument: [UInt8] = [], at name: LogName, on shard: inout Shard,
+    func runForkStep(
+        _ kind: ForkStep, argument: [UInt8] = [], at name: LogName, on shard: inout Shard,
         then: @escaping (inout Shard, Result<[UInt8], DurableReply>) -> Void
     ) {
         guard !shard.isServedElsewhere(KeyName(name)) else {
-            return PassedLogRequest.pass(kind, argument, at: name, self, on: &shard, then: then)
+            return ForwardedLogRequest.forwardStep(
+                kind, argument: argument, at: name, call: self, on: &shard, then: then)
         }
-        // A look counts as a write, so that a cluster's leader answers, which knows the newest
-        // forks.
-        unsafe step(
+        // An inspection counts as a write, so that a cluster's leader answers, which knows the
+        // newest forks.
+        unsafe runStep(
             at: name, writes: kind != .read, on: &shard,
             run: { (shard, work, key) throws(DurableReply) in
-                var from = Unpacker(argument)
-                return try unsafe self.run(kind, &from, work, key, on: &shard)
+                var unpacker = Unpacker(argument)
+                return try unsafe self.executeForkStep(
+                    kind, argument: &unpacker, work: work, key: key, on: &shard)
             }, then: then)
     }
 
-    private func run(
-        _ kind: ForkStep, _ from: inout Unpacker, _ work: TableWork, _ key: Key,
+    private func executeForkStep(
+        _ kind: ForkStep, argument unpacker: inout Unpacker, work: TableWork, key: Key,
         on shard: inout Shard
     ) throws(DurableReply) -> [UInt8] {
         var packer = Packer()
@@ -59,18 +61,19 @@ extension DurableCall {
         switch kind {
         case .read:
             guard let point = request.fork else { throw .noLog }
-            let before = from.remainingBytes > 0 ? Copy(from: &from) : nil
-            try unsafe readSlice(point, before, work, key, on: &shard).pack(into: &packer)
-        case .list:
-            guard let log = unsafe log, unsafe log.created == from.readStamp() else { break }
+            let previous = unpacker.remainingBytes > 0 ? ForkProgress(from: &unpacker) : nil
+            try unsafe readSlice(point, after: previous, work: work, key: key, on: &shard).pack(
+                into: &packer)
+        case .register:
+            guard let log = unsafe log, unsafe log.created == unpacker.readStamp() else { break }
             var forks = unsafe Self.forks(of: log, on: &shard)
             forks.add(name)
             try unsafe shard.setLogSideRecord(Self.forksSide, of: key, to: forks.stored)
-        case .look:
+        case .inspect:
             guard let log = unsafe log else { throw .noLog }
-            unsafe Self.kin(of: log, on: &shard).pack(into: &packer)
+            unsafe Self.lineage(of: log, on: &shard).pack(into: &packer)
         case .remove:
-            try unsafe Self.remove(key, created: from.readStamp(), if: .deleted, on: &shard)
+            try unsafe Self.removeLog(key, created: unpacker.readStamp(), if: .deleted, on: &shard)
         }
         return packer.bytes
     }
@@ -84,7 +87,7 @@ extension DurableCall {
     // MARK: Copying
 
     /// How far a fork has come.
-    fileprivate struct Copy {
+    fileprivate struct ForkProgress {
         let sourceCreated: Stamp
         let isOwnersFork: Bool
         let type: MediaType
@@ -120,62 +123,70 @@ extension DurableCall {
         }
     }
 
-    func fork(on shard: inout Shard) { copySlice(nil, on: &shard) }
+    func beginFork(on shard: inout Shard) { copyNextSlice(after: nil, on: &shard) }
 
-    private func copySlice(_ before: Copy?, on shard: inout Shard) {
+    private func copyNextSlice(after previous: ForkProgress?, on shard: inout Shard) {
         guard let point = request.fork else { return }
         var packer = Packer()
-        before?.pack(into: &packer)
-        run(.read, packer.bytes, at: point.source, on: &shard) { shard, result in
+        previous?.pack(into: &packer)
+        runForkStep(.read, argument: packer.bytes, at: point.source, on: &shard) { shard, result in
             switch result {
-            case .failure(let reply): self.abandonFork(before, reply, on: &shard)
+            case .failure(let reply): self.abandonFork(previous, reply: reply, on: &shard)
             case .success(let bytes):
-                var from = Unpacker(bytes)
-                self.storeSlice(point, Copy(from: &from), on: &shard)
+                var unpacker = Unpacker(bytes)
+                self.writeSliceAndContinue(point, ForkProgress(from: &unpacker), on: &shard)
             }
         }
     }
 
-    private func storeSlice(_ point: ForkPoint, _ copy: Copy, on shard: inout Shard) {
+    private func writeSliceAndContinue(
+        _ point: ForkPoint, _ copy: ForkProgress, on shard: inout Shard
+    ) {
         let held = SharedBytes.make(
             copy.slice.count, countedIn: shard.clientMemory, for: shard.replyMemory.tenant
         ) {
             $0.write(copy.slice.bytes)
         }
         guard let slice = held else {
-            return abandonFork(copy, .retryLater(ErrorText(Outcome.outOfClientMemory)), on: &shard)
+            return abandonFork(
+                copy, reply: .retryLater(ErrorText(Outcome.outOfClientMemory)), on: &shard)
         }
-        unsafe step(at: name, writes: true, bytes: slice.span, on: &shard) {
+        unsafe runStep(at: name, writes: true, bytes: slice.span, on: &shard) {
             (shard, work, key) throws(DurableReply) in
             defer { withExtendedLifetime(slice) {} }
-            return try unsafe self.writeSlice(point, copy, work, key, on: &shard)
-        } then: { (shard, result: Result<Copy, DurableReply>) in
+            return try unsafe self.writeSlice(
+                point, progress: copy, work: work, key: key, on: &shard)
+        } then: { (shard, result: Result<ForkProgress, DurableReply>) in
             switch result {
-            case .failure(let reply): self.abandonFork(copy, reply, on: &shard)
+            case .failure(let reply): self.abandonFork(copy, reply: reply, on: &shard)
             case .success(let next) where next.reached != next.through:
-                self.copySlice(next, on: &shard)
-            case .success(let last): self.listFork(point, last, on: &shard)
+                self.copyNextSlice(after: next, on: &shard)
+            case .success(let last): self.registerFork(point, last, on: &shard)
             }
         }
     }
 
     private func readSlice(
-        _ point: ForkPoint, _ before: Copy?, _ work: TableWork, _ key: Key, on shard: inout Shard
-    ) throws(DurableReply) -> Copy {
-        guard let record = try unsafe LogAccess.log(for: work, key, on: &shard) else {
+        _ point: ForkPoint, after previous: ForkProgress?, work: TableWork, key: Key,
+        on shard: inout Shard
+    ) throws(DurableReply) -> ForkProgress {
+        guard let record = try unsafe LogAccess.authorizedLog(for: work, key, on: &shard) else {
             throw .error(.notFound, "There is no log at the path of Stream-Forked-From")
         }
         let log = unsafe Log(record)
         guard unsafe log.durableStatus == nil,
-            unsafe before?.sourceCreated ?? record.created == record.created
+            unsafe previous?.sourceCreated ?? record.created == record.created
         else {
             throw .error(.conflict, "The source of the fork is deleted")
         }
-        var copy = if let before { before } else { try unsafe plan(point, record, on: &shard) }
+        var copy =
+            if let previous { previous } else {
+                try unsafe planFork(at: point, source: record, on: &shard)
+            }
         var cursor = unsafe shard.store.seek(log, to: .after(copy.reached))
         let slice = unsafe shard.store.copyLog(
             &cursor, through: copy.through, bytesMax: Self.sliceBytesMax)
-        try LogAccess.check(cursor)
+        try LogAccess.checkState(of: cursor)
         copy.reached = cursor.offset
         copy.slice = slice
         guard copy.reached == copy.through, copy.partCount > 0 else { return copy }
@@ -186,8 +197,8 @@ extension DurableCall {
         return copy
     }
 
-    private func plan(_ point: ForkPoint, _ source: Record, on shard: inout Shard)
-        throws(DurableReply) -> Copy
+    private func planFork(at point: ForkPoint, source: Record, on shard: inout Shard)
+        throws(DurableReply) -> ForkProgress
     {
         let log = unsafe Log(source)
         guard unsafe request.contentType ?? log.type == log.type else { throw .contentTypeMismatch }
@@ -195,8 +206,8 @@ extension DurableCall {
         guard cursor.state != .ahead else {
             throw .badRequest("The source ends before Stream-Fork-Offset")
         }
-        try LogAccess.check(cursor)
-        var copy = unsafe Copy(
+        try LogAccess.checkState(of: cursor)
+        var copy = unsafe ForkProgress(
             sourceCreated: source.created,
             isOwnersFork: source.owner == credential.principal, type: log.type,
             lifetime: request.lifetime ?? LogAccess.lifetime(of: source), start: log.start,
@@ -209,7 +220,7 @@ extension DurableCall {
             guard let entry = unsafe shard.store.nextEntry(&cursor),
                 append ?? entry.offset.stamp == entry.offset.stamp
             else {
-                try LogAccess.check(cursor)
+                try LogAccess.checkState(of: cursor)
                 throw .badRequest("Stream-Fork-Sub-Offset lies beyond the next append")
             }
             append = entry.offset.stamp
@@ -221,29 +232,30 @@ extension DurableCall {
     }
 
     private func writeSlice(
-        _ point: ForkPoint, _ copy: Copy, _ work: TableWork, _ key: Key, on shard: inout Shard
-    ) throws(DurableReply) -> Copy {
-        let record = try unsafe LogAccess.record(for: work, key, on: &shard)
+        _ point: ForkPoint, progress copy: ForkProgress, work: TableWork, key: Key,
+        on shard: inout Shard
+    ) throws(DurableReply) -> ForkProgress {
+        let record = try unsafe LogAccess.authorizedRecord(for: work, key, on: &shard)
         guard unsafe record?.created == copy.forkCreated,
             unsafe record.map({ unsafe $0.kind == .log && Log($0).end == copy.end }) ?? true
         else { throw .error(.conflict, "Another request has written the fork's key meanwhile") }
-        var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
+        var write = unsafe LogAccess.makeLogWrite(by: work, key, on: &shard)
         write.start = copy.start
         unsafe write.copied = work.value
         var own = [UInt8]()
-        var places = [Range<Int>]()
+        var ranges = [Range<Int>]()
         if copy.reached == copy.through, let body {
             write.status = 0
-            configure(&write, copy.lifetime, on: &shard)
+            applyCreateOptions(to: &write, lifetime: copy.lifetime, on: &shard)
             let skipped = copy.part.count
             own += copy.part
             own.append(bytes: body.span)
-            places = try AppendRules.entryRanges(in: body.span, type: copy.type)
+            ranges = try AppendRules.entryRanges(in: body.span, type: copy.type)
                 .map { $0.lowerBound + skipped..<$0.upperBound + skipped }
-            if skipped > 0 { places.insert(0..<skipped, at: 0) }
+            if skipped > 0 { ranges.insert(0..<skipped, at: 0) }
         } else {
             write.status = DurableStatus.unfinished.rawValue
-            write.expiry = .at(shard.turn.wallMs + Self.unfinishedMs)
+            write.expiry = .at(shard.turn.wallMs + Self.unfinishedTTLMs)
         }
         // One buffer holds the content type, the note and the entries.
         let type = Array(copy.type.text.utf8)
@@ -257,28 +269,30 @@ extension DurableCall {
                 unsafe write.contentType = .init(rebasing: all[own.count...].prefix(type.count))
                 unsafe write.note = .init(rebasing: all.suffix(note.count))
             }
-            return try unsafe shard.writeLogEntries(write, at: places, of: all.bytes)
+            return try unsafe shard.writeLogEntries(write, at: ranges, of: all.bytes)
         }
         next.forkCreated = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)?.created
         return next
     }
 
-    /// Removes what was copied, so that it takes none of its maker's quota.
-    private func abandonFork(_ copy: Copy?, _ reply: DurableReply, on shard: inout Shard) {
-        guard let created = copy?.forkCreated else { return finish(reply, on: &shard) }
-        unsafe step(at: name, writes: true, on: &shard) { (shard, _, key) throws(DurableReply) in
-            try unsafe Self.remove(key, created: created, if: .unfinished, on: &shard)
+    /// Removes what was copied, so that it takes none of its creator's quota.
+    private func abandonFork(_ copy: ForkProgress?, reply: DurableReply, on shard: inout Shard) {
+        guard let created = copy?.forkCreated else { return finish(with: reply, on: &shard) }
+        unsafe runStep(at: name, writes: true, on: &shard) { (shard, _, key) throws(DurableReply) in
+            try unsafe Self.removeLog(key, created: created, if: .unfinished, on: &shard)
         } then: { (shard, _: Result<Void, DurableReply>) in
-            self.finish(reply, on: &shard)
+            self.finish(with: reply, on: &shard)
         }
     }
 
-    /// Notes a finished fork in its source. The fork works even if that fails.
-    private func listFork(_ point: ForkPoint, _ copy: Copy, on shard: inout Shard) {
-        let reply = created(copy.type, end: copy.end)
-        guard copy.isOwnersFork else { return finish(reply, on: &shard) }
-        run(.list, Self.packed(copy.sourceCreated), at: point.source, on: &shard) { shard, _ in
-            self.finish(reply, on: &shard)
+    /// Registers a finished fork in its source. The fork works even if that fails.
+    private func registerFork(_ point: ForkPoint, _ copy: ForkProgress, on shard: inout Shard) {
+        let reply = createdReply(copy.type, end: copy.end)
+        guard copy.isOwnersFork else { return finish(with: reply, on: &shard) }
+        runForkStep(
+            .register, argument: Self.packed(copy.sourceCreated), at: point.source, on: &shard
+        ) { shard, _ in
+            self.finish(with: reply, on: &shard)
         }
     }
 
@@ -289,7 +303,7 @@ extension DurableCall {
     // MARK: Deleting
 
     /// What a deletion needs to know of a log.
-    fileprivate struct Kin {
+    fileprivate struct Lineage {
         let created: Stamp
         let isDeleted: Bool
         let source: LogName?
@@ -304,40 +318,44 @@ extension DurableCall {
         }
     }
 
-    private static func kin(of record: Record, on shard: inout Shard) -> Kin {
-        unsafe Kin(
+    private static func lineage(of record: Record, on shard: inout Shard) -> Lineage {
+        unsafe Lineage(
             created: record.created, isDeleted: Log(record).durableStatus == .deleted,
             source: ForkPoint.source(inNote: unsafe Array(Log(record).note)),
             forks: forks(of: record, on: &shard).names)
     }
 
-    func delete(on shard: inout Shard) {
-        unsafe step(at: name, writes: true, on: &shard) { (shard, work, key) throws(DurableReply) in
-            try unsafe Self.delete(work, key, on: &shard)
-        } next: { (shard, kin: Kin) in
-            guard kin.isDeleted || !kin.forks.isEmpty else {
-                return self.releaseSources(kin.source, DurableReply(.noContent), on: &shard)
+    func deleteLog(on shard: inout Shard) {
+        unsafe runStep(at: name, writes: true, on: &shard) {
+            (shard, work, key) throws(DurableReply) in
+            try unsafe Self.deleteLog(work, key, on: &shard)
+        } next: { (shard, lineage: Lineage) in
+            guard lineage.isDeleted || !lineage.forks.isEmpty else {
+                return self.removeUnusedSources(
+                    from: lineage.source, reply: DurableReply(.noContent), on: &shard)
             }
-            self.release(self.name, on: &shard) { shard, isGone in
+            self.removeIfUnreferenced(self.name, on: &shard) { shard, isGone in
                 let reply =
-                    !kin.isDeleted ? DurableReply(.noContent) : isGone ? .noLog : .deleted(.gone)
-                self.releaseSources(isGone ? kin.source : nil, reply, on: &shard)
+                    !lineage.isDeleted
+                    ? DurableReply(.noContent) : isGone ? .noLog : .deleted(.gone)
+                self.removeUnusedSources(
+                    from: isGone ? lineage.source : nil, reply: reply, on: &shard)
             }
         }
     }
 
-    private static func delete(_ work: TableWork, _ key: Key, on shard: inout Shard)
-        throws(DurableReply) -> Kin
+    private static func deleteLog(_ work: TableWork, _ key: Key, on shard: inout Shard)
+        throws(DurableReply) -> Lineage
     {
-        guard let record = try unsafe LogAccess.log(for: work, key, on: &shard) else {
+        guard let record = try unsafe LogAccess.authorizedLog(for: work, key, on: &shard) else {
             throw .noLog
         }
-        let kin = unsafe kin(of: record, on: &shard)
-        if kin.forks.isEmpty {
-            try unsafe remove(
+        let lineage = unsafe lineage(of: record, on: &shard)
+        if lineage.forks.isEmpty {
+            try unsafe removeLog(
                 key, created: record.created, if: Log(record).durableStatus, on: &shard)
-        } else if !kin.isDeleted {
-            var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
+        } else if !lineage.isDeleted {
+            var write = unsafe LogAccess.makeLogWrite(by: work, key, on: &shard)
             write.status = DurableStatus.deleted.rawValue
             write.closes = true
             // One write trims only so much. The retention takes the rest.
@@ -346,10 +364,10 @@ extension DurableCall {
             write.retention?.ageMs = 1
             try unsafe shard.writeLogEntries(write)
         }
-        return kin
+        return lineage
     }
 
-    private static func remove(
+    private static func removeLog(
         _ key: Key, created: Stamp, if status: DurableStatus?, on shard: inout Shard
     )
         throws(DurableReply)
@@ -364,66 +382,72 @@ extension DurableCall {
     }
 
     /// Removes the deleted sources that the deleted fork was the last to keep, and then replies.
-    private func releaseSources(_ name: LogName?, _ reply: DurableReply, on shard: inout Shard) {
-        guard let name else { return finish(reply, on: &shard) }
-        look(at: name, on: &shard) { shard, kin in
-            guard case .success(let kin?) = kin, kin.isDeleted else {
-                return self.finish(reply, on: &shard)
+    private func removeUnusedSources(
+        from name: LogName?, reply: DurableReply, on shard: inout Shard
+    ) {
+        guard let name else { return finish(with: reply, on: &shard) }
+        fetchLineage(of: name, on: &shard) { shard, lineage in
+            guard case .success(let lineage?) = lineage, lineage.isDeleted else {
+                return self.finish(with: reply, on: &shard)
             }
-            self.release(name, on: &shard) { shard, isGone in
-                self.releaseSources(isGone ? kin.source : nil, reply, on: &shard)
+            self.removeIfUnreferenced(name, on: &shard) { shard, isGone in
+                self.removeUnusedSources(
+                    from: isGone ? lineage.source : nil, reply: reply, on: &shard)
             }
         }
     }
 
     /// Removes a deleted log if none of its forks is left. `then` learns whether the log is gone, or
     /// is no fork of `source`. This needs no rights: the owner has deleted the log already.
-    func release(
+    func removeIfUnreferenced(
         _ name: LogName, forkOf source: LogName? = nil, on shard: inout Shard,
         then: @escaping (inout Shard, _ isGone: Bool) -> Void
     ) {
-        look(at: name, on: &shard) { shard, result in
+        fetchLineage(of: name, on: &shard) { shard, result in
             guard case .success(let found) = result else { return then(&shard, false) }
-            guard let kin = found, source == nil || source == kin.source else {
+            guard let lineage = found, source == nil || source == lineage.source else {
                 return then(&shard, true)
             }
-            guard kin.isDeleted else { return then(&shard, false) }
-            self.release(name, kin, forks: kin.forks[...], on: &shard, then: then)
+            guard lineage.isDeleted else { return then(&shard, false) }
+            self.removeIfUnreferenced(
+                name, lineage: lineage, forks: lineage.forks[...], on: &shard, then: then)
         }
     }
 
-    private func release(
-        _ name: LogName, _ kin: Kin, forks: ArraySlice<LogName>, on shard: inout Shard,
+    private func removeIfUnreferenced(
+        _ name: LogName, lineage: Lineage, forks: ArraySlice<LogName>, on shard: inout Shard,
         then: @escaping (inout Shard, _ isGone: Bool) -> Void
     ) {
         if let fork = forks.first {
-            return release(fork, forkOf: name, on: &shard) { shard, isGone in
+            return removeIfUnreferenced(fork, forkOf: name, on: &shard) { shard, isGone in
                 guard isGone else { return then(&shard, false) }
-                self.release(name, kin, forks: forks.dropFirst(), on: &shard, then: then)
+                self.removeIfUnreferenced(
+                    name, lineage: lineage, forks: forks.dropFirst(), on: &shard, then: then)
             }
         }
-        run(.remove, Self.packed(kin.created), at: name, on: &shard) { shard, result in
+        runForkStep(.remove, argument: Self.packed(lineage.created), at: name, on: &shard) {
+            shard, result in
             then(&shard, (try? result.get()) != nil)
         }
     }
 
-    private func look(
-        at name: LogName, on shard: inout Shard,
-        then: @escaping (inout Shard, Result<Kin?, DurableReply>) -> Void
+    private func fetchLineage(
+        of name: LogName, on shard: inout Shard,
+        then: @escaping (inout Shard, Result<Lineage?, DurableReply>) -> Void
     ) {
         guard stepCount < Self.releaseStepsMax else {
             return then(&shard, .failure(.retryLater(.tooBusy)))
         }
-        run(.look, at: name, on: &shard) { shard, result in
+        runForkStep(.inspect, at: name, on: &shard) { shard, result in
             if case .failure(let reply) = result, reply.status == .notFound {
                 return then(&shard, .success(nil))
             }
-            then(&shard, result.map { Kin(packed: $0) })
+            then(&shard, result.map { Lineage(packed: $0) })
         }
     }
 }
 
-extension DurableCall.Copy {
+extension DurableCall.ForkProgress {
     fileprivate init(from: inout Unpacker) {
         sourceCreated = from.readStamp()
         isOwnersFork = from.readFlag()
@@ -444,14 +468,14 @@ extension DurableCall.Copy {
     }
 }
 
-extension DurableCall.Kin {
+extension DurableCall.Lineage {
     fileprivate init(packed bytes: [UInt8]) {
-        var from = Unpacker(bytes)
-        created = from.readStamp()
-        isDeleted = from.readFlag()
-        source = LogName(stored: from.readBytes()[...])
-        forks = (0..<from.readCount(bytesMin: 4)).compactMap { _ in
-            LogName(stored: from.readBytes()[...])
+        var unpacker = Unpacker(bytes)
+        created = unpacker.readStamp()
+        isDeleted = unpacker.readFlag()
+        source = LogName(stored: unpacker.readBytes()[...])
+        forks = (0..<unpacker.readCount(bytesMin: 4)).compactMap { _ in
+            LogName(stored: unpacker.readBytes()[...])
         }
     }
 }

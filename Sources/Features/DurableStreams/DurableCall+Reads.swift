@@ -13,46 +13,48 @@ extension DurableCall {
     /// Proxies commonly give up after 30 seconds.
     private static var longPollMs: UInt64 { 20_000 }
 
-    private struct Found {
+    private struct ReadResult {
         var reply: DurableReply
         var body: SharedBytes? = nil
         var end = LogOffset.zero
-        /// A live read goes on from `end`.
+        /// A live read continues from `end`.
         var follows = false
         var isPublic = false
         var needsRenewal = false
         var cursor: UInt64 = 0
     }
 
-    func read(mayCatchUp: Bool = true, mayWait: Bool = true, on shard: inout Shard) {
+    func readLog(mayCatchUp: Bool = true, mayWait: Bool = true, on shard: inout Shard) {
         let cursor = DurableBatch.nextCursor(
             after: request.cursor, atMs: shard.turn.wallMs, random: shard.turn.startNs)
-        unsafe step(at: name, writes: false, on: &shard) {
+        unsafe runStep(at: name, writes: false, on: &shard) {
             (shard, work, key) throws(DurableReply) in
-            try unsafe self.read(work, key, cursor: cursor, on: &shard)
-        } then: { (shard, result: Result<Found, DurableReply>) in
+            try unsafe self.readLog(work, key, cursor: cursor, on: &shard)
+        } then: { (shard, result: Result<ReadResult, DurableReply>) in
             switch result {
             case .success(let found) where found.needsRenewal:
-                self.renew(on: &shard) { self.answer(found, mayWait: mayWait, on: &$0) }
-            case .success(let found): self.answer(found, mayWait: mayWait, on: &shard)
+                self.renewLifetime(on: &shard) {
+                    self.replyOrFollow(found, mayWait: mayWait, on: &$0)
+                }
+            case .success(let found): self.replyOrFollow(found, mayWait: mayWait, on: &shard)
             case .failure(let reply):
                 // The offset may come from a node that is ahead of this one.
                 guard reply.status == .notFound || reply.status == .gone, mayCatchUp,
                     shard.store.isInCluster, case .after(let offset) = self.request.position,
                     offset != .zero, offset != .max
-                else { return self.finish(reply, on: &shard) }
-                self.wait(on: &shard)
-                Self.afterEntries(of: self.name, on: &shard) { shard, hasAll in
-                    guard hasAll else { return self.finish(.incomplete, on: &shard) }
-                    self.read(mayCatchUp: false, mayWait: mayWait, on: &shard)
+                else { return self.finish(with: reply, on: &shard) }
+                self.reserveReplySlot(on: &shard)
+                Self.afterCatchingUp(onLog: self.name, on: &shard) { shard, hasAll in
+                    guard hasAll else { return self.finish(with: .incomplete, on: &shard) }
+                    self.readLog(mayCatchUp: false, mayWait: mayWait, on: &shard)
                 }
             }
         }
     }
 
-    private static func afterEntries(
-        of name: LogName, on shard: inout Shard,
-        _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
+    private static func afterCatchingUp(
+        onLog name: LogName, on shard: inout Shard,
+        then step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
         guard let table = LogAccess.table(named: name, on: &shard) else {
             return shard.afterCatchingUp(step)
@@ -60,18 +62,18 @@ extension DurableCall {
         shard.afterCatchingUp(onLog: RecordName(table: table, key: name.key), step)
     }
 
-    private func read(_ work: TableWork, _ key: Key, cursor: UInt64, on shard: inout Shard)
-        throws(DurableReply) -> Found
+    private func readLog(_ work: TableWork, _ key: Key, cursor: UInt64, on shard: inout Shard)
+        throws(DurableReply) -> ReadResult
     {
         let request = self.request
-        let record = try unsafe LogAccess.livingLog(for: work, key, on: &shard)
+        let record = try unsafe LogAccess.requireLog(for: work, key, on: &shard)
         let log = unsafe Log(record)
-        if shape.contains(.headOnly) {
+        if format.contains(.headOnly) {
             let reply = unsafe DurableReply(.ok).withField("Content-Type", log.type.text)
                 .withField("Cache-Control", "no-store").withLifetime(LogAccess.lifetime(of: record))
-            return unsafe Found(reply: reply.withNextOffset(log.end, isClosed: log.isClosed))
+            return unsafe ReadResult(reply: reply.withNextOffset(log.end, isClosed: log.isClosed))
         }
-        var batch = try unsafe EntryReader.batch(of: log, from: request.position, on: &shard)
+        var batch = try unsafe EntryReader.findBatch(of: log, from: request.position, on: &shard)
         let isPublic = unsafe shard.store.isVisible(record, to: .nobody)
         let isEvents = request.live == .events
         let reply =
@@ -85,13 +87,13 @@ extension DurableCall {
             batch.entries = []
             batch.storedBytes = 0
         }
-        let isChunked = isEvents && !shape.contains(.version10)
+        let isChunked = isEvents && !format.contains(.version10)
         let events = isEvents ? cursor : nil
-        let name = unsafe batch.textName(record, key, cursor: events, isChunked: isChunked)
+        let name = unsafe batch.textCacheKey(record, key, cursor: events, isChunked: isChunked)
         var body = batch.isLong ? shard.replyMemory.texts.find(name) : nil
         if body == nil,
-            let count = try unsafe EntryReader.fill(
-                &batch, name, cursor: events, mayWait: !work.isDraft, on: &shard)
+            let count = try unsafe EntryReader.copyEntries(
+                into: &batch, name: name, cursor: events, mayWait: !work.isDraft, on: &shard)
         {
             let total = count + (isChunked ? String(count, radix: 16).utf8.count + 4 : 0)
             body = SharedBytes.make(
@@ -113,7 +115,7 @@ extension DurableCall {
             later.mustWait = batch.isLong
             throw later
         }
-        return unsafe Found(
+        return unsafe ReadResult(
             reply: reply, body: body, end: batch.end,
             follows: !batch.isFinal && (isEvents || isPollIdle), isPublic: isPublic,
             needsRenewal: log.needsExpiryRenewal(record.expiresAt, at: shard.turn.wallMs),
@@ -121,8 +123,8 @@ extension DurableCall {
     }
 
     /// Begins a sliding lifetime anew. If that fails, the read is answered all the same.
-    private func renew(on shard: inout Shard, then: @escaping (inout Shard) -> Void) {
-        unsafe step(at: name, writes: true, on: &shard) { (shard, _, key) throws(DurableReply) in
+    private func renewLifetime(on shard: inout Shard, then: @escaping (inout Shard) -> Void) {
+        unsafe runStep(at: name, writes: true, on: &shard) { (shard, _, key) throws(DurableReply) in
             guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs),
                 unsafe record.kind == .log,
                 unsafe Log(record).needsExpiryRenewal(record.expiresAt, at: shard.turn.wallMs)
@@ -135,66 +137,75 @@ extension DurableCall {
 
     // MARK: Following
 
-    private func answer(_ found: Found, mayWait: Bool, on shard: inout Shard) {
+    private func replyOrFollow(_ found: ReadResult, mayWait: Bool, on shard: inout Shard) {
         let isEvents = request.live == .events && found.body != nil
         guard isEvents || (found.follows && mayWait),
             let table = LogAccess.table(named: name, on: &shard)
         else {
-            return finish(found.reply, found.body, on: &shard)
+            return finish(with: found.reply, body: found.body, on: &shard)
         }
-        let wanted = Streams.Wanted(
+        let topic = Streams.RequestedTopic(
             table: table, isKey: true, key: name.key, from: .after(found.end))
-        var listener = Streams.Listener(credential: self.credential, network: network)
-        listener.needsToken = !found.isPublic
-        resume(on: &shard) { shard, connection in
-            if found.follows, let why = shard.notReadyReason, !shard.isProxiedSession(connection) {
-                return UnfitNode.replyUnfit(why, connection, shape, on: &shard)
+        var subscriber = Streams.SubscriberOptions(credential: self.credential, network: network)
+        subscriber.needsToken = !found.isPublic
+        withConnection(on: &shard) { shard, connection in
+            if found.follows, let reason = shard.notReadyReason, !shard.isProxiedSession(connection)
+            {
+                return ReadinessGate.replyNotReady(
+                    reason, to: connection, format: format, on: &shard)
             }
-            let mayFollow = !connection.hasPendingReplies && !Shedding.takesNoStreams(on: &shard)
+            let mayFollow = !connection.hasPendingReplies && !Shedding.refusesNewStreams(on: &shard)
             if isEvents {
                 return sendEvents(
-                    found, to: connection, mayFollow ? wanted : nil, listener, on: &shard)
+                    found, to: connection, topic: mayFollow ? topic : nil, subscriber: subscriber,
+                    on: &shard)
             }
             let isWaiting =
                 mayFollow
                 && LogFollowing.awaitEntries(
-                    connection, wanted, after: found.end, listener, timeoutMs: Self.longPollMs,
+                    for: connection, in: topic, after: found.end, options: subscriber,
+                    timeoutMs: Self.longPollMs,
                     on: &shard
                 ) { shard, connection, credential in
                     self.connection = connection
                     self.credential = credential
                     self.request.position = .after(found.end)
                     self.stepCount = 0
-                    self.read(mayCatchUp: false, mayWait: false, on: &shard)
+                    self.readLog(mayCatchUp: false, mayWait: false, on: &shard)
                 }
             if !isWaiting {
-                LogRoute.send(.retryLater(.tooBusy), to: connection, shape, on: &shard)
+                LogRoute.sendReply(
+                    .retryLater(.tooBusy), to: connection, format: format, on: &shard)
             }
         }
     }
 
     private func sendEvents(
-        _ found: Found, to connection: Connection, _ wanted: Streams.Wanted?,
-        _ listener: Streams.Listener, on shard: inout Shard
+        _ found: ReadResult, to connection: Connection, topic: Streams.RequestedTopic?,
+        subscriber: Streams.SubscriberOptions, on shard: inout Shard
     ) {
-        let isChunked = !self.shape.contains(.version10)
-        var listener = listener
-        listener.dialect = .durable
-        listener.cursor = found.cursor
+        let isChunked = !self.format.contains(.version10)
+        var subscriber = subscriber
+        subscriber.dialect = .durable
+        subscriber.cursor = found.cursor
         let isOpen =
             found.follows
-            && wanted.map {
+            && topic.map {
                 Streams.openStream(
-                    connection, format: isChunked ? .chunked : .bare, [$0], listener, on: &shard)
+                    connection, format: isChunked ? .chunked : .bare, topics: [$0],
+                    options: subscriber, on: &shard)
             }
                 == true
         if found.follows, !isOpen {
-            return LogRoute.send(.retryLater(.tooBusy), to: connection, self.shape, on: &shard)
+            return LogRoute.sendReply(
+                .retryLater(.tooBusy), to: connection, format: self.format, on: &shard)
         }
-        let shape = isChunked ? self.shape : self.shape.union(.closes)
-        LogRoute.send(found.reply, found.body, to: connection, shape, isEndless: true, on: &shard)
+        let format = isChunked ? self.format : self.format.union(.closes)
+        LogRoute.sendReply(
+            found.reply, body: found.body, to: connection, format: format, isEndless: true,
+            on: &shard)
         guard connection.isOpen else { return }
-        if isOpen { return Streams.startStream(connection, listener, on: &shard) }
+        if isOpen { return Streams.startStream(connection, options: subscriber, on: &shard) }
         guard isChunked else { return connection.closeAfterReply() }
         let last = Array("0\r\n\r\n".utf8)
         if !shard.appendOutput(connection, last.bytes) { shard.close(connection) }

@@ -7,25 +7,25 @@ import Wire
 
 /// PUT and POST.
 extension DurableCall {
-    func carryOut(_ request: borrowing Request, on shard: inout Shard) {
+    func execute(_ request: borrowing Request, on shard: inout Shard) {
         switch request.method {
-        case .put: create(on: &shard)
-        case .post: append(request.bodySpan, on: &shard)
-        case .delete: delete(on: &shard)
+        case .put: createLog(on: &shard)
+        case .post: appendEntries(request.bodySpan, on: &shard)
+        case .delete: deleteLog(on: &shard)
         default:
             let isKnown = LogAccess.table(named: name, on: &shard) != nil
             guard !isKnown, shard.needsConsensus(table: nil, requested: consistency, isRead: true)
             else {
-                return read(on: &shard)
+                return readLog(on: &shard)
             }
             // A strong write on another node may have just created the table.
-            wait(on: &shard)
-            let isWaiting = shard.afterReadBarrier { shard, isAgreed in
-                isAgreed
-                    ? self.read(on: &shard)
-                    : self.finish(.retryLater(ErrorText(Shard.noMajority)), on: &shard)
+            reserveReplySlot(on: &shard)
+            let isWaiting = shard.afterReadBarrier { shard, isCommitted in
+                isCommitted
+                    ? self.readLog(on: &shard)
+                    : self.finish(with: .retryLater(ErrorText(Shard.noMajority)), on: &shard)
             }
-            if !isWaiting { finish(.retryLater(.tooBusy), on: &shard) }
+            if !isWaiting { finish(with: .retryLater(.tooBusy), on: &shard) }
         }
     }
 
@@ -39,33 +39,34 @@ extension DurableCall {
         case taken
     }
 
-    func create(mayRelease: Bool = true, on shard: inout Shard) {
+    func createLog(mayRelease: Bool = true, on shard: inout Shard) {
         guard let body else { return }
-        unsafe step(at: name, writes: true, bytes: body.span, on: &shard) {
+        unsafe runStep(at: name, writes: true, bytes: body.span, on: &shard) {
             (shard, work, key) throws(DurableReply) in
-            try unsafe self.create(work, key, on: &shard)
+            try unsafe self.createLog(work, key, on: &shard)
         } next: { (shard, creation: Creation) in
             switch creation {
-            case .done(let reply): self.finish(reply, on: &shard)
-            case .free: self.fork(on: &shard)
+            case .done(let reply): self.finish(with: reply, on: &shard)
+            case .free: self.beginFork(on: &shard)
             case .taken:
-                guard mayRelease else { return self.finish(.deleted(.conflict), on: &shard) }
-                self.release(self.name, on: &shard) { shard, _ in
-                    self.create(mayRelease: false, on: &shard)
+                guard mayRelease else { return self.finish(with: .deleted(.conflict), on: &shard) }
+                self.removeIfUnreferenced(self.name, on: &shard) { shard, _ in
+                    self.createLog(mayRelease: false, on: &shard)
                 }
             }
         }
     }
 
-    private func create(_ work: TableWork, _ key: Key, on shard: inout Shard) throws(DurableReply)
+    private func createLog(_ work: TableWork, _ key: Key, on shard: inout Shard)
+        throws(DurableReply)
         -> Creation
     {
         let request = self.request
-        guard let record = try unsafe LogAccess.log(for: work, key, on: &shard) else {
+        guard let record = try unsafe LogAccess.authorizedLog(for: work, key, on: &shard) else {
             if request.fork != nil { return .free }
             let type = request.contentType ?? .bytes
-            var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
-            configure(&write, request.lifetime, on: &shard)
+            var write = unsafe LogAccess.makeLogWrite(by: work, key, on: &shard)
+            applyCreateOptions(to: &write, lifetime: request.lifetime, on: &shard)
             let name = Array(type.text.utf8)
             let end = try unsafe name.span.withUnsafeBytes {
                 text throws(DurableReply) in
@@ -74,7 +75,7 @@ extension DurableCall {
                     write, at: AppendRules.entryRanges(in: work.value.bytes, type: type),
                     of: work.value.bytes)
             }
-            return .done(created(type, end: end))
+            return .done(createdReply(type, end: end))
         }
         let log = unsafe Log(record)
         if unsafe log.durableStatus == .deleted { return .taken }
@@ -94,8 +95,8 @@ extension DurableCall {
     }
 
     /// Sets what a PUT asks for in the write that completes its log.
-    func configure(
-        _ write: inout LogWrite, _ lifetime: DurableRequest.Lifetime?, on shard: inout Shard
+    func applyCreateOptions(
+        to write: inout LogWrite, lifetime: DurableRequest.Lifetime?, on shard: inout Shard
     ) {
         write.closes = request.closes
         write.retention = retention.retention(replacing: LogRetention())
@@ -106,7 +107,7 @@ extension DurableCall {
         }
     }
 
-    func created(_ type: MediaType, end: LogOffset) -> DurableReply {
+    func createdReply(_ type: MediaType, end: LogOffset) -> DurableReply {
         let reply = DurableReply(.created).withField("Content-Type", type.text)
             .withNextOffset(end, isClosed: request.closes)
         return location.map { reply.withField("Location", $0) } ?? reply
@@ -114,22 +115,23 @@ extension DurableCall {
 
     // MARK: POST
 
-    private func append(_ body: RawSpan, on shard: inout Shard) {
+    private func appendEntries(_ body: RawSpan, on shard: inout Shard) {
         // One step keeps its order among the connection's requests, unless only it is strong.
         pausesConnection = consistency == .strong
-        unsafe step(at: name, writes: true, bytes: body, on: &shard) {
+        unsafe runStep(at: name, writes: true, bytes: body, on: &shard) {
             (shard, work, key) throws(DurableReply) in
-            try unsafe self.append(work, key, on: &shard)
+            try unsafe self.appendEntries(work, key, on: &shard)
         } next: { (shard, reply: DurableReply) in
-            self.finish(reply, on: &shard)
+            self.finish(with: reply, on: &shard)
         }
     }
 
-    private func append(_ work: TableWork, _ key: Key, on shard: inout Shard) throws(DurableReply)
+    private func appendEntries(_ work: TableWork, _ key: Key, on shard: inout Shard)
+        throws(DurableReply)
         -> DurableReply
     {
         let request = self.request
-        let record = try unsafe LogAccess.livingLog(for: work, key, on: &shard)
+        let record = try unsafe LogAccess.requireLog(for: work, key, on: &shard)
         let log = unsafe Log(record)
         let hasBody = work.valueCount > 0
         let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
@@ -142,9 +144,9 @@ extension DurableCall {
             unsafe shard.lastAppend(inSideRecord: $0, of: record)
         }
         if let reply = rules.earlyReply(to: request, hasBody: hasBody) { return reply }
-        let places = try unsafe AppendRules.entryRanges(in: work.value.bytes, type: log.type)
-        if hasBody, places.isEmpty { throw .badRequest("The array to append is empty") }
-        var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
+        let ranges = try unsafe AppendRules.entryRanges(in: work.value.bytes, type: log.type)
+        if hasBody, ranges.isEmpty { throw .badRequest("The array to append is empty") }
+        var write = unsafe LogAccess.makeLogWrite(by: work, key, on: &shard)
         write.closes = request.closes
         write.retention = unsafe retention.retention(replacing: log.retention)
 
@@ -160,7 +162,7 @@ extension DurableCall {
             sides.append((sequenceSide, last, isCharged: false))
         }
         let end = try unsafe shard.writeLogEntries(
-            write, at: places, of: work.value.bytes, recording: sides)
+            write, at: ranges, of: work.value.bytes, recording: sides)
         return AppendRules.successReply(to: request, hasBody: hasBody, end: end)
     }
 }

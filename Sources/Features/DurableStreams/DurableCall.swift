@@ -8,14 +8,14 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// One request to `/{t}/log/{k}`, from its arrival to its reply. It is carried out in steps, each on
+/// One request to `/{t}/log/{k}`, from its arrival to its reply. It is executed in steps, each on
 /// the shard of one log. Most requests take one step; a fork takes two for each slice.
 final class DurableCall {
     let name: LogName
     var request: DurableRequest
     var credential: Credential
     let consistency: TableConsistency
-    var shape: ReplyFormat
+    var format: ReplyFormat
     var retention = AppendOptions()
     /// The connection, until the call has to wait. Then the ticket of its reply leads to it.
     var connection: Connection?
@@ -28,20 +28,20 @@ final class DurableCall {
     var location: String?
     /// For a live read: the client's network.
     var network: UInt64 = 0
-    var payer: Tenant { Tenant(credential.caller(atMs: .min), network: network) }
+    var tenant: Tenant { Tenant(credential.caller(atMs: .min), network: network) }
     /// Under a map: the request's head, from which a replica makes the same call.
     var head: [UInt8] = []
 
     init(
-        _ name: LogName, _ request: DurableRequest, _ credential: Credential,
-        _ consistency: TableConsistency, _ connection: Connection, _ shape: ReplyFormat
+        _ name: LogName, request: DurableRequest, credential: Credential,
+        consistency: TableConsistency, connection: Connection, format: ReplyFormat
     ) {
         self.name = name
         self.request = request
         self.credential = credential
         self.consistency = consistency
         self.connection = connection
-        self.shape = shape
+        self.format = format
     }
 
     // MARK: Steps
@@ -51,13 +51,13 @@ final class DurableCall {
     /// twice.
     ///
     /// `run` checks access itself. `bytes` become its `work.value`. If the client has left, the call ends.
-    func step<Value>(
+    func runStep<Value>(
         at name: LogName, writes: Bool, bytes: RawSpan = RawSpan(), on shard: inout Shard,
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
     ) {
-        guard let connection = client(on: &shard) else {
-            return finish(.retryLater(.tooBusy), on: &shard)
+        guard let connection = clientConnection(on: &shard) else {
+            return finish(with: .retryLater(.tooBusy), on: &shard)
         }
         guard !shard.isServedElsewhere(KeyName(name)) else {
             return then(
@@ -77,12 +77,12 @@ final class DurableCall {
             }
         }
         stepCount += 1
-        func answered(_ shard: inout Shard, _ status: HTTPStatus, _ error: ErrorText?) {
+        func finishStep(on shard: inout Shard, status: HTTPStatus, error: ErrorText?) {
             let failure = DurableReply(status, error: error)
             // Any other status is the node's: the step did not run, or its write is not safe.
             let value = (status == .ok ? result.value : nil) ?? .failure(failure)
             guard stepCount > Self.promptStepsMax else { return then(&shard, value) }
-            wait(on: &shard)
+            reserveReplySlot(on: &shard)
             shard.runLater(onShard: shard.shardIndex) { then(&$0, value) }
         }
         let caller = credential.caller(atMs: shard.turn.wallMs)
@@ -92,14 +92,15 @@ final class DurableCall {
             work.consistency = consistency
             work.needsSync = writes && consistency == .strong
             if shard.store.isInCluster, unsafe shard.needsConsensus(work) {
-                shape.insert(.committed)
+                format.insert(.committed)
             }
             return unsafe work.with(logStep) { work in
                 unsafe shard.submitOperation(work, from: connection) { shard, slot in
-                    wait(on: &shard)
-                    return shard.makeTicket(in: slot) { shard, answer in
+                    reserveReplySlot(on: &shard)
+                    return shard.makeTicket(in: slot) { shard, stepReply in
                         withExtendedLifetime(logStep) {}
-                        unsafe answered(&shard, answer.status, answer.error)
+                        unsafe finishStep(
+                            on: &shard, status: stepReply.status, error: stepReply.error)
                     }
                 }
             }
@@ -109,7 +110,7 @@ final class DurableCall {
         case .busy: then(&shard, .failure(.retryLater(.tooBusy)))
         case .done(let outcome):
             shard.markUncommittedReply(revealing: outcome, to: connection)
-            unsafe answered(&shard, outcome.status, outcome.error)
+            unsafe finishStep(on: &shard, status: outcome.status, error: outcome.error)
         }
         withExtendedLifetime(logStep) {}
     }
@@ -118,52 +119,53 @@ final class DurableCall {
     private static var promptStepsMax: Int { 2 }
 
     /// A step whose failure is the call's reply.
-    func step<Value>(
+    func runStep<Value>(
         at name: LogName, writes: Bool, bytes: RawSpan = RawSpan(), on shard: inout Shard,
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         next: @escaping (inout Shard, Value) -> Void
     ) {
-        unsafe step(
+        unsafe runStep(
             at: name, writes: writes, bytes: bytes, on: &shard, run: run,
             then: { shard, result in
                 switch result {
                 case .success(let value): next(&shard, value)
-                case .failure(let reply): self.finish(reply, on: &shard)
+                case .failure(let reply): self.finish(with: reply, on: &shard)
                 }
             })
     }
 
     // MARK: The reply
 
-    private func client(on shard: inout Shard) -> Connection? {
+    private func clientConnection(on shard: inout Shard) -> Connection? {
         guard let ticket else { return connection }
         return shard.connection(ofTicket: ticket)
     }
 
-    /// Reserves the place of the reply. It must be called before the call is left for later.
-    func wait(on shard: inout Shard) {
+    /// Reserves the slot of the reply. It must be called before the call is left for later.
+    func reserveReplySlot(on shard: inout Shard) {
         guard let connection = self.connection.take(),
             let slot = shard.reserveReplySlot(orDisconnect: connection)
         else { return }
         ticket = shard.enqueuePendingReply(
-            connection, format: shape, in: slot, pauses: pausesConnection)
+            connection, format: format, in: slot, pauses: pausesConnection)
     }
 
     /// Gives `body` the connection when it is the call's turn to reply, unless the client has left.
-    func resume(on shard: inout Shard, _ body: (inout Shard, Connection) -> Void) {
+    func withConnection(on shard: inout Shard, _ body: (inout Shard, Connection) -> Void) {
         if let connection = self.connection.take() { return body(&shard, connection) }
         guard let ticket = self.ticket.take() else { return }
         shard.deliverReplyInOrder(ticket) { shard, connection, _ in body(&shard, connection) }
     }
 
-    func finish(_ reply: DurableReply, _ body: SharedBytes? = nil, on shard: inout Shard) {
-        resume(on: &shard) { shard, connection in
+    func finish(with reply: DurableReply, body: SharedBytes? = nil, on shard: inout Shard) {
+        withConnection(on: &shard) { shard, connection in
             let caller = credential.caller(atMs: shard.turn.wallMs)
             if reply.status.isReportable {
                 let topic = TopicText.make(table: name.table, key: name.key, isKey: true)
                 shard.describePendingRefusal(of: caller, topic: topic, on: connection)
             }
-            LogRoute.send(reply, body, to: connection, shape, by: caller, on: &shard)
+            LogRoute.sendReply(
+                reply, body: body, to: connection, format: format, by: caller, on: &shard)
         }
     }
 }

@@ -10,8 +10,8 @@ public struct DurableStreamsFeature: Feature {
     public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
 
     public func attach(to shard: inout Shard) {
-        shard[.routes].serve(.log, with: LogRoute.serve)
-        shard.extensions.acceptFlows(of: .http, with: LogRoute.accept)
-        EntryPages.render(with: EntryReader(), on: &shard)
+        shard[.routes].register(.log, handler: LogRoute.serve)
+        shard.extensions.acceptFlows(of: .http, with: LogRoute.acceptForwardedRequest)
+        EntryPages.installRenderer(EntryReader(), on: &shard)
     }
 }

@@ -12,7 +12,8 @@ enum LogAccess {
     }
 
     /// The record that a client asks for, if it may read or write it.
-    static func record(for work: TableWork, _ key: Key, on shard: inout Shard) throws(DurableReply)
+    static func authorizedRecord(for work: TableWork, _ key: Key, on shard: inout Shard)
+        throws(DurableReply)
         -> Record?
     {
         let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
@@ -29,10 +30,13 @@ enum LogAccess {
     }
 
     /// The log that a client asks for, if it may; nil if the key is free.
-    static func log(for work: TableWork, _ key: Key, on shard: inout Shard) throws(DurableReply)
+    static func authorizedLog(for work: TableWork, _ key: Key, on shard: inout Shard)
+        throws(DurableReply)
         -> Record?
     {
-        guard let record = try unsafe record(for: work, key, on: &shard) else { return nil }
+        guard let record = try unsafe authorizedRecord(for: work, key, on: &shard) else {
+            return nil
+        }
         guard unsafe record.kind == .log else {
             throw .error(.conflict, "The key does not hold a log")
         }
@@ -43,15 +47,17 @@ enum LogAccess {
     }
 
     /// The same for a request that needs a log.
-    static func livingLog(for work: TableWork, _ key: Key, on shard: inout Shard)
+    static func requireLog(for work: TableWork, _ key: Key, on shard: inout Shard)
         throws(DurableReply) -> Record
     {
-        guard let record = try unsafe log(for: work, key, on: &shard) else { throw .noLog }
+        guard let record = try unsafe authorizedLog(for: work, key, on: &shard) else {
+            throw .noLog
+        }
         guard unsafe Log(record).durableStatus != .deleted else { throw .deleted(.gone) }
         return unsafe record
     }
 
-    static func logWrite(by work: TableWork, _ key: Key, on shard: inout Shard) -> LogWrite {
+    static func makeLogWrite(by work: TableWork, _ key: Key, on shard: inout Shard) -> LogWrite {
         unsafe LogWrite(
             key, by: work.caller.principal,
             writableOwners: shard.store.writeAccess(to: work.table, for: work.caller)
@@ -64,7 +70,7 @@ enum LogAccess {
             ? .sliding(ms: idleMs) : record.expiresAt > 0 ? .until(ms: record.expiresAt) : nil
     }
 
-    static func check(_ cursor: LogCursor) throws(DurableReply) {
+    static func checkState(of cursor: LogCursor) throws(DurableReply) {
         switch cursor.state {
         case .ready, .paused: return
         case .missing: throw .incomplete

@@ -12,26 +12,27 @@ import Wire
 /// From a request to a `DurableCall`, and from its reply to bytes.
 enum LogRoute {
     static func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         let path = TablePath.parse(request.path, scratch: shard.requestScratch)
         let call: DurableCall
         do throws(DurableReply) {
             let name = LogName(table: Array(path.table), key: Array(path.key))
-            call = try admit(
-                connection, request, shape, name, credential(connection, request, on: &shard),
+            call = try makeCall(
+                connection, request: request, format: format, name: name,
+                credential: credential(connection, request, on: &shard),
                 on: &shard)
         } catch {
-            return send(error, to: connection, shape, on: &shard)
+            return sendReply(error, to: connection, format: format, on: &shard)
         }
         guard shard.store.mapView != nil,
             shard.isServedElsewhere(KeyName(call.name))
                 || shard.mustWaitForOwnWrites(KeyName(call.name))
         else {
-            return call.carryOut(request, on: &shard)
+            return call.execute(request, on: &shard)
         }
-        PassedLogRequest.passLog(call, connection, body: request.bodySpan, on: &shard)
+        ForwardedLogRequest.forward(call, from: connection, body: request.bodySpan, on: &shard)
     }
 
     private static func credential(
@@ -46,9 +47,9 @@ enum LogRoute {
             connection, request, accessToken: token.map { Array($0.utf8) }, on: &shard)
     }
 
-    static func admit(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ name: LogName, _ credential: Credential, makesTable: Bool = true, on shard: inout Shard
+    static func makeCall(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        name: LogName, credential: Credential, makesTable: Bool = true, on shard: inout Shard
     ) throws(DurableReply) -> DurableCall {
         let writes = request.method != .get && request.method != .head
         if writes, !credential.hasSignedIn {
@@ -56,8 +57,10 @@ enum LogRoute {
         }
         guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
         let call = DurableCall(
-            name, try DurableRequest(request, table: name.table), credential, consistency,
-            connection, writes && shard.store.isInCluster ? shape.union(.withToken) : shape)
+            name, request: try DurableRequest(request, table: name.table), credential: credential,
+            consistency: consistency,
+            connection: connection,
+            format: writes && shard.store.isInCluster ? format.union(.withToken) : format)
         if request.method == .put || request.method == .post {
             guard let options = AppendOptions(request.queryItems, request.span) else {
                 throw .badRequest(.badRetention)
@@ -90,21 +93,23 @@ enum LogRoute {
     }
 
     /// `isEndless`: events follow the body, which has its own framing.
-    static func send(
-        _ reply: DurableReply, _ body: SharedBytes? = nil, to connection: Connection,
-        _ shape: ReplyFormat, by caller: Caller = .nobody, isEndless: Bool = false,
+    static func sendReply(
+        _ reply: DurableReply, body: SharedBytes? = nil, to connection: Connection,
+        format: ReplyFormat, by caller: Caller = .nobody, isEndless: Bool = false,
         on shard: inout Shard
     ) {
-        var writer = unsafe connection.beginReply(shape, reply.status, on: &shard)
+        var writer = unsafe connection.beginReply(format, reply.status, on: &shard)
         HTTPReplyHead.writeField("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.writeField(
             "Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
         HTTPReplyHead.writeField("Cross-Origin-Resource-Policy", "same-origin", into: &writer)
-        if shape.contains(.crossOrigin) {
+        if format.contains(.crossOrigin) {
             HTTPReplyHead.writeField(
                 "Access-Control-Expose-Headers", DurableReply.exposedFields, into: &writer)
         }
-        if shape.contains(.withToken) { KeyRoute.writeToken(shape, into: &writer, on: &shard) }
+        if format.contains(.withToken) {
+            KeyRoute.writeConsistencyToken(format, into: &writer, on: &shard)
+        }
         if caller.isSignedIn, body == nil {
             QuotaFields.writeQuota(of: caller.principal.rawValue, into: &writer, on: &shard)
         }
@@ -116,9 +121,9 @@ enum LogRoute {
                 shard.reportRefusal(connection, status: reply.status, error: error)
             }
         }
-        let hasBody = reply.status.allowsBody && !shape.contains(.headOnly)
+        let hasBody = reply.status.allowsBody && !format.contains(.headOnly)
         if isEndless {
-            if !shape.contains(.version10) {
+            if !format.contains(.version10) {
                 HTTPReplyHead.writeFramingField(.chunked, into: &writer)
             }
         } else if hasBody {
@@ -126,7 +131,7 @@ enum LogRoute {
             HTTPReplyHead.writeFramingField(.length(UInt64(count)), into: &writer)
         }
         shard.commitOutput(connection, from: writer)
-        // `Location` can be longer than the room of a head.
+        // `Location` can be longer than the buffer of a head.
         var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
         // The body is counted already, and a copy outside the blocks might be refused.
         let copiedMax = shard.isShortOfBlocks ? 0 : ReplyMemory.inlineBytesMax
@@ -140,23 +145,25 @@ enum LogRoute {
 
     // MARK: The replica
 
-    static func accept(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
+    static func acceptForwardedRequest(
+        _ flow: Flow, firstMessage first: [UInt8], on shard: inout Shard
+    ) {
         var outer = Unpacker(first)
         let target = outer.readKeyName()
         let writes = outer.readStamps()
-        var from = Unpacker(outer.readBytes())
-        guard shard.servesKey(target), let name = LogName(stored: from.readBytes()[...]),
-            let caller = shard.unpackCaller(from: &from, for: flow),
+        var unpacker = Unpacker(outer.readBytes())
+        guard shard.servesKey(target), let name = LogName(stored: unpacker.readBytes()[...]),
+            let caller = shard.unpackCaller(from: &unpacker, for: flow),
             let connection = shard.admitHTTPProxiedSession(on: flow)
         else { return shard.refuseFlow(flow) }
         let credential = Credential(
-            caller: caller, endsAtMs: from.read(Int64.self), login: from.read(UInt64.self))
-        let network = from.read(UInt64.self)
-        let location = from.readOptional()
-        let token = from.readStamps().first
-        let head = from.readBytes()
-        let step = ForkStep(rawValue: from.read(UInt8.self))
-        let bytes = from.readBytes()
+            caller: caller, endsAtMs: unpacker.read(Int64.self), login: unpacker.read(UInt64.self))
+        let network = unpacker.read(UInt64.self)
+        let location = unpacker.readOptional()
+        let token = unpacker.readStamps().first
+        let head = unpacker.readBytes()
+        let step = ForkStep(rawValue: unpacker.read(UInt8.self))
+        let bytes = unpacker.readBytes()
         let begin = { (shard: inout Shard, hasWrites: Bool) in
             guard flow.isOpen else { return }
             // The reservation is dropped at once. It shows that the first step will find a slot.
@@ -165,19 +172,23 @@ enum LogRoute {
                 && shard.hasReplyCapacity(connection) && shard.reserveReplySlot() != nil
                 && Requests.withRequest(head, body: step == nil ? bytes : [], on: &shard) {
                     shard, request in
-                    let shape = Requests.shape(connection, request, on: &shard)
+                    let format = Requests.replyFormat(connection, request, on: &shard)
                     connection.closeAfterReply()
                     do throws(DurableReply) {
-                        let call = try admit(
-                            connection, request, shape, name, credential, makesTable: step == nil,
+                        let call = try makeCall(
+                            connection, request: request, format: format, name: name,
+                            credential: credential, makesTable: step == nil,
                             on: &shard)
                         call.network = network
                         call.location = location.map { String(decoding: $0, as: UTF8.self) }
-                        guard let step else { return call.carryOut(request, on: &shard) }
+                        guard let step else { return call.execute(request, on: &shard) }
                         let other = LogName(table: target.table, key: target.key)
-                        answer(step, bytes, at: other, call, to: flow, on: &shard)
+                        serveForkStep(
+                            step, argument: bytes, at: other, call: call, to: flow, on: &shard)
                     } catch {
-                        if step == nil { send(error, to: connection, shape, on: &shard) }
+                        if step == nil {
+                            sendReply(error, to: connection, format: format, on: &shard)
+                        }
                     }
                 }
             guard !isServed else { return shard.updateState(of: connection) }
@@ -189,11 +200,11 @@ enum LogRoute {
         }
     }
 
-    private static func answer(
-        _ step: ForkStep, _ argument: [UInt8], at name: LogName, _ call: DurableCall, to flow: Flow,
+    private static func serveForkStep(
+        _ step: ForkStep, argument: [UInt8], at name: LogName, call: DurableCall, to flow: Flow,
         on shard: inout Shard
     ) {
-        call.run(step, argument, at: name, on: &shard) { shard, result in
+        call.runForkStep(step, argument: argument, at: name, on: &shard) { shard, result in
             var packer = Packer()
             switch result {
             case .success(let bytes):
@@ -205,7 +216,7 @@ enum LogRoute {
             }
             shard.sendFlowMessage(packer.bytes, on: flow)
             shard.sendEndOfReply(on: flow)
-            call.resume(on: &shard) { $0.close($1) }
+            call.withConnection(on: &shard) { $0.close($1) }
         }
     }
 }

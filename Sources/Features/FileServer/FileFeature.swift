@@ -14,14 +14,14 @@ public struct FileFeature: Feature {
     }
 
     public func attach(to shard: inout Shard) {
-        shard[.routes].serve(.file, with: FileRoutes.serveFile)
-        shard[.routes].serve(.filePiece, with: FileRoutes.servePiece)
+        shard[.routes].register(.file, handler: FileRoutes.serveFile)
+        shard[.routes].register(.filePiece, handler: FileRoutes.servePieceToPeer)
         shard[.routes].acceptUploads(below: "/file/")
         shard.extensions.acceptConnections(from: .ftp) {
-            FTPSession.begin($0, settings: ftp, on: &$1)
+            FTPSession.start($0, settings: ftp, on: &$1)
         }
         shard.extensions.registerEvictablePool(ftp.ports, named: .ftpPorts)
-        shard.extensions.observe(.recordsArrived, with: FileTable.openIfUsed)
+        shard.extensions.observe(.recordsArrived, with: FileTable.startStoreIfFilesExist)
         shard.extensions.observe(.membersChanged, with: FileTable.updateReplicas)
         shard.extensions.observe(.mapChanged, with: FileTable.updateReplicas)
     }

@@ -11,13 +11,14 @@ extension HTTPStatus {
     var isFinal: Bool { self == .conflict || self == .contentTooLarge }
 }
 
-/// Carries out the stored calls from PostgreSQL on the shard of their key. No rule of a table binds them.
+/// Executes the stored calls from PostgreSQL on the shard of their key. No rule of a table binds
+/// them.
 extension CallRun {
     /// No client's `Producer-Id` gives a side record of this name.
     private static var outboxSide: [UInt8] { Array("outbox".utf8) }
 
     /// `work.value` has the run's values. A draft may call this twice.
-    func carryOut(_ work: TableWork, _ key: Key, deadlineMs: UInt64, on shard: inout Shard)
+    func execute(_ work: TableWork, _ key: Key, deadlineMs: UInt64, on shard: inout Shard)
         -> RunResult
     {
         // The clock is read after the turn's, which makes the stamps. So a process that freezes
@@ -31,16 +32,16 @@ extension CallRun {
         if kind == .entries {
             do throws(DurableReply) {
                 result.failures = unsafe Array(
-                    repeating: nil, count: try appendOnce(work, key, on: &shard))
+                    repeating: nil, count: try appendIdempotently(work, key, on: &shard))
             } catch {
-                let why = error.error?.string ?? ""
-                guard error.status.isFinal else { return RunResult(delayReason: why) }
-                result.failures = Array(repeating: why, count: calls.count)
+                let reason = error.error?.string ?? ""
+                guard error.status.isFinal else { return RunResult(delayReason: reason) }
+                result.failures = Array(repeating: reason, count: calls.count)
             }
             return result
         }
         for call in calls {
-            let outcome = unsafe Self.write(call, work, key, on: &shard)
+            let outcome = unsafe Self.applyCall(call, work: work, key: key, on: &shard)
             let isApplied = outcome.status.rawValue < 300 || outcome.status == .notFound
             guard isApplied || outcome.status.isFinal else {
                 result.delayReason = unsafe outcome.error?.string ?? ""
@@ -51,8 +52,8 @@ extension CallRun {
         return result
     }
 
-    private static func write(
-        _ call: CallRun.Call, _ work: TableWork, _ key: Key, on shard: inout Shard
+    private static func applyCall(
+        _ call: CallRun.Call, work: TableWork, key: Key, on shard: inout Shard
     ) -> Outcome {
         var command = unsafe Command(
             call.valueRange.isEmpty ? .delete : .put, key, by: .postgres, writableOwners: .all,
@@ -62,10 +63,10 @@ extension CallRun {
     }
 
     /// Appends as an idempotent producer, and returns how many calls are in the log.
-    private func appendOnce(_ work: TableWork, _ key: Key, on shard: inout Shard)
+    private func appendIdempotently(_ work: TableWork, _ key: Key, on shard: inout Shard)
         throws(DurableReply) -> Int
     {
-        let record = try unsafe Self.outboxLog(key, on: &shard)
+        let record = try unsafe Self.findOrCreateLog(key, on: &shard)
         // The side has the last number, and as its epoch the one before that run.
         let last = unsafe shard.lastAppend(inSideRecord: Self.outboxSide, of: record)
         let applied = last.map { $0.isLost ? $0.epoch : $0.sequence } ?? 0
@@ -101,7 +102,8 @@ extension CallRun {
     }
 
     /// The log at a key, which is made if there is none.
-    private static func outboxLog(_ key: Key, on shard: inout Shard) throws(DurableReply) -> Record
+    private static func findOrCreateLog(_ key: Key, on shard: inout Shard) throws(DurableReply)
+        -> Record
     {
         if let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs) {
             guard unsafe record.kind == .log else {

@@ -4,7 +4,7 @@ public import Options
 import Outbox
 public import ShardRuntime
 
-/// Carries out the calls that an application has committed in PostgreSQL.
+/// Executes the calls that an application has committed in PostgreSQL.
 public struct OutboxFeature: Feature {
     /// Set with `OUTBOX_URL`. A node without it still runs the calls that other nodes send.
     private let reader: OutboxReader?
@@ -16,14 +16,14 @@ public struct OutboxFeature: Feature {
     }
 
     public func attach(to shard: inout Shard) {
-        shard.extensions.acceptFlows(of: .outbox, with: RunRouter.accept)
+        shard.extensions.acceptFlows(of: .outbox, with: RunRouter.acceptForwardedRuns)
     }
 
     public func start(in node: RunningNode) throws {
         guard let reader, let lineage = node.lineage else { return }
         let host = OutboxReader.Host(
             lineage: lineage, isReady: node.isReady, isInCluster: node.isInCluster,
-            apply: node.inbox.makeCallback { RunRouter.apply($1, on: &$0) })
+            apply: node.inbox.makeCallback { RunRouter.dispatch($1, on: &$0) })
         try reader.start(nodeID: node.id, host)
     }
 

@@ -4,7 +4,7 @@ import Outbox
 import ShardRuntime
 import Storage
 
-/// What decides where runs are carried out, and who confirms them.
+/// What decides where runs are executed, and who confirms them.
 struct RunRoute: Hashable {
     /// nil: the table is not spread.
     let group: Int?
@@ -14,14 +14,15 @@ struct RunRoute: Hashable {
 
 /// Takes calls from PostgreSQL to the node that has their key.
 enum RunRouter {
-    static func apply(_ round: OutboxRound, on shard: inout Shard) {
+    static func dispatch(_ round: OutboxRound, on shard: inout Shard) {
         var routes: [RunRoute?: [Int]] = [:]
-        for (place, run) in round.runs.enumerated() {
-            routes[route(of: run, on: &shard), default: []].append(place)
+        for (index, run) in round.runs.enumerated() {
+            routes[route(of: run, on: &shard), default: []].append(index)
         }
-        for (route, places) in routes {
-            let runs = places.map { round.runs[$0] }
-            let reply: Parcel.Reply = { _, results in round.finishRuns(at: places, with: results) }
+        for (route, indices) in routes {
+            let runs = indices.map { round.runs[$0] }
+            let reply: RunBatch.Reply = { _, results in round.finishRuns(at: indices, with: results)
+            }
             guard let route else {
                 reply(
                     &shard, runs.map { _ in RunResult(delayReason: "The node has too many tables") }
@@ -29,10 +30,12 @@ enum RunRouter {
                 continue
             }
             if let group = route.group, shard.store.mapView?.served.has(group) == false {
-                pass(runs, toReplicaOf: group, deadlineMs: round.deadlineMs, reply, on: &shard)
+                forward(
+                    runs, toReplicaOf: group, deadlineMs: round.deadlineMs, reply: reply, on: &shard
+                )
             } else {
-                Parcel(runs, by: route, deadlineMs: round.deadlineMs, on: shard, reply: reply)
-                    .proceed(on: &shard)
+                RunBatch(runs, by: route, deadlineMs: round.deadlineMs, on: shard, reply: reply)
+                    .checkLeaseAndStartRuns(on: &shard)
             }
         }
     }
@@ -43,7 +46,7 @@ enum RunRouter {
         else {
             return nil
         }
-        // `submit` finds the way of a message.
+        // `submit` routes a message itself.
         if run.kind == .messages { return RunRoute(group: nil, isStrong: false, isStored: false) }
         return RunRoute(
             group: shard.leaseGroup(of: RecordName(table: table, key: run.key)),
@@ -54,9 +57,9 @@ enum RunRouter {
 
     // MARK: On another node
 
-    private static func pass(
+    private static func forward(
         _ runs: [CallRun], toReplicaOf group: Int, deadlineMs: UInt64,
-        _ reply: @escaping Parcel.Reply, on shard: inout Shard
+        reply: @escaping RunBatch.Reply, on shard: inout Shard
     ) {
         let silent = runs.map { _ in
             RunResult(delayReason: "No node that holds the key has answered")
@@ -68,8 +71,8 @@ enum RunRouter {
         shard.callPeer(
             replica, shard: group, kind: .outbox, request: CallRun.pack(runs, untilMs: untilMs)
         ) {
-            shard, answer in
-            switch answer {
+            shard, result in
+            switch result {
             case .success(let bytes):
                 reply(&shard, RunResult.unpack(bytes, count: silent.count) ?? silent)
             case .failure(.refused): reply(&shard, silent)
@@ -79,15 +82,17 @@ enum RunRouter {
         }
     }
 
-    static func accept(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
+    static func acceptForwardedRuns(
+        _ flow: Flow, firstMessage first: [UInt8], on shard: inout Shard
+    ) {
         guard let (runs, untilMs) = CallRun.unpack(first), untilMs > shard.turn.wallMs,
             case let routes = Set(runs.map { route(of: $0, on: &shard) }), routes.count == 1,
             case let route?? = routes.first
         else { return shard.refuseFlow(flow) }
         let deadlineMs = shard.turn.nowMs + UInt64(untilMs - shard.turn.wallMs)
-        let parcel = Parcel(runs, by: route, deadlineMs: deadlineMs, on: shard) { shard, results in
+        let batch = RunBatch(runs, by: route, deadlineMs: deadlineMs, on: shard) { shard, results in
             if flow.isOpen { shard.sendFlowMessage(RunResult.pack(results), on: flow) }
         }
-        parcel.proceed(on: &shard)
+        batch.checkLeaseAndStartRuns(on: &shard)
     }
 }

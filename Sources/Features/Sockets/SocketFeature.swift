@@ -18,26 +18,30 @@ public struct SocketFeature: Feature {
     }
 
     public func attach(to shard: inout Shard) {
-        shard[.routes].serve(.socket) { SocketOpening.open($0, $1, $2, for: .operations, on: &$3) }
-        shard[.routes].upgradeSubscriptions(with: SocketOpening.openEvents)
-        if hasTestRoutes { shard[.routes].servePaths(with: EchoPath()) }
-
-        if let pusherApp { shard[.routes].servePaths(with: PusherPaths(pusherApp)) }
-        shard[.routes].serve(.channels) {
-            PusherCall.serveChannels(of: pusherApp, $0, $1, $2, on: &$3)
+        shard[.routes].register(.socket) { connection, request, format, shard in
+            WebSocketUpgrade.open(
+                connection, request: request, format: format, for: .operations, on: &shard)
         }
-        shard.extensions.acceptFlows(of: .channels, with: ChannelCensus.serve)
+        shard[.routes].registerUpgradeHandler(WebSocketUpgrade.openEventStream)
+        if hasTestRoutes { shard[.routes].registerPathHandler(EchoPath()) }
+
+        if let pusherApp { shard[.routes].registerPathHandler(PusherPaths(pusherApp)) }
+        shard[.routes].register(.channels) { connection, request, format, shard in
+            PusherCall.serveChannelList(
+                of: pusherApp, for: connection, request: request, format: format, on: &shard)
+        }
+        shard.extensions.acceptFlows(of: .channels, with: ChannelCensus.servePeerQuery)
     }
 }
 
 /// For tests only: a WebSocket that sends every message back.
 private struct EchoPath: PathHandler {
-    func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    func serveIfMatching(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         guard request.path.equals("/_test/ws") else { return false }
-        SocketOpening.open(connection, request, shape, for: .echo, on: &shard)
+        WebSocketUpgrade.open(connection, request: request, format: format, for: .echo, on: &shard)
         return true
     }
 }

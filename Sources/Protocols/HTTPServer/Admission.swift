@@ -13,26 +13,28 @@ import Wire
 public enum Admission {
     /// Whether a request has to wait until a worker has checked its token's signature.
     @inline(__always)
-    static func awaitsSignature(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
+    static func mustWaitForSignature(
+        _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
+    )
         -> Bool
     {
         guard shard.accounts.signatures != nil else { return false }
-        return mustCheckSignature(connection, raw, on: &shard)
+        return mustWaitForSignatureCheck(connection, raw, on: &shard)
     }
 
     @inline(never)
-    private static func mustCheckSignature(
+    private static func mustWaitForSignatureCheck(
         _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
     ) -> Bool {
         let request = unsafe shard[.http].request(raw)
-        let place = request.tokenRange ?? 0..<0
-        return shard.mustWaitForSignatureCheck(connection, ofToken: raw.extracting(place))
+        let tokenRange = request.tokenRange ?? 0..<0
+        return shard.mustWaitForSignatureCheck(connection, ofToken: raw.extracting(tokenRange))
     }
 
     /// Charges a connection to the sender of its request. Only behind a proxy can that change once
     /// the sender has signed in.
     @inline(never) @discardableResult
-    static func findPayer(
+    static func resolveTenant(
         of request: borrowing Request, for connection: Connection, on shard: inout Shard
     ) -> Tenant {
         guard !shard.isLoading else { return shard.tenant(of: connection) }
@@ -54,16 +56,15 @@ public enum Admission {
         return shard.replyMemory.tenant
     }
 
-    /// The error for work that `isRefusedForMemory`.
+    /// The error for work that is refused for lack of memory (`isRefusedForMemory`).
     public static var unexplainedMemory: StaticString {
         "The node uses more memory than it can account for: try again soon"
     }
 
     /// True: the request is answered. Operators, other nodes and logins are still served.
     @inline(never)
-    static func refuseForMemory(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat,
+    static func refuseIfOverMemory(
+        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         switch route {
@@ -74,14 +75,16 @@ public enum Admission {
         guard shard.isRefusedForMemory(Authorization.caller(of: request, on: &shard)) else {
             return false
         }
-        if Requests.asksForStream(request, on: &shard) {
-            SubscribeRoutes.postponeStream(
-                connection, shape, .serviceUnavailable, ErrorText(unexplainedMemory), on: &shard)
+        if Requests.isStreamRequest(request, on: &shard) {
+            SubscribeRoutes.refuseStreamForNow(
+                connection, format: format, status: .serviceUnavailable,
+                reason: ErrorText(unexplainedMemory), on: &shard)
         } else {
-            var writer = unsafe connection.beginReply(shape, .serviceUnavailable, on: &shard)
+            var writer = unsafe connection.beginReply(format, .serviceUnavailable, on: &shard)
             HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
-            connection.finishError(
-                shape, .serviceUnavailable, ErrorText(unexplainedMemory), writer, on: &shard)
+            connection.finishErrorReply(
+                format, .serviceUnavailable, message: ErrorText(unexplainedMemory), writer: writer,
+                on: &shard)
         }
         return true
     }
@@ -89,22 +92,25 @@ public enum Admission {
     /// Whether the request whose head was just parsed has to wait for its sender's turn. Where the
     /// sender was known before the head, `serve` has asked that.
     @inline(never)
-    static func awaitsTurn(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) -> Bool
+    static func mustWaitForTurn(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
+        -> Bool
     {
         guard connection.flags.contains(.needsTenant) else { return false }
-        let formerPayer = shard.tenant(of: connection)
-        let payer = unsafe findPayer(of: shard[.http].request(raw), for: connection, on: &shard)
+        let formerTenant = shard.tenant(of: connection)
+        let tenant = unsafe resolveTenant(
+            of: shard[.http].request(raw), for: connection, on: &shard)
         if shard.isFromTrustedProxy(connection) {
             return shard.postponeInputIfNeeded(of: connection)
         }
-        return payer != formerPayer && shard.postponeInputIfNeeded(of: connection, isFirst: true)
+        return tenant != formerTenant && shard.postponeInputIfNeeded(of: connection, isFirst: true)
     }
 
     /// Whether the request whose head is parsed has to wait for a write of another node, or was
     /// refused.
     @inline(never)
-    static func awaitsWrite(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) -> Bool
-    {
+    static func mustWaitForRemoteWrite(
+        _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
+    ) -> Bool {
         if shard.hasPendingLogWrite(connection) {
             let kind = pathKind(raw, on: shard)
             guard shard[.http].head.method == .post, kind == .append || kind == .log else {
@@ -122,7 +128,7 @@ public enum Admission {
             }
             shard.peers.forwarding.tokens[connection.number] = stamp.map { Stamp(rawValue: $0) }
         }
-        let needsTable = listsUnknownTable(raw, on: &shard)
+        let needsTable = isStrongListOfUnknownTable(raw, on: &shard)
         let hasWaited = connection.flags.remove(.hasWrite) != nil
         guard !hasWaited, field != nil || needsTable else { return false }
         let isHead = shard[.http].head.method == .head
@@ -132,7 +138,7 @@ public enum Admission {
                 toHead: isHead, raw: raw, on: &shard)
             return true
         }
-        let resume = suspend(connection, isHead: isHead, on: &shard)
+        let resume = suspendRequest(connection, isHead: isHead, on: &shard)
         let proceed = { (shard: inout Shard) in
             guard needsTable else { return resume(&shard, nil) }
             let isWaiting = shard.afterReadBarrier { resume(&$0, $1 ? nil : Shard.noMajority) }
@@ -160,17 +166,17 @@ public enum Admission {
 
     /// Whether the request is a strong read of many keys in a table that this node does not know. A
     /// write on another node may have just created the table.
-    private static func listsUnknownTable(_ raw: RawSpan, on shard: inout Shard) -> Bool {
+    private static func isStrongListOfUnknownTable(_ raw: RawSpan, on shard: inout Shard) -> Bool {
         let field = shard[.http].head.valueRange(of: .xConsistency)
         guard field != nil || shard.store.limits.isStrongByDefault, !shard.isLoading else {
             return false
         }
-        let wanted = field.flatMap {
+        let requested = field.flatMap {
             Request.parseConsistency(raw.slice($0))
         }
         let path = shard[.http].head.path
         let parts = Array(raw.slice(path)).split(separator: UInt8(ascii: "/"))
-        guard shard.needsConsensus(table: nil, requested: wanted ?? .inherited, isRead: true),
+        guard shard.needsConsensus(table: nil, requested: requested ?? .inherited, isRead: true),
             let last = parts.last,
             parts.count <= 2,
             ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
@@ -181,7 +187,9 @@ public enum Admission {
 
     /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it
     /// with a reason.
-    private static func suspend(_ connection: Connection, isHead: Bool, on shard: inout Shard) -> (
+    private static func suspendRequest(
+        _ connection: Connection, isHead: Bool, on shard: inout Shard
+    ) -> (
         inout Shard, StaticString?
     ) -> Void {
         shard.peers.leaseWaiters.lastWait += 1

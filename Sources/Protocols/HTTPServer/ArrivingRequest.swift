@@ -28,7 +28,7 @@ typealias ArrivingRequestID = SlotID<ArrivingRequest>
     /// The request will be refused in any case, so its body is read and discarded.
     var discards = false
     /// Whose share of the body budget pays. It is looked up when the first bytes are counted.
-    var payer = Tenant.backend
+    var tenant = Tenant.backend
 
     /// Copies the head, with which `bytes` begin, to the heap.
     init(_ head: HTTPRequestHead, _ bytes: RawSpan) {
@@ -36,8 +36,8 @@ typealias ArrivingRequestID = SlotID<ArrivingRequest>
         unsafe self.init(head, bytes, block: nil, at: memory, bodyCapacity: 0)
     }
 
-    /// `memory` must have room for the head and `bodyCapacity` bytes. The caller releases the block
-    /// when it has finished with the request.
+    /// `memory` must have capacity for the head and `bodyCapacity` bytes. The caller releases the
+    /// block when it has finished with the request.
     init(
         _ head: HTTPRequestHead, _ bytes: RawSpan, block: UInt32?,
         at memory: UnsafeMutableRawPointer, bodyCapacity: Int
@@ -79,8 +79,8 @@ typealias ArrivingRequestID = SlotID<ArrivingRequest>
         }
     }
 
-    private static func copy(_ bytes: RawSpan, to place: UnsafeMutableRawPointer) {
-        unsafe UnsafeMutableRawBufferPointer(start: place, count: bytes.count).copyMemory(
+    private static func copy(_ bytes: RawSpan, to destination: UnsafeMutableRawPointer) {
+        unsafe UnsafeMutableRawBufferPointer(start: destination, count: bytes.count).copyMemory(
             from: bytes.unsafeBuffer)
     }
 

@@ -8,8 +8,8 @@ import Storage
 import Wire
 
 extension ErrorText {
-    /// The error for a stream that the node has no room for.
-    public static var noRoomForStream: ErrorText {
+    /// The error for a stream that the node has no capacity for.
+    public static var noCapacityForStream: ErrorText {
         "The node has no room for this stream: see --max-connections and --client-memory"
     }
 
@@ -19,7 +19,7 @@ extension ErrorText {
         case .missing:
             self =
                 "This needs a token: get one with POST /auth/NAME and send it as Authorization: Bearer TOKEN"
-        case .refused(let why): self = .tokenRefused(why)
+        case .refused(let reason): self = .tokenRefused(reason)
         case .expired(let seconds):
             self.init("The token expired at " + Logger.formatTime(epochMs: 1000 * seconds))
         case .noAdmin:
@@ -46,7 +46,7 @@ public enum Authorization {
     /// Why the request is not authenticated. Computed only after a refusal. `token` is the value of
     /// `?access_token=`, on routes that accept it.
     public static func tokenRefusal(
-        _ request: borrowing Request, _ token: [UInt8]? = nil, on shard: inout Shard
+        _ request: borrowing Request, accessToken token: [UInt8]? = nil, on shard: inout Shard
     ) -> ErrorText {
         let authorization = request.value(of: .authorization)
         let apiKey = request.value(of: .xAPIKey)
@@ -74,7 +74,7 @@ public enum Authorization {
     }
 
     /// Also the reply to a client with a valid token that is not the admin's.
-    static func adminNeeded(on shard: borrowing Shard) -> ErrorText {
+    static func adminRequiredError(on shard: borrowing Shard) -> ErrorText {
         if shard.settings.isLocalMode {
             return
                 "Only the admin may do this: send {} to POST /auth/admin on the node's machine, or take a token from needletail token --admin"
@@ -86,15 +86,15 @@ public enum Authorization {
 
     /// Whether the query has only parameters that the route knows. If not, the error reply has been
     /// sent.
-    static func takes(
-        _ known: QueryParameters, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat, on shard: inout Shard
+    static func validateQuery(
+        against known: QueryParameters, for connection: Connection, request: borrowing Request,
+        format: ReplyFormat, on shard: inout Shard
     ) -> Bool {
         guard let refusal = known.unknownParameterError(of: request.queryItems, in: request.span)
         else {
             return true
         }
-        connection.replyError(shape, .badRequest, refusal, on: &shard)
+        connection.replyError(format, .badRequest, message: refusal, on: &shard)
         return false
     }
 
@@ -123,7 +123,7 @@ public enum Authorization {
             authentication = shard.authenticate(token: token)
         }
         var credential = shard.credential(of: authentication)
-        if isLocal(connection, request, on: &shard) { credential.addLocalRights() }
+        if isLocalRequest(connection, request, on: &shard) { credential.addLocalRights() }
         return credential
     }
 
@@ -140,18 +140,20 @@ public enum Authorization {
 
     /// Gives a local request access to records without an owner.
     static func addLocalRights(
-        _ work: inout TableWork, _ connection: Connection, _ request: borrowing Request,
+        to work: inout TableWork, for connection: Connection, request: borrowing Request,
         on shard: inout Shard
     ) {
-        addLocalRights(to: &work.caller, connection, request, on: &shard)
+        addLocalRights(to: &work.caller, for: connection, request: request, on: &shard)
     }
 
     @inline(always)
     static func addLocalRights(
-        to caller: inout Caller, _ connection: Connection, _ request: borrowing Request,
+        to caller: inout Caller, for connection: Connection, request: borrowing Request,
         on shard: inout Shard
     ) {
-        guard shard.settings.isLocalMode, isLocal(connection, request, on: &shard) else { return }
+        guard shard.settings.isLocalMode, isLocalRequest(connection, request, on: &shard) else {
+            return
+        }
         caller = caller.adding(.ownerless)
     }
 
@@ -161,14 +163,14 @@ public enum Authorization {
     /// The peer address is not enough: a local proxy forwards remote clients, and nginx's usual
     /// WebSocket configuration passes on neither their address nor the requested host. But the
     /// proxy runs as another user.
-    public static func isLocal(
+    public static func isLocalRequest(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> Bool {
-        hasLocalHead(request, on: &shard) && shard.isFromSameOSUser(connection)
+        hasLocalHeaders(request, on: &shard) && shard.isFromSameOSUser(connection)
     }
 
-    /// The part of `isLocal` that depends only on the header fields.
-    static func hasLocalHead(_ request: borrowing Request, on shard: inout Shard) -> Bool {
+    /// The part of `isLocalRequest` that depends only on the header fields.
+    static func hasLocalHeaders(_ request: borrowing Request, on shard: inout Shard) -> Bool {
         shard.settings.isLocalMode && request.namesThisMachine
     }
 }

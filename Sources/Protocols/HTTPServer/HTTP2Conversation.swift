@@ -2,7 +2,7 @@ import HTTP2
 import Safety
 import ShardRuntime
 
-/// An HTTP/2 connection (a carrier). Each of its streams is a connection that speaks HTTP/1.1.
+/// An HTTP/2 connection. Each of its streams is a child connection that speaks HTTP/1.1.
 enum HTTP2Conversation: ConnectionServer {
     /// The most bytes parsed in one step, so that the connection's share of the turn is checked
     /// between requests.
@@ -16,7 +16,7 @@ enum HTTP2Conversation: ConnectionServer {
         let used = unsafe session.receive(part.unsafeBuffer, nowMs: shard.turn.nowMs)
         // Handle the events first, even if the client is refused. They point into this buffer,
         // which the next connection will reuse.
-        unsafe Carriers.takeStreamEvents(connection, session, on: &shard)
+        unsafe HTTP2Connections.handleStreamEvents(connection, session, on: &shard)
         shard.transport.scheduleFrameFlush(of: connection.number)
         // A refused client gets a frame that says why. Then the session is over, which ends the connection.
         return used ?? bytes.count
@@ -24,7 +24,8 @@ enum HTTP2Conversation: ConnectionServer {
 
     static func updateDeadline(of connection: Connection, on shard: inout Shard) {
         guard case .http2(let session) = connection.session else { return }
-        guard unsafe Carriers.countMemory(of: session, for: connection, on: &shard) else {
+        guard unsafe HTTP2Connections.tryChargeMemory(of: session, for: connection, on: &shard)
+        else {
             return shard.close(connection)
         }
         // A send has a deadline of its own, and a refused connection keeps its first one.
@@ -69,7 +70,7 @@ enum HTTP2Conversation: ConnectionServer {
     static func close(_ connection: Connection, on shard: inout Shard) {
         guard case .http2(let session) = connection.session else { return }
         unsafe session.handleDisconnect()
-        unsafe Carriers.takeStreamEvents(connection, session, on: &shard)
+        unsafe HTTP2Connections.handleStreamEvents(connection, session, on: &shard)
         unsafe session.free()
         shard.transport.http2Memory[connection.number] = nil
         connection.session = .unknown

@@ -24,9 +24,9 @@ enum HTTPConversation: RequestServer {
         // What follows an upgrade belongs to the new protocol.
         if case .handler = connection.session { return 0 }
         if connection.phase == .body {
-            return RequestBodies.takeBody(connection, bytes, on: &shard)
+            return RequestBodies.receiveBody(connection, bytes, on: &shard)
         }
-        return Requests.takeRequest(connection, bytes, on: &shard)
+        return Requests.readRequest(connection, bytes, on: &shard)
     }
 
     static func updateDeadline(of connection: Connection, on shard: inout Shard) {
@@ -42,7 +42,7 @@ enum HTTPConversation: RequestServer {
             }
             // The client waits for the node here, so pipelined requests get no header deadline.
             let waitMs =
-                Listings.owesListHead(connection, on: &shard)
+                Listings.isReplyHeadPending(connection, on: &shard)
                 ? 2 * ShardSettings.memoryWaitMs : shard.settings.idleTimeoutMs
             shard.setDeadline(connection, .idle, after: waitMs)
         } else if connection.input.count > 0, !connection.flags.contains(.runnable) {
@@ -57,9 +57,9 @@ enum HTTPConversation: RequestServer {
 
     static func handleTimeout(of connection: Connection, on shard: inout Shard) {
         switch connection.deadlineMeaning {
-        case .heartbeat: Streams.beat(connection, on: &shard)
-        case .idle where Listings.owesListHead(connection, on: &shard):
-            Listings.refuseListing(connection, on: &shard)
+        case .heartbeat: Streams.handleDeadline(of: connection, on: &shard)
+        case .idle where Listings.isReplyHeadPending(connection, on: &shard):
+            Listings.refuseTimedOutListing(connection, on: &shard)
         case .idle:
             // The client waits for the node, as for the snapshot of a backup, however long that takes.
             if case .produced = connection.stream {
@@ -83,7 +83,7 @@ enum HTTPConversation: RequestServer {
                     return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
                 }
             }
-            if Uploads.upload(for: connection, on: shard)?.checkBodyProgress(
+            if Uploads.uploadReceiver(for: connection, on: shard)?.checkBodyProgress(
                 of: connection, on: &shard)
                 == true
             {
@@ -106,7 +106,7 @@ enum HTTPConversation: RequestServer {
 
     static func close(_ connection: Connection, on shard: inout Shard) {
         Listings.dropListing(connection, on: &shard)
-        RequestBodies.dropArriving(connection, on: &shard)
+        RequestBodies.dropArrivingRequest(connection, on: &shard)
         shard.producer(of: connection)?.cancel(for: connection, on: &shard)
     }
 
@@ -119,14 +119,14 @@ enum HTTPConversation: RequestServer {
         guard !connection.sendsCommands, let input = unsafe bytes.unsafeBuffer.baseAddress else {
             return nil
         }
-        let start = unsafe shard[.http].plainTable.keyOffsetOfGetOrPut(
+        let start = unsafe shard[.http].tableCache.keyOffsetOfGetOrPut(
             in: input.assumingMemoryBound(to: UInt8.self), count: bytes.count)
         guard start > 0 else { return nil }
         let key = unsafe input + start
-        let most = min(bytes.count &- start, prefetchedKeyBytesMax)
-        guard let end = unsafe memchr(key, 0x20, most) else { return nil }
+        let limit = min(bytes.count &- start, prefetchedKeyBytesMax)
+        guard let end = unsafe memchr(key, 0x20, limit) else { return nil }
         let name = unsafe UnsafeRawBufferPointer(start: key, count: UnsafeRawPointer(end) - key)
-        return unsafe shard.store.keyspace.hasher.hash(shard[.http].plainTable.number, name.bytes)
+        return unsafe shard.store.keyspace.hasher.hash(shard[.http].tableCache.number, name.bytes)
     }
 
     static func credential(of connection: Connection, on shard: inout Shard) -> Credential? {
@@ -146,39 +146,38 @@ enum HTTPConversation: RequestServer {
     static var http2: any ConnectionServer.Type { HTTP2Conversation.self }
 
     static func beginHTTP2(for connection: Connection, on shard: inout Shard) -> Bool {
-        Carriers.beginHTTP2(connection, on: &shard)
+        HTTP2Connections.beginHTTP2(connection, on: &shard)
     }
 
     static func produceFrames(
         of session: HTTP2Session, for connection: Connection, on shard: inout Shard
     ) {
-        unsafe Carriers.produceFrames(connection, session, on: &shard)
+        unsafe HTTP2Connections.produceFrames(connection, session, on: &shard)
     }
 
     // MARK: Replies
 
     static func sendReply(
-        to connection: Connection, format shape: ReplyFormat, status: HTTPStatus,
-        extras: ReplyExtras,
+        to connection: Connection, format: ReplyFormat, status: HTTPStatus, extras: ReplyExtras,
         body: ReplyBody, on shard: inout Shard
     ) {
-        connection.replyBody(shape, status, extras, body, on: &shard)
+        connection.replyBody(format, status: status, extras: extras, body: body, on: &shard)
     }
 
     @unsafe static func sendReply(
-        to connection: Connection, format shape: ReplyFormat, with answer: WorkReply,
-        long: SharedBytes?,
+        to connection: Connection, format: ReplyFormat, with reply: WorkReply, long: SharedBytes?,
         on shard: inout Shard
     ) {
-        unsafe connection.replyAnswer(shape, answer, long, on: &shard)
+        unsafe connection.replyWithResult(format, reply, sharedBody: long, on: &shard)
     }
 
     @unsafe static func receivePartReply(
-        _ answer: WorkReply, long: SharedBytes?, asPart index: Int, of request: UInt32,
+        _ reply: WorkReply, long: SharedBytes?, asPart index: Int, of request: UInt32,
         on shard: inout Shard
     ) {
-        unsafe ManyKeysRoutes.manyKeysReplied(
-            SlotID(rawValue: request), index, answer, long, on: &shard)
+        unsafe ManyKeysRoutes.receivePartReply(
+            for: SlotID(rawValue: request), slot: index, result: reply, sharedBody: long, on: &shard
+        )
     }
 
     static func replyTicket(of request: UInt32, on shard: inout Shard) -> UInt64 {
@@ -186,13 +185,13 @@ enum HTTPConversation: RequestServer {
     }
 
     static func produceOutput(for connection: Connection, on shard: inout Shard) {
-        Requests.produce(connection, on: &shard)
+        Requests.produceReply(connection, on: &shard)
     }
 
     static func writeStreamHead(
-        to connection: Connection, format shape: ReplyFormat, on shard: inout Shard
+        to connection: Connection, format: ReplyFormat, on shard: inout Shard
     ) {
-        SubscribeRoutes.writeStreamHead(connection, shape, on: &shard)
+        SubscribeRoutes.writeStreamHead(connection, format, on: &shard)
     }
 
     static func refuseStream(
@@ -205,28 +204,29 @@ enum HTTPConversation: RequestServer {
 
     static func handleMessage(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         if message.kind == .list {
-            Listings.receiveList(message, from: sender, on: &shard)
+            Listings.receivePageRequest(message, from: sender, on: &shard)
         } else {
-            AskedReads.receiveReadAnswer(message, on: &shard)
+            ForwardedReads.receiveReadReplies(message, on: &shard)
         }
     }
 
     static func tenant(of message: MessageView) -> Tenant {
         message.kind == .read
-            ? message.head(as: Message.Reads.self).payer : message.head(as: Message.List.self).payer
+            ? message.head(as: Message.Reads.self).tenant
+            : message.head(as: Message.List.self).tenant
     }
 
     static func queueReads(
         of message: MessageView, after earlier: Int, from sender: Int, on shard: inout Shard
     ) -> Int {
-        let count = AskedReads.addAskedReads(message, after: earlier, on: &shard)
-        guard count >= PlainRead.aheadMax else { return count }
+        let count = ForwardedReads.queueForwardedReads(message, after: earlier, on: &shard)
+        guard count >= PlainRead.batchMax else { return count }
         serveQueuedReads(count: count, from: sender, on: &shard)
         return 0
     }
 
     static func serveQueuedReads(count: Int, from sender: Int, on shard: inout Shard) {
-        AskedReads.answerAskedReads(count, from: sender, on: &shard)
+        ForwardedReads.serveForwardedReads(count, from: sender, on: &shard)
     }
 
     static func dateDidChange(on shard: inout Shard) {

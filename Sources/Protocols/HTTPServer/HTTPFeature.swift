@@ -14,8 +14,8 @@ public struct HTTPFeature: Feature {
         shard.installState(HTTPState(health: health, date: shard.turn.date), as: .http)
         shard.installState(Routes(), as: .routes)
         shard.requestServer = HTTPConversation.self
-        shard.extensions.acceptFlows(of: .page) {
-            $2.serveGatherJob(PageJob.self, on: $0, request: $1)
+        shard.extensions.acceptFlows(of: .page) { flow, request, shard in
+            shard.serveGatherJob(PageJob.self, on: flow, request: request)
         }
     }
 }

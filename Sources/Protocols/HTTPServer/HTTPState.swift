@@ -13,12 +13,13 @@ import Wire
     /// the table and the owner of the last record that was read.
     var heads = HTTPHeadCache()
     var callers = CallerCache()
-    var plainTable = TablePrefixCache()
-    var plainOwner = PlainOwner()
+    var tableCache = TablePrefixCache()
+    var ownerCache = OwnerNameCache()
     /// Reads whose records are prefetched into the processor's cache before they are answered.
-    let aheadReads: ImmortalArray<PlainRead>
-    /// Forwarded reads that are answered together: fewer than `aheadMax`, and those of one more message.
-    let askedReads: ImmortalArray<AskedRead>
+    let pipelinedReads: ImmortalArray<PlainRead>
+    /// Forwarded reads that are answered together: fewer than `batchMax`, and those of one more
+    /// message.
+    let forwardedReads: ImmortalArray<ForwardedRead>
     let healthBody: UnsafeRawBufferPointer
     /// The head of the most common reply, up to its length. It is written again when the date
     /// changes, so that each reply needs one copy instead of ten.
@@ -28,7 +29,7 @@ import Wire
     var listingSerial: UInt32 = 0
     var arriving = Slab<ArrivingRequest>(countMax: slotsMax)
     var listings = Slab<Listing>(countMax: slotsMax)
-    /// A request about many keys has one slot for each key whose answer is pending.
+    /// A request about many keys has one slot for each key whose reply is pending.
     var awaitedKeys = Slab<ManyKeysRequest>(countMax: slotsMax)
 
     /// Each value in a slab belongs to a connection or to a pending reply, and those have limits.
@@ -39,10 +40,12 @@ import Wire
             byteCount: health.utf8.count, alignment: 8)
         unsafe body.copyBytes(from: health.utf8)
         unsafe healthBody = UnsafeRawBufferPointer(body)
-        unsafe askedReads = ImmortalArray(count: 2 * PlainRead.aheadMax) { _ in unsafe AskedRead() }
+        unsafe forwardedReads = ImmortalArray(count: 2 * PlainRead.batchMax) { _ in
+            unsafe ForwardedRead()
+        }
         unsafe headMemory = .allocate(capacity: 1)
         unsafe headMemory.initialize(to: HTTPRequestHead())
-        aheadReads = ImmortalArray(count: PlainRead.aheadMax) { _ in PlainRead() }
+        pipelinedReads = ImmortalArray(count: PlainRead.batchMax) { _ in PlainRead() }
         okHead = ReplyTemplate(.ok, date: date)
         createdHead = ReplyTemplate(.created, date: date)
     }
@@ -55,7 +58,7 @@ import Wire
 
     /// Fills `head` if the bytes begin with a head that `heads` remembers.
     @inline(always)
-    mutating func recallHead(_ bytes: RawSpan, connection: UInt32, limits: HTTPLimits) -> Bool {
+    mutating func loadCachedHead(_ bytes: RawSpan, connection: UInt32, limits: HTTPLimits) -> Bool {
         // With ThreadSanitizer, the compiler takes a change behind the pointer for one of `self`.
         let head = unsafe headMemory
         return unsafe heads.parseFromCache(
@@ -63,7 +66,7 @@ import Wire
     }
 
     @inline(always)
-    mutating func rememberHead(_ bytes: RawSpan, connection: UInt32) {
+    mutating func cacheHead(_ bytes: RawSpan, connection: UInt32) {
         unsafe heads.store(bytes, connection: connection, head: headMemory.pointee)
     }
 

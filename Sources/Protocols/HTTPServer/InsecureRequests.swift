@@ -11,16 +11,17 @@ enum InsecureRequests {
 
     /// Redirects a plain read to `https://`, and refuses other requests. A read with a credential
     /// is refused too, so that its sender notices the leak.
-    static func refuseInsecure(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    static func redirectOrRefuse(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         // Members speak plain HTTP to each other's ports, and seal the bodies themselves.
         if request.method == .post, request.rawTarget.equals("/cluster/join") {
-            return JoinRoute.routeJoin(connection, request, shape, on: &shard)
+            return JoinRoute.serve(connection, request: request, format: format, on: &shard)
         }
         if request.method == .post, request.rawTarget.equals("/cluster/file") {
-            return Router.serveByFeature(.filePiece, connection, request, shape, on: &shard)
+            return Router.serveByFeature(
+                .filePiece, for: connection, request: request, format: format, on: &shard)
         }
         let reads = request.method == .get || request.method == .head
         var hasSecret =
@@ -33,14 +34,16 @@ enum InsecureRequests {
             request.target == .origin, host.count + request.rawTarget.count <= redirectBytesMax
         else {
             return connection.replyError(
-                shape, .forbidden, "This node answers over TLS only: use https://", on: &shard)
+                format, .forbidden, message: "This node answers over TLS only: use https://",
+                on: &shard)
         }
-        var reply = unsafe connection.beginReply(shape, .permanentRedirect, on: &shard)
+        var reply = unsafe connection.beginReply(format, .permanentRedirect, on: &shard)
         HTTPReplyHead.writeFieldName("Location", into: &reply)
         reply.write("https://")
         reply.write(host)
         reply.write(request.rawTarget)
-        connection.finishError(
-            shape, .permanentRedirect, "This node answers over TLS only", reply, on: &shard)
+        connection.finishErrorReply(
+            format, .permanentRedirect, message: "This node answers over TLS only", writer: reply,
+            on: &shard)
     }
 }

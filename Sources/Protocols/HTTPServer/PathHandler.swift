@@ -7,13 +7,13 @@ public import ShardRuntime
 /// table, unless `TableName` reserves the name.
 public protocol PathHandler {
     /// Answers a request that no route and no table has taken. False: it is not this handler's.
-    func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    func serveIfMatching(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Bool
 
     /// Whether a request for this path needs its body. Otherwise the body is discarded.
-    func takesBody(at path: RawSpan) -> Bool
+    func acceptsBody(at path: RawSpan) -> Bool
 
     /// Whether a backend has signed the request. No rate applies to it then.
     func isFromBackend(_ request: borrowing Request, atMs nowMs: Int64) -> Bool
@@ -21,7 +21,7 @@ public protocol PathHandler {
 
 extension PathHandler {
     /// False.
-    public func takesBody(at path: RawSpan) -> Bool { false }
+    public func acceptsBody(at path: RawSpan) -> Bool { false }
     /// False.
     public func isFromBackend(_ request: borrowing Request, atMs nowMs: Int64) -> Bool { false }
 }

@@ -12,13 +12,13 @@ import Wire
 /// never removed, so the bytes stay valid.
 ///
 /// It is safe because it only keeps the pointer to the name, and each use of that is marked.
-@safe struct PlainOwner {
+@safe struct OwnerNameCache {
     private(set) var number = UInt32.max
     private(set) var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
 
     /// Caches an owner's name for replies. False: the name needs JSON escapes, or the record has no
     /// owner or a hidden one. Only the general path checks who may read such a record.
-    mutating func remember(_ number: UInt32, _ owners: OwnerNumbers) -> Bool {
+    mutating func cacheName(of number: UInt32, in owners: OwnerNumbers) -> Bool {
         guard !RecordOwner(rawValue: number).isHidden else { return false }
         let name = owners.name(of: number)
         guard name.count > 0, LossyJSONString.isPlainASCII(name) else { return false }
@@ -31,7 +31,7 @@ import Wire
 /// Plain reads, the fast path: a GET of an existing key in the last used table, by a client that
 /// may read it. Nearly all reads are like this. Consecutive ones are answered together, directly
 /// from the bytes of the requests. Reads of another shard's keys are forwarded
-/// (`AskedReads`).
+/// (`ForwardedReads`).
 ///
 /// Every other request takes the general path, which gives the same reply (`HTTPServerTests`
 /// compares the two) at three times the cost.
@@ -41,59 +41,63 @@ enum PlainReads {
     private static var headBytesMax: Int { 256 }
 
     /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
-    static func answerPlainReads(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, on shard: inout Shard
+    static func servePipelinedGets(
+        _ connection: Connection, input bytes: UnsafePointer<UInt8>, count: Int,
+        on shard: inout Shard
     ) -> Int {
-        var keyAt = unsafe shard[.http].plainTable.keyOffsetOfGet(in: bytes, count: count)
-        let isAlone = shard.shardCount == 1
-        guard keyAt > 0, !shard.acceptsNoMoreRequests, !shard.seemsNotReady,
+        var keyOffset = unsafe shard[.http].tableCache.keyOffsetOfGet(in: bytes, count: count)
+        let isSingleShard = shard.shardCount == 1
+        guard keyOffset > 0, !shard.acceptsNoMoreRequests, !shard.seemsNotReady,
             connection.flags.isDisjoint(
-                with: isAlone
+                with: isSingleShard
                     ? [.defersReplies, .refused, .needsTLS, .logsRefusals]
                     : [.refused, .needsTLS, .logsRefusals, .writesStrongLog])
         else { return 0 }
         // A key may be locked by a transaction. The general path waits for the lock.
         guard !shard.hasLocks else { return 0 }
-        let table = shard[.http].plainTable.number
+        let table = shard[.http].tableCache.number
         if shard.store.isInCluster,
             shard.store.isStrong(table) || shard.store.isSpread(table) || shard.hasDivertedWrites
         {
             return 0
         }
         let isPublic = shard.store.tables[table].rules.read == .open
-        guard isAlone else {
+        guard isSingleShard else {
             guard isPublic else { return 0 }
-            return unsafe answerAcrossShards(
-                connection, bytes, count: count, keyAt: keyAt, on: &shard)
+            return unsafe serveAcrossShards(
+                connection, input: bytes, count: count, keyOffset: keyOffset, on: &shard)
         }
         let requestsMax = connection.turnRequests
-        var shown = ShownOwner()
+        var cached = CachedAccess()
 
         var writer = unsafe ByteWriter(shard.mail.deferBuffer, capacity: 0)
         var used = 0
         var served: Int32 = 0
-        let reads = shard[.http].aheadReads
-        answering: while keyAt > 0, served < requestsMax {
+        let reads = shard[.http].pipelinedReads
+        answering: while keyOffset > 0, served < requestsMax {
             // Prefetch the records of the whole pipeline before the first one is needed.
-            let asked = unsafe parseAhead(
-                connection, bytes, from: used, count: count, keyAt: &keyAt, into: reads,
-                table: table, served: served, requestsMax: requestsMax, isAlone: true, on: &shard)
-            guard asked > 0 else { break }
-            for place in 0..<asked {
-                reads[place].record = shard.store.keyspace.prefetchRecord(reads[place].hash)
+            let parsed = unsafe parsePipeline(
+                connection, input: bytes, from: used, count: count, keyOffset: &keyOffset,
+                into: reads,
+                table: table, served: served, requestsMax: requestsMax, isSingleShard: true,
+                on: &shard)
+            guard parsed > 0 else { break }
+            for index in 0..<parsed {
+                reads[index].record = shard.store.keyspace.prefetchRecord(reads[index].hash)
             }
-            for place in 0..<asked {
-                let name = unsafe reads[place].name(in: bytes)
-                let key = unsafe Key(table, name, hash: reads[place].hash)
+            for index in 0..<parsed {
+                let name = unsafe reads[index].keyBytes(in: bytes)
+                let key = unsafe Key(table, name, hash: reads[index].hash)
                 guard
                     let record = unsafe shard.store.keyspace.get(
-                        key, prefetched: reads[place].record, at: shard.turn.wallMs),
+                        key, prefetched: reads[index].record, at: shard.turn.wallMs),
                     unsafe isPublic
-                        || (shown.section == reads[place].section
-                            && shown.owner == record.owner.rawValue)
-                        || isShown(
-                            name, of: record.owner, to: reads[place].section, &shown, on: &shard),
-                    let size = unsafe plainSize(record, on: &shard)
+                        || (cached.section == reads[index].section
+                            && cached.owner == record.owner.rawValue)
+                        || mayRead(
+                            name, of: record.owner, section: reads[index].section, cache: &cached,
+                            on: &shard),
+                    let size = unsafe measureReply(record, on: &shard)
                 else { break answering }
                 // Take the writer only now, and only for a reply that fits. Otherwise an empty
                 // block would be sent.
@@ -103,39 +107,40 @@ enum PlainReads {
                     record, size,
                     to: UnsafeMutableRawPointer(writer.appendUninitialized(size.count)),
                     on: &shard)
-                used = reads[place].end
+                used = reads[index].end
                 served &+= 1
             }
         }
         guard served > 0 else { return 0 }
-        noteServed(connection, served)
+        recordServed(connection, count: served)
         shard.metrics.counters.replies2xx &+= UInt64(served)
         shard.commitOutput(connection, from: writer)
         return used
     }
 
-    /// The same for an open table on a node with several shards. It serves `PlainRead.aheadMax` reads
-    /// at most, so that `serve` checks the room in the mailboxes again.
+    /// The same for an open table on a node with several shards. It serves `PlainRead.batchMax`
+    /// reads at most, so that `serve` checks the space in the mailboxes again.
     @inline(never)
-    private static func answerAcrossShards(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, keyAt: Int,
+    private static func serveAcrossShards(
+        _ connection: Connection, input bytes: UnsafePointer<UInt8>, count: Int, keyOffset: Int,
         on shard: inout Shard
     ) -> Int {
-        var keyAt = keyAt
-        let table = shard[.http].plainTable.number
-        let reads = shard[.http].aheadReads
-        let asked = unsafe parseAhead(
-            connection, bytes, from: 0, count: count, keyAt: &keyAt, into: reads, table: table,
-            served: 0, requestsMax: connection.turnRequests, isAlone: false, on: &shard)
-        let served = unsafe AskedReads.answerOrAsk(
-            connection, bytes, count: asked, table: table, on: &shard)
+        var keyOffset = keyOffset
+        let table = shard[.http].tableCache.number
+        let reads = shard[.http].pipelinedReads
+        let parsed = unsafe parsePipeline(
+            connection, input: bytes, from: 0, count: count, keyOffset: &keyOffset, into: reads,
+            table: table,
+            served: 0, requestsMax: connection.turnRequests, isSingleShard: false, on: &shard)
+        let served = unsafe ForwardedReads.serveOrForward(
+            connection, input: bytes, count: parsed, table: table, on: &shard)
         guard served > 0 else { return 0 }
-        noteServed(connection, Int32(truncatingIfNeeded: served))
+        recordServed(connection, count: Int32(truncatingIfNeeded: served))
         return reads[served &- 1].end
     }
 
     @inline(always)
-    private static func noteServed(_ connection: Connection, _ count: Int32) {
+    private static func recordServed(_ connection: Connection, count: Int32) {
         connection.turnRequests &-= count
         // The head is complete, so its deadline ends. The next head gets its own.
         if connection.deadlineMeaning == .head {
@@ -144,46 +149,47 @@ enum PlainReads {
     }
 
     /// Parses the next reads of a pipeline into `reads`, and returns how many they are. A single shard
-    /// also prefetches their records. `keyAt` is where the key of the next request begins; 0 if it is
-    /// no plain read.
+    /// also prefetches their records. `keyOffset` is where the key of the next request begins; 0 if
+    /// it is no plain read.
     @inline(always)
-    private static func parseAhead(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, from start: Int, count: Int,
-        keyAt: inout Int, into reads: ImmortalArray<PlainRead>, table: TableNumber, served: Int32,
-        requestsMax: Int32, isAlone: Bool, on shard: inout Shard
+    private static func parsePipeline(
+        _ connection: Connection, input bytes: UnsafePointer<UInt8>, from start: Int, count: Int,
+        keyOffset: inout Int, into reads: ImmortalArray<PlainRead>, table: TableNumber,
+        served: Int32,
+        requestsMax: Int32, isSingleShard: Bool, on shard: inout Shard
     ) -> Int {
-        var asked = 0
-        var at = start
-        while keyAt > 0, asked < PlainRead.aheadMax, served &+ Int32(asked) < requestsMax {
-            let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
+        var parsed = 0
+        var offset = start
+        while keyOffset > 0, parsed < PlainRead.batchMax, served &+ Int32(parsed) < requestsMax {
+            let raw = unsafe UnsafeRawBufferPointer(start: bytes + offset, count: count &- offset)
             guard
                 let (keyEnd, headEnd, section) = unsafe shard[.http].heads.parsePlainGetFromCache(
-                    raw.bytes, keyOffset: keyAt, connection: connection.number,
+                    raw.bytes, keyOffset: keyOffset, connection: connection.number,
                     limits: shard.settings.limits
                 ),
-                keyEnd > keyAt, keyEnd &- keyAt <= Key.bytesMax,
+                keyEnd > keyOffset, keyEnd &- keyOffset <= Key.bytesMax,
                 // Reads that travel together have one sender.
-                isAlone || asked == 0 || section == reads[0].section
+                isSingleShard || parsed == 0 || section == reads[0].section
             else { break }
-            let name = unsafe UnsafeRawBufferPointer(rebasing: raw[keyAt..<keyEnd])
+            let name = unsafe UnsafeRawBufferPointer(rebasing: raw[keyOffset..<keyEnd])
             // Field by field, because copying the whole struct would be a call.
-            let place = asked
-            reads[place].key = at &+ keyAt
-            reads[place].keyCount = keyEnd &- keyAt
-            reads[place].end = at &+ headEnd
-            reads[place].section = section
-            asked &+= 1
-            if isAlone {
+            let index = parsed
+            reads[index].key = offset &+ keyOffset
+            reads[index].keyCount = keyEnd &- keyOffset
+            reads[index].end = offset &+ headEnd
+            reads[index].section = section
+            parsed &+= 1
+            if isSingleShard {
                 let hash = unsafe shard.store.keyspace.hasher.hash(table, name.bytes)
-                reads[place].hash = hash
+                reads[index].hash = hash
                 // `prefetchRecords` has already prefetched the first request of the turn.
-                if asked > 1 { shard.store.keyspace.prefetchBucket(hash) }
+                if parsed > 1 { shard.store.keyspace.prefetchBucket(hash) }
             }
-            at &+= headEnd
-            keyAt = unsafe shard[.http].plainTable.keyOffsetOfGet(
-                in: bytes + at, count: count &- at)
+            offset &+= headEnd
+            keyOffset = unsafe shard[.http].tableCache.keyOffsetOfGet(
+                in: bytes + offset, count: count &- offset)
         }
-        return asked
+        return parsed
     }
 
     /// Whether the client that sent this header section may read a record. Also false if its
@@ -191,28 +197,28 @@ enum PlainReads {
     ///
     /// Not inlined: most tables are open, and the loop over their reads is faster without it.
     @inline(never)
-    private static func isShown(
-        _ key: UnsafeRawBufferPointer, of owner: RecordOwner, to section: HTTPHeadCache.Section,
-        _ shown: inout ShownOwner, on shard: inout Shard
+    private static func mayRead(
+        _ key: UnsafeRawBufferPointer, of owner: RecordOwner, section: HTTPHeadCache.Section,
+        cache cached: inout CachedAccess, on shard: inout Shard
     ) -> Bool {
         guard
             let caller = shard[.http].callers.caller(
                 for: section, nowMs: shard.turn.wallMs,
                 revocationCount: shard.accounts.authenticator.revocationCount)
         else { return false }
-        let access = shard.store.readAccess(to: shard[.http].plainTable.number, for: caller)
+        let access = shard.store.readAccess(to: shard[.http].tableCache.number, for: caller)
         guard unsafe access.permits(key.bytes, ownedBy: owner) else { return false }
         if !access.reach.contains(.onlyNamed) {
-            shown = ShownOwner(section: section, owner: owner.rawValue)
+            cached = CachedAccess(section: section, owner: owner.rawValue)
         }
         return true
     }
 
     /// The size of a plain reply.
-    struct PlainSize {
+    struct ReplySize {
         var body: Int
         var digits: Int
-        /// The room needed to write the reply. Writing touches some bytes past its end.
+        /// The space needed to write the reply. Writing touches some bytes past its end.
         var total: Int
         /// The whole reply, with the head that `okHead` has prepared.
         var count: Int
@@ -221,10 +227,12 @@ enum PlainReads {
     /// The size of the plain reply with this record; nil if the record needs the general path. Also
     /// prepares the head that `writePlainReply` writes next.
     @inline(__always)
-    static func plainSize(_ record: Record, on shard: inout Shard) -> PlainSize? {
+    static func measureReply(_ record: Record, on shard: inout Shard) -> ReplySize? {
         guard unsafe !shard.store.commitPoint.mustDelayReply(revealing: record) else { return nil }
-        if unsafe shard[.http].plainOwner.number != record.owner.rawValue {
-            guard unsafe shard[.http].plainOwner.remember(record.owner.rawValue, shard.store.owners)
+        if unsafe shard[.http].ownerCache.number != record.owner.rawValue {
+            guard
+                unsafe shard[.http].ownerCache.cacheName(
+                    of: record.owner.rawValue, in: shard.store.owners)
             else {
                 return nil
             }
@@ -232,32 +240,32 @@ enum PlainReads {
         let digits = unsafe ByteWriter.decimalDigitCount(of: record.version)
         guard
             let size = unsafe RecordText.plainByteCount(
-                record, ownerCount: unsafe shard[.http].plainOwner.name.count, versionDigits: digits
+                record, ownerCount: unsafe shard[.http].ownerCache.name.count, versionDigits: digits
             ),
             size <= BlockPool.blockBytes &- headBytesMax
         else { return nil }
         let headCount = shard[.http].okHead.prepareHead(contentLength: size)
-        return PlainSize(
+        return ReplySize(
             body: size, digits: digits, total: size &+ headBytesMax,
             count: headCount &+ EntityTag.fieldBytes &+ digits &+ size)
     }
 
-    /// Writes the reply that `plainSize` has just measured. There must be room for `size.total`
+    /// Writes the reply that `measureReply` has just measured. There must be space for `size.total`
     /// bytes.
     @unsafe @inline(always)
     static func writePlainReply(
-        _ record: Record, _ size: PlainSize, to answer: UnsafeMutableRawPointer,
+        _ record: Record, _ size: ReplySize, to destination: UnsafeMutableRawPointer,
         on shard: inout Shard
     ) {
-        unsafe shard[.http].okHead.copyPreparedHead(to: answer)
+        unsafe shard[.http].okHead.copyPreparedHead(to: destination)
         let headCount = size.count &- EntityTag.fieldBytes &- size.digits &- size.body
         let body = unsafe EntityTag.writeField(
-            version: record.version, stamp: record.stamp, to: answer + headCount)
-        unsafe RecordText.writePlain(record, owner: shard[.http].plainOwner.name, to: body)
+            version: record.version, stamp: record.stamp, to: destination + headCount)
+        unsafe RecordText.writePlain(record, owner: shard[.http].ownerCache.name, to: body)
     }
 
     /// Caches the identity of the current request for later requests with the same header section.
-    static func rememberCaller(
+    static func cacheCaller(
         _ credential: Credential, of request: borrowing Request, on shard: inout Shard
     ) {
         guard let section = shard[.http].heads.section else { return }
@@ -265,14 +273,14 @@ enum PlainReads {
             section, caller: credential.caller(atMs: shard.turn.wallMs),
             endsAtMs: min(credential.endsAtMs, shard.turn.wallMs + CallerCache.lifetimeMs),
             revocationCount: shard.accounts.authenticator.revocationCount,
-            hasLocalHeaders: shard.shardCount > 1 && Authorization.hasLocalHead(request, on: &shard)
-        )
+            hasLocalHeaders: shard.shardCount > 1
+                && Authorization.hasLocalHeaders(request, on: &shard))
     }
 }
 
 /// Caches an access check within one pipeline: the sender of this header section may read all
 /// records of this owner.
-private struct ShownOwner {
+private struct CachedAccess {
     var section = HTTPHeadCache.Section.none
     var owner: UInt32?
 }
@@ -280,7 +288,7 @@ private struct ShownOwner {
 /// A read in a pipeline that was parsed and not yet answered: its position in the input.
 struct PlainRead: BitwiseCopyable {
     /// How many reads are parsed before the first one is answered.
-    static let aheadMax = 16
+    static let batchMax = 16
 
     var key = 0
     var keyCount = 0
@@ -295,7 +303,7 @@ struct PlainRead: BitwiseCopyable {
     var ticket: UInt64 = 0
 
     @inline(always)
-    func name(in input: UnsafePointer<UInt8>) -> UnsafeRawBufferPointer {
+    func keyBytes(in input: UnsafePointer<UInt8>) -> UnsafeRawBufferPointer {
         unsafe UnsafeRawBufferPointer(start: input + key, count: keyCount)
     }
 }

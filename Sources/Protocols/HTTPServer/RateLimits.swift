@@ -15,19 +15,19 @@ public enum RateLimits {
     ///
     /// The rest of an incomplete body is not read: the connection closes after the reply.
     @inline(never)
-    static func refuseOverRate(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
+    static func refuseIfOverRate(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
         -> Int?
     {
         guard !shard.isLoading, !connection.flags.contains(.refused) else { return nil }
 
         let request = unsafe shard[.http].request(raw)
-        guard isCounted(request, on: &shard),
-            let sender = subject(of: request, connection, on: &shard)
+        guard countsAgainstRate(request, on: &shard),
+            let sender = rateSubject(of: request, from: connection, on: &shard)
         else { return nil }
         let verdict = shard.accounts.rates.buckets.acquire(for: sender, nowNs: shard.turn.startNs)
         if verdict.allowed { return nil }
         countRefusal(of: sender, on: &shard)
-        Requests.beginNote(connection, request, on: &shard)
+        Requests.beginLogEntry(connection, request, on: &shard)
         defer { shard.attachLoggedRequestToReply(on: connection) }
 
         var used = Int(shard[.http].head.headByteCount)
@@ -38,28 +38,29 @@ public enum RateLimits {
             connection.flags.insert(.closeAfterReply)
             used = raw.count
         }
-        var shape = Requests.shape(connection, request, on: &shard)
-        if connection.flags.contains(.closeAfterReply) { shape.insert(.closes) }
+        var format = Requests.replyFormat(connection, request, on: &shard)
+        if connection.flags.contains(.closeAfterReply) { format.insert(.closes) }
         shard.beginTrackingRefusal(on: connection)
-        if Requests.asksForStream(request, on: &shard) {
-            SubscribeRoutes.postponeStream(
-                connection, shape, .tooManyRequests, .overRate, on: &shard)
+        if Requests.isStreamRequest(request, on: &shard) {
+            SubscribeRoutes.refuseStreamForNow(
+                connection, format: format, status: .tooManyRequests, reason: .overRate, on: &shard)
         } else {
-            var writer = unsafe connection.beginReply(shape, .tooManyRequests, on: &shard)
+            var writer = unsafe connection.beginReply(format, .tooManyRequests, on: &shard)
             HTTPReplyHead.writeField("Retry-After", decimal: verdict.retryAfterS, into: &writer)
             HTTPReplyHead.writeField("RateLimit-Limit", decimal: verdict.limit, into: &writer)
             HTTPReplyHead.writeField(
                 "RateLimit-Remaining", decimal: verdict.remaining, into: &writer)
             HTTPReplyHead.writeField("RateLimit-Reset", decimal: verdict.resetS, into: &writer)
-            connection.finishError(shape, .tooManyRequests, ErrorText.overRate, writer, on: &shard)
+            connection.finishErrorReply(
+                format, .tooManyRequests, message: ErrorText.overRate, writer: writer, on: &shard)
         }
-        RefusedRequests.endServing(connection, request, on: &shard)
+        RefusedRequests.endTrackingRefusal(connection, request, on: &shard)
         return used
     }
 
     /// Whether the request whose head was just parsed is for `/v1`.
     @inline(__always)
-    static func isOwnPath(_ raw: RawSpan, on shard: borrowing Shard) -> Bool {
+    static func isPrivateSpacePath(_ raw: RawSpan, on shard: borrowing Shard) -> Bool {
         let path = shard[.http].head.path
         guard path.end >= path.start + 4 else { return false }
         return raw.integer(at: Int(path.start), as: UInt32.self)
@@ -68,7 +69,7 @@ public enum RateLimits {
 
     /// Health probes, a browser's preflight requests and those that a backend has signed are not
     /// counted.
-    static func isCounted(_ request: borrowing Request, on shard: inout Shard) -> Bool {
+    static func countsAgainstRate(_ request: borrowing Request, on shard: inout Shard) -> Bool {
         let path = request.path
         return request.method != .options
             && !(path.equals("/health") || path.equals("/ready") || path.equals("/metrics"))
@@ -87,7 +88,9 @@ public enum RateLimits {
     }
 
     /// Counts an operation that is no HTTP request. False: it exceeds `--rate`.
-    public static func isWithinRate(_ caller: Caller, at address: IPAddress, on shard: inout Shard)
+    public static func admitOperation(
+        of caller: Caller, at address: IPAddress, on shard: inout Shard
+    )
         -> Bool
     {
         guard shard.accounts.rates.countsAll, !caller.hasNoUserLimits else { return true }
@@ -103,8 +106,8 @@ public enum RateLimits {
     }
 
     /// nil: no rate applies to the sender.
-    static func subject(
-        of request: borrowing Request, _ connection: Connection, on shard: inout Shard
+    static func rateSubject(
+        of request: borrowing Request, from connection: Connection, on shard: inout Shard
     ) -> RateSubject? {
         let authentication = Authorization.authenticate(of: request, on: &shard)
         if case .user(let principal) = authentication {

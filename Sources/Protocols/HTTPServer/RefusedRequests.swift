@@ -8,9 +8,9 @@ import Wire
 
 /// Says who sent a refused request, and which topic it was about. See `Shard+Activity`.
 public enum RefusedRequests {
-    /// The counterpart of `beginServing`.
+    /// The counterpart of `beginTrackingRefusal`.
     @inline(__always)
-    static func endServing(
+    static func endTrackingRefusal(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
         if shard.endTrackingRefusal(on: connection) {
@@ -29,20 +29,21 @@ public enum RefusedRequests {
         let isProbe =
             request.path.equals("/ready")
             || request.path.equals("/auth/admin") && request.bodySpan.equals("{}")
-        shard.recordPendingRefusal(of: isProbe ? nil : describe(connection, request, on: &shard))
+        shard.recordPendingRefusal(
+            of: isProbe ? nil : activityEvent(for: connection, request: request, on: &shard))
     }
 
     /// Who sent a request and what it is about, for the record of its refusal.
-    public static func describe(
-        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    public static func activityEvent(
+        for connection: Connection, request: borrowing Request, on shard: inout Shard
     ) -> ActivityEvent {
         var event = ActivityEvent(from: shard.clientAddress(of: request, on: connection))
         event.request = "\(request.method.name) " + LoggedRequest.printable(Array(request.path))
         event.topics = topics(of: request, on: &shard)
-        guard !shard.isLoading, let place = request.tokenRange else { return event }
+        guard !shard.isLoading, let tokenRange = request.tokenRange else { return event }
         shard.addIdentity(of: Authorization.caller(of: request, on: &shard), to: &event)
         if event.user == nil {
-            shard.addIdentity(ofRefusedToken: request.span.extracting(place), to: &event)
+            shard.addIdentity(ofRefusedToken: request.span.extracting(tokenRange), to: &event)
         }
         return event
     }
@@ -98,12 +99,13 @@ public enum RefusedRequests {
             return
         }
         shard.recordActivity(
-            .refused, event: describe(connection, request, on: &shard),
-            because: refuseOrigin(of: request, on: &shard))
+            .refused, event: activityEvent(for: connection, request: request, on: &shard),
+            because: logOriginRefusal(of: request, on: &shard))
     }
 
     /// Returns the reason. Browsers show it to no script, so the log gets it once a minute.
-    public static func refuseOrigin(of request: borrowing Request, on shard: inout Shard) -> String
+    public static func logOriginRefusal(of request: borrowing Request, on shard: inout Shard)
+        -> String
     {
         let field = request.copiedValue(of: .origin) ?? []
         let origin = LoggedRequest.printable(Array(field.prefix { $0 != UInt8(ascii: " ") }))

@@ -18,31 +18,32 @@ enum RequestBodies {
 
     static func beginBody(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) {
         if Uploads.isUpload(connection, bytes, on: shard) {
-            return Uploads.answerUpload(connection, bytes, on: &shard)
+            return Uploads.routeUpload(connection, bytes, on: &shard)
         }
         let headCount = Int(shard[.http].head.headByteCount)
-        let takesBody =
+        let acceptsBody =
             !connection.flags.contains(.refused)
-            && Router.takesBody(shard[.http].head, bytes, on: shard)
+            && Router.acceptsBody(shard[.http].head, bytes, on: shard)
         if shard[.http].head.expectsContinue {
             // The client decides whether it still sends a refused body, so the node could not tell
             // that body from the next request. This reply is final and closes the connection.
-            guard takesBody else {
+            guard acceptsBody else {
                 connection.flags.insert(.closeAfterReply)
 
-                return unsafe Requests.answer(connection, shard[.http].request(bytes), on: &shard)
+                return unsafe Requests.serveRequest(
+                    connection, shard[.http].request(bytes), on: &shard)
             }
         }
-        var payer = Tenant.backend
-        let isLongHead = countedBytes(ofHead: headCount) > 0
+        var tenant = Tenant.backend
+        let isLongHead = budgetedBytes(ofHead: headCount) > 0
         // The body may have to wait for its sender's turn.
         if isLongHead || connection.flags.contains(.needsTenant) {
-            payer = unsafe Admission.findPayer(
+            tenant = unsafe Admission.resolveTenant(
                 of: shard[.http].request(bytes), for: connection, on: &shard)
         }
         if isLongHead {
-            guard shard.reserveBodyMemory(headCount, for: payer) else {
-                return connection.refuseBody(bytes, on: &shard)
+            guard shard.reserveBodyMemory(headCount, for: tenant) else {
+                return connection.refuseBodyOverBudget(bytes, on: &shard)
             }
         }
         if shard[.http].head.expectsContinue, bytes.count == headCount {
@@ -71,27 +72,33 @@ enum RequestBodies {
         }
         request.chunks = chunks
         request.remaining = remaining
-        request.discards = !takesBody
-        request.payer = payer
+        request.discards = !acceptsBody
+        request.tenant = tenant
         connection.arriving = shard[.http].arriving.insertAssumingCapacity(request)
         connection.phase = .body
     }
 
-    /// Takes bytes of the body and returns how many. The request is answered with its last byte.
-    static func takeBody(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+    /// Consumes bytes of the body and returns how many. The request is answered with its last byte.
+    static func receiveBody(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
+        -> Int
+    {
         guard let id = connection.arriving else {
-            return Uploads.takeUploadBody(connection, bytes, on: &shard)
+            return Uploads.receiveUploadBody(connection, bytes, on: &shard)
         }
         let count = bytes.count
         if shard[.http].arriving[id].chunks == nil {
-            let here = Int(min(UInt64(count), shard[.http].arriving[id].remaining))
-            shard[.http].arriving[id].remaining -= UInt64(here)
-            shard[.http].arriving[id].receivedCount += here
-            guard storeBody(connection, id, bytes.extracting(first: here), on: &shard) else {
+            let length = Int(min(UInt64(count), shard[.http].arriving[id].remaining))
+            shard[.http].arriving[id].remaining -= UInt64(length)
+            shard[.http].arriving[id].receivedCount += length
+            guard
+                appendToBody(connection, id: id, bytes: bytes.extracting(first: length), on: &shard)
+            else {
                 return count
             }
-            if shard[.http].arriving[id].remaining == 0 { complete(connection, id, on: &shard) }
-            return here
+            if shard[.http].arriving[id].remaining == 0 {
+                completeRequest(connection, id, on: &shard)
+            }
+            return length
         }
         var used = 0
         while true {
@@ -102,13 +109,16 @@ enum RequestBodies {
                 shard[.http].arriving[id].receivedCount += count
                 return count
             case .data(let start, let size):
-                guard storeBody(connection, id, rest.extracting(start..<start + size), on: &shard)
+                guard
+                    appendToBody(
+                        connection, id: id, bytes: rest.extracting(start..<start + size), on: &shard
+                    )
                 else {
                     return count
                 }
                 used += start + size
             case .end(let consumed):
-                complete(connection, id, on: &shard)
+                completeRequest(connection, id, on: &shard)
                 return used + consumed
             case .violation(let violation):
                 connection.refuseRequest(violation.status, ErrorText(violation.message), on: &shard)
@@ -118,8 +128,8 @@ enum RequestBodies {
     }
 
     /// False: the request was refused, and the rest of the input is ignored.
-    private static func storeBody(
-        _ connection: Connection, _ id: ArrivingRequestID, _ bytes: RawSpan, on shard: inout Shard
+    private static func appendToBody(
+        _ connection: Connection, id: ArrivingRequestID, bytes: RawSpan, on shard: inout Shard
     ) -> Bool {
         if shard[.http].arriving[id].discards || bytes.isEmpty { return true }
         let needed = shard[.http].arriving[id].bodyCount + bytes.count
@@ -139,17 +149,17 @@ enum RequestBodies {
             // The parser has checked the length against the limit, so it fits an Int.
             capacity = min(capacity, max(Int(length), needed))
         }
-        if before == 0, countedBytes(ofHead: shard[.http].arriving[id].headCount) == 0 {
+        if before == 0, budgetedBytes(ofHead: shard[.http].arriving[id].headCount) == 0 {
             // A copy, because the shard can't change while one of its requests is lent.
             let bytes = shard[.http].arriving[id].copyHeadBytes()
             let copy = ArrivingRequest(shard[.http].arriving[id].head, bytes.bytes)
-            let payer = copy.withRequest {
-                Admission.findPayer(of: $0, for: connection, on: &shard)
+            let tenant = copy.withRequest {
+                Admission.resolveTenant(of: $0, for: connection, on: &shard)
             }
-            shard[.http].arriving[id].payer = payer
+            shard[.http].arriving[id].tenant = tenant
         }
-        if !shard.reserveBodyMemory(capacity - before, for: shard[.http].arriving[id].payer) {
-            connection.refuseBody(nil, on: &shard)
+        if !shard.reserveBodyMemory(capacity - before, for: shard[.http].arriving[id].tenant) {
+            connection.refuseBodyOverBudget(nil, on: &shard)
             return false
         }
         shard[.http].arriving[id].growBody(to: capacity)
@@ -158,24 +168,25 @@ enum RequestBodies {
 
     /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every
     /// stream.
-    private static func countedBytes(ofHead count: Int) -> Int { count > 1024 ? count : 0 }
+    private static func budgetedBytes(ofHead count: Int) -> Int { count > 1024 ? count : 0 }
 
     /// The body is complete: answers the request.
-    private static func complete(
+    private static func completeRequest(
         _ connection: Connection, _ id: ArrivingRequestID, on shard: inout Shard
     ) {
-        // A route that refuses the request calls `dropArriving`, and the request is read after that.
+        // A route that refuses the request calls `dropArrivingRequest`, and the request is read
+        // after that.
         let request = shard[.http].arriving.remove(id)
         shard[.http].arriving.shrinkIfEmpty()
         connection.arriving = nil
         connection.phase = .head
         connection.deadlineMeaning = .idle
         shard[.http].heads.clearCurrentSection()
-        request.withRequest { Requests.answer(connection, $0, on: &shard) }
+        request.withRequest { Requests.serveRequest(connection, $0, on: &shard) }
         releaseMemory(of: request, on: &shard)
     }
 
-    static func dropArriving(_ connection: Connection, on shard: inout Shard) {
+    static func dropArrivingRequest(_ connection: Connection, on shard: inout Shard) {
         guard let id = connection.arriving else { return }
         connection.arriving = nil
         if connection.phase == .body { connection.phase = .head }
@@ -186,11 +197,12 @@ enum RequestBodies {
 
     private static func releaseMemory(of request: consuming ArrivingRequest, on shard: inout Shard)
     {
-        let head = countedBytes(ofHead: request.headCount)
+        let head = budgetedBytes(ofHead: request.headCount)
         guard let block = request.block else {
-            return shard.nodeState.releaseBodyMemory(head + request.bodyCapacity, of: request.payer)
+            return shard.nodeState.releaseBodyMemory(
+                head + request.bodyCapacity, of: request.tenant)
         }
-        shard.nodeState.releaseBodyMemory(head, of: request.payer)
+        shard.nodeState.releaseBodyMemory(head, of: request.tenant)
         shard.releaseInputBlock(block)
     }
 }

@@ -9,7 +9,7 @@ extension Message {
         static var kind: Kind { .read }
         let kind = Self.kind
         var table: TableNumber
-        var payer: Tenant
+        var tenant: Tenant
         var caller: Caller
     }
 
@@ -24,7 +24,7 @@ extension Message {
         var table: TableNumber
         var withRecords: Bool
         var caller: Caller
-        var payer: Tenant
+        var tenant: Tenant
         var prefixCount: UInt32
         var afterCount: UInt32
     }

@@ -10,36 +10,36 @@ import Wire
 /// The HTTP/1.1 session of a connection: parses a request, sends it to its route, and writes the
 /// head of the reply.
 public enum Requests {
-    /// Takes one request, with its body if that has arrived completely; otherwise only its head.
+    /// Reads one request, with its body if that has arrived completely; otherwise only its head.
     /// Returns how many bytes were used, or 0 if more are needed.
     @inline(always)
-    static func takeRequest(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) -> Int
+    static func readRequest(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) -> Int
     {
         let count = raw.count
         let bytes = unsafe raw.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self)
         // Only a parsed head tells whose turn a proxy's request has to wait for.
         if !shard.turn.isBusy || !shard.isFromTrustedProxy(connection) {
-            let plain = unsafe PlainReads.answerPlainReads(
-                connection, bytes, count: count, on: &shard)
+            let plain = unsafe PlainReads.servePipelinedGets(
+                connection, input: bytes, count: count, on: &shard)
             if plain > 0 { return plain }
-            if unsafe PlainOwnReads.isOwnRead(bytes, count: count) {
-                let own = unsafe PlainOwnReads.answerPlainOwnReads(
-                    connection, bytes, count: count, on: &shard)
+            if unsafe PlainPrivateReads.isPrivateRead(bytes, count: count) {
+                let own = unsafe PlainPrivateReads.servePipelinedGets(
+                    connection, input: bytes, count: count, on: &shard)
                 if own > 0 { return own }
             }
         }
 
-        if shard[.http].recallHead(
+        if shard[.http].loadCachedHead(
             raw, connection: connection.number, limits: shard.settings.limits)
         {
-            return takeHead(connection, raw, on: &shard)
+            return handleParsedHead(connection, raw, on: &shard)
         }
         switch HTTPRequestParser.parse(raw, limits: shard.settings.limits, into: &shard[.http].head)
         {
         case .needMore: return 0
         case .violation(let violation):
-            if violation == .bodyTooLarge, Uploads.parsesAsUpload(connection, raw, on: &shard) {
-                return takeLongUpload(connection, raw, on: &shard)
+            if violation == .bodyTooLarge, Uploads.reparseAsUpload(connection, raw, on: &shard) {
+                return handleLongUpload(connection, raw, on: &shard)
             }
             let isToHead = raw.begins(with: "HEAD ")
             connection.refuseRequest(
@@ -47,42 +47,46 @@ public enum Requests {
                 on: &shard)
             return count
         case .head:
-            shard[.http].rememberHead(raw, connection: connection.number)
-            return takeHead(connection, raw, on: &shard)
+            shard[.http].cacheHead(raw, connection: connection.number)
+            return handleParsedHead(connection, raw, on: &shard)
         }
     }
 
     /// Continues with a request whose head is parsed.
-    private static func takeHead(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
+    private static func handleParsedHead(
+        _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
+    )
         -> Int
     {
-        if mustWait(connection, raw, on: &shard)
-            || Admission.awaitsSignature(connection, raw, on: &shard)
+        if mustWaitForEarlierReplies(connection, raw, on: &shard)
+            || Admission.mustWaitForSignature(connection, raw, on: &shard)
         {
             return 0
         }
-        if shard.turn.isBusy, Admission.awaitsTurn(connection, raw, on: &shard) { return 0 }
-        if shard.store.isInCluster, Admission.awaitsWrite(connection, raw, on: &shard) { return 0 }
+        if shard.turn.isBusy, Admission.mustWaitForTurn(connection, raw, on: &shard) { return 0 }
+        if shard.store.isInCluster, Admission.mustWaitForRemoteWrite(connection, raw, on: &shard) {
+            return 0
+        }
         connection.turnRequests &-= 1
         // The head is complete, so its deadline ends. The next head gets its own.
         if connection.deadlineMeaning == .head {
             connection.deadlineMeaning = .idle
         }
-        if shard.accounts.rates.countsAll || RateLimits.isOwnPath(raw, on: shard),
-            let refused = RateLimits.refuseOverRate(connection, raw, on: &shard)
+        if shard.accounts.rates.countsAll || RateLimits.isPrivateSpacePath(raw, on: shard),
+            let refused = RateLimits.refuseIfOverRate(connection, raw, on: &shard)
         {
             return refused
         }
         let headCount = Int(shard[.http].head.headByteCount)
         switch shard[.http].head.body {
         case .none:
-            unsafe answer(connection, shard[.http].request(raw), on: &shard)
+            unsafe serveRequest(connection, shard[.http].request(raw), on: &shard)
             let left = connection.turnRequests
             if left & (Shard.clockedRequests / 4 - 1) == 0 { shard.endShareIfTimeIsUp(connection) }
             return headCount
         case .length(let length) where length <= UInt64(raw.count - headCount):
             let body = raw.extracting(headCount..<headCount + Int(length))
-            unsafe answer(connection, shard[.http].request(raw, body: body), on: &shard)
+            unsafe serveRequest(connection, shard[.http].request(raw, body: body), on: &shard)
             shard.endShareIfTimeIsUp(connection)
             return headCount + Int(length)
         case .length, .chunked:
@@ -91,18 +95,20 @@ public enum Requests {
         }
     }
 
-    /// Kept apart, so that `takeRequest` stays small.
+    /// Kept apart, so that `readRequest` stays small.
     @inline(never)
-    private static func takeLongUpload(
+    private static func handleLongUpload(
         _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
     ) -> Int {
-        takeHead(connection, raw, on: &shard)
+        handleParsedHead(connection, raw, on: &shard)
     }
 
     /// Whether the request must wait until all earlier requests of the connection are answered. A
     /// list or a stream is produced while the client reads it, so it can't be kept as a finished
     /// reply.
-    private static func mustWait(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
+    private static func mustWaitForEarlierReplies(
+        _ connection: Connection, _ bytes: RawSpan, on shard: inout Shard
+    )
         -> Bool
     {
         let defersReplies = connection.flags.contains(.defersReplies)
@@ -129,14 +135,14 @@ public enum Requests {
     }
 
     /// Answers one complete request.
-    static func answer(
+    static func serveRequest(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
-        let shape = Self.shape(connection, request, on: &shard)
+        let format = Self.replyFormat(connection, request, on: &shard)
         guard connection.flags.isDisjoint(with: [.refused, .needsTLS, .logsRefusals]) else {
-            return answerUnusual(connection, request, shape, on: &shard)
+            return logThenRouteOrRefuse(connection, request: request, format: format, on: &shard)
         }
-        Router.route(connection, request, shape, on: &shard)
+        Router.route(connection, request: request, format: format, on: &shard)
     }
 
     /// Lends a request that another node has forwarded as bytes. False: the head is malformed.
@@ -154,47 +160,49 @@ public enum Requests {
     }
 
     @inline(never)
-    private static func answerUnusual(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    private static func logThenRouteOrRefuse(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        beginNote(connection, request, on: &shard)
+        beginLogEntry(connection, request, on: &shard)
         defer { shard.attachLoggedRequestToReply(on: connection) }
         if connection.flags.isDisjoint(with: [.refused, .needsTLS]) {
-            return Router.route(connection, request, shape, on: &shard)
+            return Router.route(connection, request: request, format: format, on: &shard)
         }
         shard.beginTrackingRefusal(on: connection)
         if !connection.flags.contains(.refused) {
-            InsecureRequests.refuseInsecure(connection, request, shape, on: &shard)
-        } else if asksForStream(request, on: &shard) {
-            SubscribeRoutes.postponeStream(
-                connection, shape, .serviceUnavailable, noRoomForConnection, on: &shard)
+            InsecureRequests.redirectOrRefuse(
+                connection, request: request, format: format, on: &shard)
+        } else if isStreamRequest(request, on: &shard) {
+            SubscribeRoutes.refuseStreamForNow(
+                connection, format: format, status: .serviceUnavailable,
+                reason: noCapacityForConnection, on: &shard)
         } else {
-            connection.replyFull(shape, on: &shard)
+            connection.refuseOverConnectionLimit(format, on: &shard)
         }
-        RefusedRequests.endServing(connection, request, on: &shard)
+        RefusedRequests.endTrackingRefusal(connection, request, on: &shard)
     }
 
-    static var noRoomForConnection: ErrorText {
+    static var noCapacityForConnection: ErrorText {
         "The node has reached --max-connections, or its HTTP/2 streams have filled --client-memory"
     }
 
     /// What the reply needs to know about the request, and whether it is the connection's last one.
     @inline(__always)
-    public static func shape(
+    public static func replyFormat(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> ReplyFormat {
-        var shape = request.replyFormat { pageShape(connection, request, on: &shard) }
+        var format = request.replyFormat { crossOriginFormat(connection, request, on: &shard) }
         if !request.keepAlive || shard.acceptsNoMoreRequests || connection.flags.contains(.refused)
         {
             connection.flags.insert(.closeAfterReply)
-            shape.insert(.closes)
+            format.insert(.closes)
         }
-        return shape
+        return format
     }
 
     @inline(never)
-    private static func pageShape(
+    private static func crossOriginFormat(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> ReplyFormat {
         let origin = shard.settings.origins.originID(of: request.value(of: .origin))
@@ -204,7 +212,7 @@ public enum Requests {
         return ReplyFormat(origin: origin)
     }
 
-    static func asksForStream(_ request: borrowing Request, on shard: inout Shard) -> Bool {
+    static func isStreamRequest(_ request: borrowing Request, on shard: inout Shard) -> Bool {
         guard request.method == .get, request.webSocketHandshake == .none else { return false }
         if request.path.equals("/subscribe") { return true }
         let kind = TablePath.parse(request.path, scratch: shard.requestScratch).kind
@@ -212,7 +220,7 @@ public enum Requests {
     }
 
     /// The bytes that begin with a request which is refused before it is routed.
-    static func unserved(_ connection: Connection, _ raw: RawSpan?, on shard: borrowing Shard)
+    static func unroutedBytes(_ connection: Connection, _ raw: RawSpan?, on shard: borrowing Shard)
         -> [UInt8]
     {
         if let id = connection.arriving { return shard[.http].arriving[id].copyHeadBytes() }
@@ -220,21 +228,24 @@ public enum Requests {
         return connection.input.copyUnread()
     }
 
-    /// Notes a request that is refused before it is routed. False: no note was needed.
-    static func beginNote(_ connection: Connection, unserved raw: RawSpan?, on shard: inout Shard)
+    /// Begins the log entry of a request that is refused before it is routed. False: none was
+    /// needed.
+    static func beginLogEntry(
+        _ connection: Connection, unrouted raw: RawSpan?, on shard: inout Shard
+    )
         -> Bool
     {
         guard shard.logsRefusals, !shard.metrics.loggedRequests.isOpen else { return false }
-        let head = unserved(connection, raw, on: shard)
+        let head = unroutedBytes(connection, raw, on: shard)
         shard.rememberRequestForLog(LoggedRequest(requestLine: head.bytes), on: connection)
         return true
     }
 
     /// Allows pages of other origins to read the reply, as far as `--cors-origin` permits.
-    static func allowOrigin(
-        _ shape: ReplyFormat, into writer: inout ByteWriter, on shard: inout Shard
+    static func writeCORSFields(
+        _ format: ReplyFormat, into writer: inout ByteWriter, on shard: inout Shard
     ) {
-        shard.settings.origins.writeAllowOrigin(shape.origin, into: &writer)
+        shard.settings.origins.writeAllowOrigin(format.origin, into: &writer)
         HTTPReplyHead.writeField(
             "Access-Control-Expose-Headers",
             "ETag, Idempotent-Replayed, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
@@ -245,7 +256,7 @@ public enum Requests {
     }
 
     /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
-    static func produce(_ connection: Connection, on shard: inout Shard) {
+    static func produceReply(_ connection: Connection, on shard: inout Shard) {
         shard.replyMemory.tenant = shard.tenant(of: connection)
         if let listing = Listings.listing(of: connection, on: shard) {
             return Listings.continueListing(connection, listing, on: &shard)
@@ -255,14 +266,14 @@ public enum Requests {
     }
 
     @inline(never)
-    static func beginNote(
+    static func beginLogEntry(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) {
         guard shard.logsRefusals else { return }
-        var note = LoggedRequest()
-        note.method = "\(request.method.name)"
-        note.path = unsafe LoggedRequest.printable(Array(request.rawPath))
-        note.principal = shard.principalName(Authorization.caller(of: request, on: &shard))
-        shard.rememberRequestForLog(note, on: connection)
+        var entry = LoggedRequest()
+        entry.method = "\(request.method.name)"
+        entry.path = unsafe LoggedRequest.printable(Array(request.rawPath))
+        entry.principal = shard.principalName(Authorization.caller(of: request, on: &shard))
+        shard.rememberRequestForLog(entry, on: connection)
     }
 }

@@ -11,201 +11,258 @@ import Wire
 /// Sends each request to its handler, after checking it against the `Route` table.
 enum Router {
     static func route(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         // Load balancers poll `/health` constantly, and it accepts any query.
         if request.method == .get, request.path.equals("/health") {
-            return replyHealth(connection, shape, on: &shard)
+            return replyHealth(connection, format, on: &shard)
         }
         if request.method == .other {
             return connection.replyError(
-                shape, .notImplemented,
-                "The node supports GET, HEAD, PUT, POST, PATCH, DELETE and OPTIONS", on: &shard)
+                format, .notImplemented,
+                message: "The node supports GET, HEAD, PUT, POST, PATCH, DELETE and OPTIONS",
+                on: &shard)
         }
         if request.target == .asterisk {
-            return replyOptions(connection, request, shape, nil, on: &shard)
+            return replyOptions(
+                connection, request: request, format: format, route: nil, on: &shard)
         }
         let start = Clock.cycleCount()
         if connection.flags.contains(.needsTenant) {
-            Admission.findPayer(of: request, for: connection, on: &shard)
+            Admission.resolveTenant(of: request, for: connection, on: &shard)
         }
         shard.beginTrackingRefusal(on: connection)
-        routeByPath(connection, request, shape, on: &shard)
-        RefusedRequests.endServing(connection, request, on: &shard)
+        routeByPath(connection, request: request, format: format, on: &shard)
+        RefusedRequests.endTrackingRefusal(connection, request, on: &shard)
         if shard.tookLong(sinceTicks: start) {
-            charge(connection, request, since: start, on: &shard)
+            chargeSlowRequest(connection, request, since: start, on: &shard)
         }
     }
 
     @inline(__always)
     private static func replyHealth(
-        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
     ) {
-        if shard.store.isInCluster { return replyHealthInCluster(connection, shape, on: &shard) }
-        unsafe connection.replyJSON(shape, shard[.http].healthBody.bytes, on: &shard)
+        if shard.store.isInCluster { return replyHealthInCluster(connection, format, on: &shard) }
+        unsafe connection.replyJSON(format, shard[.http].healthBody.bytes, on: &shard)
     }
 
     @inline(never)
     private static func replyHealthInCluster(
-        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
     ) {
         let queueSize = shard.peers.exchange.view.withLock { $0?.unstored ?? 0 }
         let body = Array(shard.nodeState.info.healthJSON(queueSize: queueSize).utf8)
-        connection.replyJSON(shape, body.bytes, on: &shard)
+        connection.replyJSON(format, body.bytes, on: &shard)
     }
 
     @inline(__always)
     private static func routeByPath(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         if let route = Route.matchFrequentPath(request.path) {
-            return serveFixed(route, connection, request, shape, on: &shard)
+            return serveFixedPath(
+                route, for: connection, request: request, format: format, on: &shard)
         }
         if shard.settings.testRoutes, request.path.begins(with: "/_test/") {
-            return TestRoutes.routeTest(connection, request, shape, on: &shard)
+            return TestRoutes.serve(connection, request: request, format: format, on: &shard)
         }
         let path = TablePath.parse(request.path, scratch: shard.requestScratch)
         if shard.isLoading, path.kind != .none, request.method != .options {
-            return connection.replyLoading(shape, on: &shard)
+            return connection.replyLoading(format, on: &shard)
         }
         switch path.kind {
-        case .key: serve(.record, connection, request, shape, path, on: &shard)
-        case .keys: serve(.keys, connection, request, shape, path, on: &shard)
-        case .store: serve(.records, connection, request, shape, path, on: &shard)
-        case .count: serve(.count, connection, request, shape, path, on: &shard)
-        case .table: serve(.table, connection, request, shape, path, on: &shard)
-        case .root: serve(.home, connection, request, shape, path, on: &shard)
+        case .key:
+            serve(
+                .record, for: connection, request: request, format: format, path: path, on: &shard)
+        case .keys:
+            serve(.keys, for: connection, request: request, format: format, path: path, on: &shard)
+        case .store:
+            serve(
+                .records, for: connection, request: request, format: format, path: path, on: &shard)
+        case .count:
+            serve(.count, for: connection, request: request, format: format, path: path, on: &shard)
+        case .table:
+            serve(.table, for: connection, request: request, format: format, path: path, on: &shard)
+        case .root:
+            serve(.home, for: connection, request: request, format: format, path: path, on: &shard)
         case .subscribe:
             let route: Route = path.key.count > 0 ? .subscribeKey : .subscribeTable
-            serve(route, connection, request, shape, path, on: &shard)
-        case .subscribers: serve(.subscribers, connection, request, shape, path, on: &shard)
+            serve(route, for: connection, request: request, format: format, path: path, on: &shard)
+        case .subscribers:
+            serve(
+                .subscribers, for: connection, request: request, format: format, path: path,
+                on: &shard)
         case .append:
             serve(
-                path.key.count > 0 ? .append : .batchAppend, connection, request, shape, path,
+                path.key.count > 0 ? .append : .batchAppend, for: connection, request: request,
+                format: format, path: path,
                 on: &shard)
-        case .entries: serve(.entries, connection, request, shape, path, on: &shard)
-        case .log: serve(.log, connection, request, shape, path, on: &shard)
-        case .privateRecord: serve(.privateRecord, connection, request, shape, path, on: &shard)
-        case .publish: serve(.publish, connection, request, shape, path, on: &shard)
-        case .privateKeys: serve(.privateKeys, connection, request, shape, path, on: &shard)
+        case .entries:
+            serve(
+                .entries, for: connection, request: request, format: format, path: path, on: &shard)
+        case .log:
+            serve(.log, for: connection, request: request, format: format, path: path, on: &shard)
+        case .privateRecord:
+            serve(
+                .privateRecord, for: connection, request: request, format: format, path: path,
+                on: &shard)
+        case .publish:
+            serve(
+                .publish, for: connection, request: request, format: format, path: path, on: &shard)
+        case .privateKeys:
+            serve(
+                .privateKeys, for: connection, request: request, format: format, path: path,
+                on: &shard)
         case .privateStream:
             let route: Route = path.key.count > 0 ? .privateStream : .privateStreams
-            serve(route, connection, request, shape, path, on: &shard)
-        case .badTable: connection.replyError(shape, .badRequest, .badTable, on: &shard)
+            serve(route, for: connection, request: request, format: format, path: path, on: &shard)
+        case .badTable: connection.replyError(format, .badRequest, message: .badTable, on: &shard)
         case .badKey:
-            connection.replyError(shape, .badRequest, "A key must be 1 to 1024 bytes", on: &shard)
+            connection.replyError(
+                format, .badRequest, message: "A key must be 1 to 1024 bytes", on: &shard)
         case .badEncoding:
             connection.refuseRequest(
-                .badRequest, .badEscape, toHead: shape.contains(.headOnly), raw: request.span,
+                .badRequest, .badEscape, toHead: format.contains(.headOnly), raw: request.span,
                 on: &shard)
-        case .none: routeNowhere(connection, request, shape, path, on: &shard)
+        case .none:
+            routeNonTablePath(connection, request: request, format: format, path: path, on: &shard)
         }
     }
 
     /// Serves a path without a table, unless it belongs to the listener of `--operations`.
-    private static func serveFixed(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat,
+    private static func serveFixedPath(
+        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.settings.hasOperationsListener, !connection.flags.contains(.operations),
             route.isForOperators
         {
             return connection.replyError(
-                shape, .notFound, "This path is served only at the address of --operations",
+                format, .notFound,
+                message: "This path is served only at the address of --operations",
                 on: &shard)
         }
-        serve(route, connection, request, shape, on: &shard)
+        serve(route, for: connection, request: request, format: format, on: &shard)
     }
 
     /// Calls the route's handler, if the route takes the method and the query.
     @inline(__always)
     private static func serve(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat,
-        _ path: TablePath = .none, on shard: inout Shard
+        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath = .none, on shard: inout Shard
     ) {
         guard let operation = route.row.operation(request.method) else {
             return request.method == .options
-                ? replyOptions(connection, request, shape, route, on: &shard)
-                : replyNotAllowed(connection, shape, route, on: &shard)
+                ? replyOptions(
+                    connection, request: request, format: format, route: route, on: &shard)
+                : replyMethodNotAllowed(connection, format: format, route: route, on: &shard)
         }
-        guard Authorization.takes(operation.parameters, connection, request, shape, on: &shard)
+        guard
+            Authorization.validateQuery(
+                against: operation.parameters, for: connection, request: request, format: format,
+                on: &shard)
         else {
             return
         }
         if shard.turn.isRestricted {
-            if UnfitNode.refuseAsUnfit(route, connection, request, shape, on: &shard) { return }
-            if Admission.refuseForMemory(route, connection, request, shape, on: &shard) { return }
+            if ReadinessGate.refuseIfNotReady(
+                route, for: connection, request: request, format: format, on: &shard)
+            {
+                return
+            }
+            if Admission.refuseIfOverMemory(
+                route, for: connection, request: request, format: format, on: &shard)
+            {
+                return
+            }
         }
         if case .admin = operation.access,
-            !TableRoutes.isAdmin(connection, request, shape, on: &shard)
+            !TableRoutes.requireAdmin(connection, request: request, format: format, on: &shard)
         {
             return
         }
         switch route {
-        case .record: KeyRoute.routeKey(connection, request, shape, path, on: &shard)
-        case .append: AppendRoute.routeAppend(connection, request, shape, path, on: &shard)
+        case .record:
+            KeyRoute.serve(connection, request: request, format: format, path: path, on: &shard)
+        case .append:
+            AppendRoute.serve(connection, request: request, format: format, path: path, on: &shard)
         case .batchAppend:
-            BatchAppend.serve(request, table: path.table, to: connection, shape: shape, on: &shard)
+            BatchAppend.serve(
+                request, table: path.table, to: connection, format: format, on: &shard)
         case .entries:
-            EntryRoute.serve(request, at: path, to: connection, shape: shape, on: &shard)
-        case .count: PrefixRoutes.routePrefix(connection, request, shape, path, on: &shard)
+            EntryRoute.serve(request, at: path, to: connection, format: format, on: &shard)
+        case .count:
+            PrefixRoutes.serve(connection, request: request, format: format, path: path, on: &shard)
         case .keys, .records:
             let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store
             if request.method == .post {
-                ManyKeysRoutes.routeMany(
-                    connection, request, shape, kind: kind, table: path.table, on: &shard)
+                ManyKeysRoutes.serve(
+                    connection, request: request, format: format, kind: kind, table: path.table,
+                    on: &shard)
             } else if request.method == .delete {
-                PrefixRoutes.routePrefix(connection, request, shape, path, on: &shard)
+                PrefixRoutes.serve(
+                    connection, request: request, format: format, path: path, on: &shard)
             } else {
-                TableRoutes.routeListing(
-                    connection, request, shape, path, withRecords: route == .records, on: &shard)
+                TableRoutes.serveListing(
+                    connection, request: request, format: format, path: path,
+                    withRecords: route == .records, on: &shard)
             }
-        case .table: TableRoutes.routeSettings(connection, request, shape, path, on: &shard)
+        case .table:
+            TableRoutes.serveSettings(
+                connection, request: request, format: format, path: path, on: &shard)
         case .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
-            SubscribeRoutes.routeSubscribe(connection, request, shape, path, on: &shard)
+            SubscribeRoutes.serveSubscribe(
+                connection, request: request, format: format, path: path, on: &shard)
         case .privateRecord:
-            OwnRecordRoutes.routeOwnKey(connection, request, shape, path, on: &shard)
-        case .privateKeys: OwnRecordRoutes.routeOwnKeys(connection, request, shape, on: &shard)
-        case .subscribe: SubscribeRoutes.routeSubscribe(connection, request, shape, nil, on: &shard)
+            PrivateSpaceRoutes.serveKey(
+                connection, request: request, format: format, path: path, on: &shard)
+        case .privateKeys:
+            PrivateSpaceRoutes.serveKeyList(
+                connection, request: request, format: format, on: &shard)
+        case .subscribe:
+            SubscribeRoutes.serveSubscribe(
+                connection, request: request, format: format, path: nil, on: &shard)
         case .subscribers:
-            SubscribeRoutes.routeSubscribers(connection, request, shape, path, on: &shard)
-        case .publish: PublishRoute.routePublish(connection, request, shape, path, on: &shard)
+            SubscribeRoutes.serveSubscriberCount(
+                connection, request: request, format: format, path: path, on: &shard)
+        case .publish:
+            PublishRoute.serve(connection, request: request, format: format, path: path, on: &shard)
         case .home where request.method == .post:
             let name = TableName.defaultName
-            ManyKeysRoutes.routeMany(
-                connection, request, shape, kind: .store, table: name.bytes, on: &shard)
-        case .health: replyHealth(connection, shape, on: &shard)
-        case .ready: replyReady(connection, shape, on: &shard)
-        case .join: JoinRoute.routeJoin(connection, request, shape, on: &shard)
-        default: serveByFeature(route, connection, request, shape, on: &shard)
+            ManyKeysRoutes.serve(
+                connection, request: request, format: format, kind: .store, table: name.bytes,
+                on: &shard)
+        case .health: replyHealth(connection, format, on: &shard)
+        case .ready: replyReady(connection, format, on: &shard)
+        case .join: JoinRoute.serve(connection, request: request, format: format, on: &shard)
+        default:
+            serveByFeature(route, for: connection, request: request, format: format, on: &shard)
         }
     }
 
     @inline(never)
     static func serveByFeature(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat,
+        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         guard let handler = shard[.routes].handlers[route] else {
-            return connection.replyError(shape, .notFound, notInThisVersion, on: &shard)
+            return connection.replyError(format, .notFound, message: notInThisVersion, on: &shard)
         }
-        handler(connection, request, shape, &shard)
+        handler(connection, request, format, &shard)
     }
 
     private static func replyReady(
-        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
     ) {
         if let reason = shard.nodeState.problemCheck.notReadyError {
-            return connection.replyError(shape, .serviceUnavailable, reason, on: &shard)
+            return connection.replyError(format, .serviceUnavailable, message: reason, on: &shard)
         }
-        if let trouble = diskTrouble(on: shard) {
+        if let problem = worstDiskProblem(on: shard) {
             return connection.replyError(
-                shape, .serviceUnavailable, ErrorText(trouble.message), on: &shard)
+                format, .serviceUnavailable, message: ErrorText(problem.message), on: &shard)
         }
         // Reads still work at the memory limit, so the node stays in service.
         let isFull = shard.store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
@@ -217,11 +274,11 @@ enum Router {
             } else {
                 "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
             }
-        connection.replyJSON(shape, body.bytes, on: &shard)
+        connection.replyJSON(format, body.bytes, on: &shard)
     }
 
     /// The worst disk problem of all shards.
-    private static func diskTrouble(on shard: borrowing Shard) -> DiskProblem? {
+    private static func worstDiskProblem(on shard: borrowing Shard) -> DiskProblem? {
         var worst: UInt64 = 0
         for index in 0..<shard.shardCount {
             worst = max(worst, shard.nodeState.metrics[index].counters.diskTrouble)
@@ -230,39 +287,45 @@ enum Router {
     }
 
     /// Handles a path that leads to no table. It may contain percent-encoding that it does not need.
-    private static func routeNowhere(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ path: TablePath, on shard: inout Shard
+    private static func routeNonTablePath(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath, on shard: inout Shard
     ) {
         if let route = Route.matchFixedPath(request.path) {
-            return serveFixed(route, connection, request, shape, on: &shard)
+            return serveFixedPath(
+                route, for: connection, request: request, format: format, on: &shard)
         }
-        if serveByPathHandler(connection, request, shape, on: &shard) { return }
+        if serveByPathHandler(connection, request: request, format: format, on: &shard) { return }
         if shard[.routes].hasPage?(request.path) == true {
-            return serve(.page, connection, request, shape, on: &shard)
+            return serve(.page, for: connection, request: request, format: format, on: &shard)
         }
         if !PercentEncoding.isPlain(request.path, as: .path) {
             var writer = shard.requestScratch
             guard PercentEncoding.decode(request.path, as: .path, into: &writer) != nil else {
                 return connection.refuseRequest(
-                    .badRequest, .badEscape, toHead: shape.contains(.headOnly), raw: request.span,
+                    .badRequest, .badEscape, toHead: format.contains(.headOnly), raw: request.span,
                     on: &shard)
             }
             let decoded = writer.bytes()
             if let route = Route.matchFixedPath(decoded) {
-                return serveFixed(route, connection, request, shape, on: &shard)
+                return serveFixedPath(
+                    route, for: connection, request: request, format: format, on: &shard)
             }
         }
         if path.isReserved, request.method == .put {
             let name = ClientText(path.table)
             return connection.replyError(
-                shape, .badRequest, "No table can be called \(name): the name is reserved",
+                format, .badRequest,
+                message: "No table can be called \(name): the name is reserved",
                 on: &shard)
         }
         if request.method == .options {
-            return replyOptions(connection, request, shape, nil, on: &shard)
+            return replyOptions(
+                connection, request: request, format: format, route: nil, on: &shard)
         }
-        connection.replyError(shape, .notFound, nothingAt(request.path, path), on: &shard)
+        connection.replyError(
+            format, .notFound, message: notFoundMessage(for: request.path, parsed: path), on: &shard
+        )
     }
 
     private static var notInThisVersion: ErrorText {
@@ -270,7 +333,7 @@ enum Router {
     }
 
     /// The text of a 404. It suggests the path with `/key/`, because leaving that out is the usual mistake.
-    private static func nothingAt(_ path: RawSpan, _ parsed: TablePath) -> ErrorText {
+    private static func notFoundMessage(for path: RawSpan, parsed: TablePath) -> ErrorText {
         let parts = Array(path).dropFirst()
             .split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { Array($0) }
         let name = parts.first.map {
@@ -288,7 +351,7 @@ enum Router {
     }
 
     /// Whether a route takes the request's body. If not, the body is read and discarded.
-    static func takesBody(_ head: HTTPRequestHead, _ bytes: RawSpan, on shard: borrowing Shard)
+    static func acceptsBody(_ head: HTTPRequestHead, _ bytes: RawSpan, on shard: borrowing Shard)
         -> Bool
     {
         guard head.method == .put || head.method == .post || head.method == .patch else {
@@ -298,7 +361,7 @@ enum Router {
         if shard.settings.testRoutes, raw.equals("/_test/echo") { return true }
         let path = TablePath.parse(raw, scratch: shard.requestScratch)
         if path.kind == .none,
-            shard[.routes].pathHandlers.contains(where: { $0.takesBody(at: raw) })
+            shard[.routes].pathHandlers.contains(where: { $0.acceptsBody(at: raw) })
         {
             return true
         }
@@ -329,12 +392,12 @@ enum Router {
     /// Also answers a CORS preflight, which a browser sends before the real request. A path that is
     /// no route allows every method.
     private static func replyOptions(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ route: Route?, on shard: inout Shard
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        route: Route?, on shard: inout Shard
     ) {
-        var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
-        writeAllow(route, into: &writer)
-        if shape.contains(.crossOrigin), request.value(of: .accessControlRequestMethod) != nil {
+        var writer = unsafe connection.beginReply(format, .noContent, on: &shard)
+        writeAllowField(route, into: &writer)
+        if format.contains(.crossOrigin), request.value(of: .accessControlRequestMethod) != nil {
             HTTPReplyHead.writeField("Access-Control-Allow-Methods", anyMethod, into: &writer)
             HTTPReplyHead.writeField(
                 "Access-Control-Allow-Headers",
@@ -350,11 +413,11 @@ enum Router {
         shard.commitOutput(connection, from: writer)
     }
 
-    private static func replyNotAllowed(
-        _ connection: Connection, _ shape: ReplyFormat, _ route: Route, on shard: inout Shard
+    private static func replyMethodNotAllowed(
+        _ connection: Connection, format: ReplyFormat, route: Route, on shard: inout Shard
     ) {
-        var writer = unsafe connection.beginReply(shape, .methodNotAllowed, on: &shard)
-        writeAllow(route, into: &writer)
+        var writer = unsafe connection.beginReply(format, .methodNotAllowed, on: &shard)
+        writeAllowField(route, into: &writer)
         var message: ErrorText = "This path takes only "
         var isFirst = true
         route.row.forEachMethod {
@@ -362,10 +425,11 @@ enum Router {
             message.appendLiteral($0)
             isFirst = false
         }
-        connection.finishError(shape, .methodNotAllowed, message, writer, on: &shard)
+        connection.finishErrorReply(
+            format, .methodNotAllowed, message: message, writer: writer, on: &shard)
     }
 
-    private static func writeAllow(_ route: Route?, into writer: inout ByteWriter) {
+    private static func writeAllowField(_ route: Route?, into writer: inout ByteWriter) {
         guard let route else { return HTTPReplyHead.writeField("Allow", anyMethod, into: &writer) }
         HTTPReplyHead.writeFieldName("Allow", into: &writer)
         var isFirst = true
@@ -377,7 +441,7 @@ enum Router {
     }
 
     @inline(never)
-    static func charge(
+    static func chargeSlowRequest(
         _ connection: Connection, _ request: borrowing Request, since start: UInt64,
         on shard: inout Shard
     ) {
@@ -393,24 +457,24 @@ enum Router {
 
     /// False: no feature has taken the request.
     static func serveByPathHandler(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
         for handler in shard[.routes].pathHandlers
-        where handler.serve(connection, request, shape, on: &shard) {
+        where handler.serveIfMatching(connection, request: request, format: format, on: &shard) {
             return true
         }
         return false
     }
 
-    /// Requests pass here, so a node without such handlers counts no reference.
+    /// Every request comes here, so a node without such handlers counts no reference.
     @inline(__always)
     static func isFromBackend(_ request: borrowing Request, on shard: inout Shard) -> Bool {
-        !shard[.routes].pathHandlers.isEmpty && askIfFromBackend(request, on: &shard)
+        !shard[.routes].pathHandlers.isEmpty && hasBackendSignature(request, on: &shard)
     }
 
     @inline(never)
-    private static func askIfFromBackend(_ request: borrowing Request, on shard: inout Shard)
+    private static func hasBackendSignature(_ request: borrowing Request, on shard: inout Shard)
         -> Bool
     {
         shard[.routes].pathHandlers.contains { $0.isFromBackend(request, atMs: shard.turn.wallMs) }

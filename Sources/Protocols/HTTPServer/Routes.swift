@@ -10,7 +10,8 @@ public struct Routes {
     /// Answers the handshake of a subscribe URL that asks for a WebSocket, even a malformed one. The topics
     /// have been admitted; nil: the node has too many tables.
     public typealias UpgradeHandler = (
-        Connection, borrowing Request, ReplyFormat, _ topics: [Streams.Wanted]?, Streams.Listener,
+        Connection, borrowing Request, ReplyFormat, _ topics: [Streams.RequestedTopic]?,
+        Streams.SubscriberOptions,
         inout Shard
     ) -> Void
 
@@ -21,22 +22,24 @@ public struct Routes {
     private(set) var uploadPrefix: StaticString?
 
     /// Serves a row of the route table, other than the node's own. Without a handler it gets 404.
-    public mutating func serve(_ route: Route, with handler: @escaping Handler) {
+    public mutating func register(_ route: Route, handler: @escaping Handler) {
         invariant(handlers[route] == nil, "two features serve the route \(route)")
         handlers[route] = handler
     }
 
     /// Says which paths belong to the route `page`, whose row names none.
-    public mutating func findPages(with hasPage: @escaping (_ path: RawSpan) -> Bool) {
+    public mutating func registerPages(matching hasPage: @escaping (_ path: RawSpan) -> Bool) {
         invariant(self.hasPage == nil, "two features have pages")
         self.hasPage = hasPage
     }
 
     /// Offers the handler each request that no route and no table has taken.
-    public mutating func servePaths(with handler: any PathHandler) { pathHandlers.append(handler) }
+    public mutating func registerPathHandler(_ handler: any PathHandler) {
+        pathHandlers.append(handler)
+    }
 
     /// Takes the subscriptions that ask for a WebSocket. Without a handler they get Server-Sent Events.
-    public mutating func upgradeSubscriptions(with handler: @escaping UpgradeHandler) {
+    public mutating func registerUpgradeHandler(_ handler: @escaping UpgradeHandler) {
         invariant(upgrade == nil, "two features upgrade subscriptions")
         upgrade = handler
     }

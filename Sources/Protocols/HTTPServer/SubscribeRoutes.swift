@@ -16,152 +16,164 @@ enum SubscribeRoutes {
     private static let retrySpreadMs: UInt64 = 500
 
     /// `path` is nil for `/subscribe`, whose topics name their tables.
-    static func routeSubscribe(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ path: TablePath?, on shard: inout Shard
+    static func serveSubscribe(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath?, on shard: inout Shard
     ) {
-        var listener = Streams.Listener()
-        let wanted: [Streams.Wanted]?
+        var subscriber = Streams.SubscriberOptions()
+        let topics: [Streams.RequestedTopic]?
         do throws(RequestRefusal) {
             let query = try SubscribeQuery(request, path)
             let network = shard.clientAddress(of: request, on: connection).network
-            let isOwn = path?.kind == .privateStream
-            (wanted, listener) = try admit(
-                connection, request, query, from: network, isOwn: isOwn, on: &shard)
-            listener.form = query.format
-            try admitPresences(request, query, &listener, on: &shard)
+            let isPrivate = path?.kind == .privateStream
+            (topics, subscriber) = try authorizeTopics(
+                connection, request: request, query: query, from: network, isPrivate: isPrivate,
+                on: &shard)
+            subscriber.form = query.format
+            try authorizePresences(request, query: query, subscriber: &subscriber, on: &shard)
         } catch {
-            return connection.replyError(shape, error.status, error.message, on: &shard)
+            return connection.replyError(format, error.status, message: error.message, on: &shard)
         }
         if request.webSocketHandshake != .none, let upgrade = shard[.routes].upgrade {
-            return upgrade(connection, request, shape, wanted, listener, &shard)
+            return upgrade(connection, request, format, topics, subscriber, &shard)
         }
-        guard !Shedding.takesNoStreams(on: &shard) else {
-            return replyFarewell(connection, shape, on: &shard)
+        guard !Shedding.refusesNewStreams(on: &shard) else {
+            return replyReconnectLater(connection, format, on: &shard)
         }
-        guard let wanted else {
-            return postponeStream(
-                connection, shape, .serviceUnavailable, .tooManyTables, on: &shard)
+        guard let topics else {
+            return refuseStreamForNow(
+                connection, format: format, status: .serviceUnavailable, reason: .tooManyTables,
+                on: &shard)
         }
-        if shape.contains(.headOnly) { return writeStreamHead(connection, shape, on: &shard) }
-        let format: Subscriber.Format = shape.contains(.version10) ? .bare : .chunked
-        guard Streams.openStream(connection, format: format, wanted, listener, on: &shard) else {
-            return postponeStream(
-                connection, shape, .serviceUnavailable, .noRoomForStream, on: &shard)
+        if format.contains(.headOnly) { return writeStreamHead(connection, format, on: &shard) }
+        let framing: Subscriber.Format = format.contains(.version10) ? .bare : .chunked
+        guard
+            Streams.openStream(
+                connection, format: framing, topics: topics, options: subscriber, on: &shard)
+        else {
+            return refuseStreamForNow(
+                connection, format: format, status: .serviceUnavailable,
+                reason: .noCapacityForStream, on: &shard)
         }
-        if listener.mustAsk {
-            if shape.contains(.crossOrigin), case .events(let stream) = connection.stream {
+        if subscriber.needsOwnerCheck {
+            if format.contains(.crossOrigin), case .events(let stream) = connection.stream {
                 shard[.subscribers][stream].flags.insert(.crossOrigin)
-                shard[.subscribers][stream].origin = shape.origin
+                shard[.subscribers][stream].origin = format.origin
             }
         } else {
-            writeStreamHead(connection, shape, on: &shard)
+            writeStreamHead(connection, format, on: &shard)
         }
-        Streams.startStream(connection, listener, on: &shard)
+        Streams.startStream(connection, options: subscriber, on: &shard)
     }
 
     // MARK: Access
 
     /// Checks access, and returns the topics with their table numbers, and the subscriber. The
-    /// topics are nil if the client subscribes to too many tables that do not exist yet. `isOwn`:
-    /// the topics are in the user's private space.
-    private static func admit(
-        _ connection: Connection, _ request: borrowing Request, _ query: SubscribeQuery,
-        from network: UInt64, isOwn: Bool, on shard: inout Shard
-    ) throws(RequestRefusal) -> ([Streams.Wanted]?, Streams.Listener) {
-        var listener = Streams.Listener()
-        listener.network = network
-        listener.skipsInitial = query.skipsInitial
-        listener.credential = Authorization.credential(
+    /// topics are nil if the client subscribes to too many tables that do not exist yet.
+    /// `isPrivate`: the topics are in the user's private space.
+    private static func authorizeTopics(
+        _ connection: Connection, request: borrowing Request, query: SubscribeQuery,
+        from network: UInt64, isPrivate: Bool, on shard: inout Shard
+    ) throws(RequestRefusal) -> ([Streams.RequestedTopic]?, Streams.SubscriberOptions) {
+        var subscriber = Streams.SubscriberOptions()
+        subscriber.network = network
+        subscriber.skipsInitial = query.skipsInitial
+        subscriber.credential = Authorization.credential(
             connection, request, accessToken: query.accessToken, on: &shard)
-        var own: TableNumber?
-        if isOwn {
-            let caller = listener.credential.caller(atMs: shard.turn.wallMs)
+        var privateTable: TableNumber?
+        if isPrivate {
+            let caller = subscriber.credential.caller(atMs: shard.turn.wallMs)
             guard caller.isSignedIn else {
                 throw RequestRefusal(
                     status: .unauthorized,
-                    message: Authorization.tokenRefusal(request, query.accessToken, on: &shard))
+                    message: Authorization.tokenRefusal(
+                        request, accessToken: query.accessToken, on: &shard))
             }
-            own = shard.privateTable(
+            privateTable = shard.privateTable(
                 of: shard.store.owners.identifier(of: caller.principal.rawValue))
-            guard own != nil else { return (nil, listener) }
+            guard privateTable != nil else { return (nil, subscriber) }
         }
-        var wanted: [Streams.Wanted] = []
+        var topics: [Streams.RequestedTopic] = []
         for topic in query.topics {
             let number =
-                own
-                ?? Streams.awaitedTable(
-                    topic.table.bytes, for: shard.tenant(of: connection), on: &shard)
-            guard let table = number else { return (nil, listener) }
+                privateTable
+                ?? Streams.findOrAwaitTable(
+                    named: topic.table.bytes, for: shard.tenant(of: connection), on: &shard)
+            guard let table = number else { return (nil, subscriber) }
             if shard.store.rules(of: table).read != .open {
                 let access = shard.store.readAccess(
-                    to: table, for: listener.credential.caller(atMs: shard.turn.wallMs))
+                    to: table, for: subscriber.credential.caller(atMs: shard.turn.wallMs))
                 let isAdmitted =
                     unsafe topic.isKey
                     ? access.mayDiscover(topic.bytes.bytes)
                     : access.mayList(prefix: topic.bytes.bytes)
                 guard isAdmitted else {
-                    if isOwn {
+                    if isPrivate {
                         shard.countUsage(
-                            by: listener.credential.caller(atMs: shard.turn.wallMs), isServed: false
+                            by: subscriber.credential.caller(atMs: shard.turn.wallMs),
+                            isServed: false
                         )
                     }
-                    throw listener.credential.hasSignedIn
+                    throw subscriber.credential.hasSignedIn
                         ? RequestRefusal(
                             status: .forbidden,
                             message: shard.readDeniedError(
                                 in: table, key: topic.bytes, isKey: topic.isKey,
-                                caller: listener.credential.caller(atMs: shard.turn.wallMs))
+                                caller: subscriber.credential.caller(atMs: shard.turn.wallMs))
                         )
                         : RequestRefusal(
                             status: .unauthorized,
                             message: Authorization.tokenRefusal(
-                                request, query.accessToken, on: &shard))
+                                request, accessToken: query.accessToken, on: &shard))
                 }
-                listener.needsToken = true
+                subscriber.needsToken = true
                 // If the client may read only its own records, the key's shard must check the
                 // owner.
                 if topic.isKey, !access.reach.contains(.others) {
-                    listener.mustAsk = true
+                    subscriber.needsOwnerCheck = true
                 }
             }
             // No change after the reply's head may be missed, so the key's replica must know first.
             if query.skipsInitial, topic.isKey,
-                ForeignPresence.place(of: RecordName(table: table, key: topic.bytes), on: &shard)
+                ForeignPresence.location(of: RecordName(table: table, key: topic.bytes), on: &shard)
                     != .here
             {
-                listener.mustAsk = true
+                subscriber.needsOwnerCheck = true
             }
-            wanted.append(
-                Streams.Wanted(
+            topics.append(
+                Streams.RequestedTopic(
                     table: table, isKey: topic.isKey, key: topic.bytes,
                     from: query.logStart(of: topic)))
         }
-        if let id = query.lastID { LogFollowing.resume(&wanted, &listener, from: id, on: &shard) }
-        if isOwn {
-            shard.countUsage(
-                by: listener.credential.caller(atMs: shard.turn.wallMs), isServed: true)
+        if let id = query.lastID {
+            LogFollowing.applyResumeID(to: &topics, options: &subscriber, from: id, on: &shard)
         }
-        return (wanted, listener)
+        if isPrivate {
+            shard.countUsage(
+                by: subscriber.credential.caller(atMs: shard.turn.wallMs), isServed: true)
+        }
+        return (topics, subscriber)
     }
 
     /// The holds of a subscribe URL.
-    static func admitPresences(
-        _ request: borrowing Request, _ query: SubscribeQuery, _ listener: inout Streams.Listener,
+    static func authorizePresences(
+        _ request: borrowing Request, query: SubscribeQuery,
+        subscriber: inout Streams.SubscriberOptions,
         on shard: inout Shard
     ) throws(RequestRefusal) {
-        let caller = listener.credential.caller(atMs: shard.turn.wallMs)
+        let caller = subscriber.credential.caller(atMs: shard.turn.wallMs)
         for path in query.presences.keys {
             guard caller.isSignedIn else {
                 throw RequestRefusal(
                     status: .unauthorized,
-                    message: Authorization.tokenRefusal(request, query.accessToken, on: &shard))
+                    message: Authorization.tokenRefusal(
+                        request, accessToken: query.accessToken, on: &shard))
             }
-            let presence = try PresentClients.admitPresence(
-                table: path.table.bytes, key: path.key.bytes, caller,
+            let presence = try PresentClients.validatePresence(
+                table: path.table.bytes, key: path.key.bytes, caller: caller,
                 lingerMs: query.presences.lingerMs, on: &shard)
-            listener.presences.append(presence)
-            listener.mustAsk = true
+            subscriber.presences.append(presence)
+            subscriber.needsOwnerCheck = true
         }
     }
 
@@ -169,54 +181,54 @@ enum SubscribeRoutes {
 
     /// Writes the head of a stream's reply, and how long to wait before reconnecting if it breaks.
     static func writeStreamHead(
-        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
     ) {
-        let isFramed = !shape.contains(.version10)
+        let isFramed = !format.contains(.version10)
         var writer = unsafe connection.beginReply(
-            isFramed ? shape : shape.union(.closes), .ok, on: &shard)
+            isFramed ? format : format.union(.closes), .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", EventStream.contentType, into: &writer)
         HTTPReplyHead.writeField("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.writeField("X-Accel-Buffering", "no", into: &writer)
-        if shape.contains(.crossOrigin) {
-            shard.settings.origins.writeTimingAllowOrigin(shape.origin, into: &writer)
+        if format.contains(.crossOrigin) {
+            shard.settings.origins.writeTimingAllowOrigin(format.origin, into: &writer)
         }
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
-        if !shape.contains(.headOnly) {
+        if !format.contains(.headOnly) {
             let milliseconds =
-                retryMs - retrySpreadMs + shard[.subscribers].roll(2 * retrySpreadMs)
+                retryMs - retrySpreadMs + shard[.subscribers].jitter(below: 2 * retrySpreadMs)
             writeRetry(milliseconds, isFramed: isFramed, into: &writer)
         }
         shard.commitOutput(connection, from: writer)
     }
 
     /// Refuses a stream for now. Only the operator learns the status and the reason.
-    static func postponeStream(
-        _ connection: Connection, _ shape: ReplyFormat, _ status: HTTPStatus, _ reason: ErrorText,
+    static func refuseStreamForNow(
+        _ connection: Connection, format: ReplyFormat, status: HTTPStatus, reason: ErrorText,
         on shard: inout Shard
     ) {
         shard.reportRefusal(connection, status: status, error: reason)
-        replyFarewell(connection, shape, on: &shard)
+        replyReconnectLater(connection, format, on: &shard)
     }
 
     /// Replies to a request for a stream that can't be opened now. The status is 200, so that
     /// browsers reconnect, and the reply says when.
-    private static func replyFarewell(
-        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+    private static func replyReconnectLater(
+        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
     ) {
-        let isFramed = !shape.contains(.version10)
+        let isFramed = !format.contains(.version10)
         connection.flags.insert(.closeAfterReply)
-        var writer = unsafe connection.beginReply(shape.union(.closes), .ok, on: &shard)
+        var writer = unsafe connection.beginReply(format.union(.closes), .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", EventStream.contentType, into: &writer)
         HTTPReplyHead.writeField("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.writeField("X-Accel-Buffering", "no", into: &writer)
-        if shape.contains(.crossOrigin) {
-            shard.settings.origins.writeTimingAllowOrigin(shape.origin, into: &writer)
+        if format.contains(.crossOrigin) {
+            shard.settings.origins.writeTimingAllowOrigin(format.origin, into: &writer)
         }
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
-        if !shape.contains(.headOnly) {
-            writeRetry(Streams.retryOfAll(on: &shard), isFramed: isFramed, into: &writer)
+        if !format.contains(.headOnly) {
+            writeRetry(Streams.reconnectDelayMs(on: &shard), isFramed: isFramed, into: &writer)
             if isFramed { HTTPChunkWriter.writeLastChunk(into: &writer) }
         }
         shard.commitOutput(connection, from: writer)
@@ -239,18 +251,20 @@ enum SubscribeRoutes {
         _ stream: SubscriberID, _ refusal: RequestRefusal, on shard: inout Shard
     ) {
         let index = shard[.subscribers][stream].connection
-        var shape = shard[.subscribers][stream].shape
+        var format = shard[.subscribers][stream].replyFormat
         let connection = shard.transport.connection(index)
         shard.describePendingRefusal(as: shard.streamActivityEvent(for: connection), on: connection)
-        Streams.dropStream(connection, on: &shard)
-        if shape.contains(.version10) {
+        Streams.releaseStream(connection, on: &shard)
+        if format.contains(.version10) {
             connection.flags.insert(.closeAfterReply)
-            shape.insert(.closes)
+            format.insert(.closes)
         }
         if refusal.status == .serviceUnavailable {
-            postponeStream(connection, shape, refusal.status, refusal.message, on: &shard)
+            refuseStreamForNow(
+                connection, format: format, status: refusal.status, reason: refusal.message,
+                on: &shard)
         } else {
-            connection.replyError(shape, refusal.status, refusal.message, on: &shard)
+            connection.replyError(format, refusal.status, message: refusal.message, on: &shard)
         }
         shard.updateState(of: connection)
     }
@@ -258,66 +272,74 @@ enum SubscribeRoutes {
     // MARK: Counting
 
     /// `GET /{t}/subscribers/{k}`: answered by the key's shard, which knows all subscribers.
-    static func routeSubscribers(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ path: TablePath, on shard: inout Shard
+    static func serveSubscriberCount(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath, on shard: inout Shard
     ) {
         var work = unsafe TableWork(kind: .listeners, key: path.key.unsafeBuffer)
-        work.caller = KeyRoute.identify(request, on: &shard) ?? .nobody
+        work.caller = KeyRoute.authenticatedCaller(of: request, on: &shard) ?? .nobody
         guard
             let table = shard.store.registry.number(
                 includingAwaited: path.table, updating: &shard.store.tables)
         else {
             if shard.store.isInCluster {
-                return countInCluster(connection, shape, path, work.caller, on: &shard)
+                return countSubscribersInCluster(
+                    connection, format: format, path: path, caller: work.caller, on: &shard)
             }
             return unsafe connection.replyOutcome(
-                shape, Outcome(status: .ok, body: .count(0)), on: &shard)
+                format, Outcome(status: .ok, body: .count(0)), on: &shard)
         }
-        unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
+        unsafe KeyRoute.bind(&work, to: table, for: connection, request: request, on: &shard)
         if shard.store.isInCluster {
-            return countInCluster(connection, shape, path, work.caller, on: &shard)
+            return countSubscribersInCluster(
+                connection, format: format, path: path, caller: work.caller, on: &shard)
         }
         let submitted = unsafe shard.submitWork(
-            work, ticket: { $0.enqueuePendingReply(connection, format: shape, in: $1) })
-        unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
+            work, ticket: { $0.enqueuePendingReply(connection, format: format, in: $1) })
+        unsafe KeyRoute.replyUnlessPending(
+            connection, format: format, submitted: submitted, on: &shard)
     }
 
     /// Asks the other nodes first. The key's shard then checks the client's rights and adds its own count.
-    private static func countInCluster(
-        _ connection: Connection, _ shape: ReplyFormat, _ path: TablePath, _ caller: Caller,
+    private static func countSubscribersInCluster(
+        _ connection: Connection, format: ReplyFormat, path: TablePath, caller: Caller,
         on shard: inout Shard
     ) {
         let name = Array(path.table)
         let key = Array(path.key)
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
         shard.queryPeers(.subscribers(table: name, key: key)) { shard, count in
             let submitted = count.map {
-                Self.count(name, key, caller, adding: $0, ticket: ticket, on: &shard)
+                Self.countSubscribers(
+                    table: name, key: key, caller: caller, adding: $0, ticket: ticket, on: &shard)
             }
             switch submitted ?? .busy {
             case .done(let outcome):
-                shard.deliverReplyInOrder(ticket) { unsafe $1.replyOutcome($2, outcome, on: &$0) }
+                shard.deliverReplyInOrder(ticket) { shard, connection, format in
+                    unsafe connection.replyOutcome(format, outcome, on: &shard)
+                }
             case .pending: break
             case .busy:
-                shard.deliverReplyInOrder(ticket) {
-                    $1.replyError($2, .serviceUnavailable, .tooBusy, on: &$0)
+                shard.deliverReplyInOrder(ticket) { shard, connection, format in
+                    connection.replyError(
+                        format, .serviceUnavailable, message: .tooBusy, on: &shard)
                 }
             }
         }
     }
 
-    private static func count(
-        _ name: [UInt8], _ key: [UInt8], _ caller: Caller, adding others: Int, ticket: UInt64,
+    private static func countSubscribers(
+        table name: [UInt8], key: [UInt8], caller: Caller, adding others: Int, ticket: UInt64,
         on shard: inout Shard
     ) -> Submitted {
         let table = shard.store.registry.number(
             includingAwaited: name.bytes, updating: &shard.store.tables)
         if shard.isServedElsewhere(KeyName(table: name, key: key)) {
-            passCount(
-                KeyName(table: name, key: key), table, caller, adding: others, ticket: ticket,
+            forwardCount(
+                KeyName(table: name, key: key), table: table, caller: caller, adding: others,
+                ticket: ticket,
                 on: &shard)
             return .pending
         }
@@ -333,8 +355,8 @@ enum SubscribeRoutes {
 
     /// Only a replica knows the record's owner, so it checks whether the client may learn the
     /// count.
-    private static func passCount(
-        _ name: KeyName, _ table: TableNumber?, _ caller: Caller, adding others: Int,
+    private static func forwardCount(
+        _ name: KeyName, table: TableNumber?, caller: Caller, adding others: Int,
         ticket: UInt64, on shard: inout Shard
     ) {
         let first = shard.shardIndex

@@ -16,85 +16,91 @@ enum TestRoutes {
     /// Memory that no account counts.
     private static let leaked = Guarded([[UInt8]]())
 
-    static func routeTest(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    static func serve(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         if request.path.equals("/_test/bytes") {
-            return replyFiller(connection, shape, count: number(request, "n"), on: &shard)
+            return replyFiller(
+                connection, format, count: queryNumber(in: request, named: "n"), on: &shard)
         }
         if request.path.equals("/_test/stream") {
-            return replyStream(connection, shape, count: number(request, "n"), on: &shard)
+            return replyStream(
+                connection, format, count: queryNumber(in: request, named: "n"), on: &shard)
         }
         if request.path.equals("/_test/echo") {
-            return replyEcho(connection, request, shape, on: &shard)
+            return replyEcho(connection, request: request, format: format, on: &shard)
         }
         if request.path.equals("/_test/shard") {
             let body = JSONText(["shard": shard.shardIndex]).bytes
             return connection.reply(
-                shape, .ok, contentType: "application/json", body.bytes, on: &shard)
+                format, status: .ok, contentType: "application/json", body: body.bytes, on: &shard)
         }
         if request.path.equals("/_test/damage") {
-            return damage(connection, request, shape, on: &shard)
+            return corruptRecord(connection, request: request, format: format, on: &shard)
         }
         if request.path.equals("/_test/compute") {
-            let endNs = Clock.threadCPUTimeNs() + number(request, "ms") * 1_000_000
+            let endNs = Clock.threadCPUTimeNs() + queryNumber(in: request, named: "ms") * 1_000_000
             while Clock.threadCPUTimeNs() < endNs {}
-            return replyFiller(connection, shape, count: 0, on: &shard)
+            return replyFiller(connection, format, count: 0, on: &shard)
         }
         if request.path.equals("/_test/leak") {
-            let count = Int(number(request, "n")) / 1024
+            let count = Int(queryNumber(in: request, named: "n")) / 1024
             leaked.withLock { $0 = (0..<count).map { _ in Array(repeating: 1, count: 1024) } }
-            return replyFiller(connection, shape, count: 0, on: &shard)
+            return replyFiller(connection, format, count: 0, on: &shard)
         }
         if request.path.equals("/_test/unbalance") {
-            shard.clientMemory.forceAcquire(max(1, Int(number(request, "n"))), for: .backend)
-            return replyFiller(connection, shape, count: 0, on: &shard)
+            shard.clientMemory.forceAcquire(
+                max(1, Int(queryNumber(in: request, named: "n"))), for: .backend)
+            return replyFiller(connection, format, count: 0, on: &shard)
         }
         if request.path.equals("/_test/clock") {
-            return advanceClock(connection, shape, ms: number(request, "ms"), on: &shard)
+            return advanceClock(
+                connection, format, ms: queryNumber(in: request, named: "ms"), on: &shard)
         }
         if request.path.equals("/_test/counts") {
-            return replyCounts(connection, shape, on: &shard)
+            return replyDebugCounters(connection, format, on: &shard)
         }
         if request.path.equals("/_test/overrun") {
             let beyond = unsafe request.bytes[request.bytes.count]
-            return replyFiller(connection, shape, count: UInt64(beyond), on: &shard)
+            return replyFiller(connection, format, count: UInt64(beyond), on: &shard)
         }
         if request.path.equals("/_test/crash") { Glibc.abort() }
-        if Router.serveByPathHandler(connection, request, shape, on: &shard) { return }
-        connection.replyError(shape, .notFound, "There is no such test route", on: &shard)
+        if Router.serveByPathHandler(connection, request: request, format: format, on: &shard) {
+            return
+        }
+        connection.replyError(format, .notFound, message: "There is no such test route", on: &shard)
     }
 
     private static func advanceClock(
-        _ connection: Connection, _ shape: ReplyFormat, ms: UInt64, on shard: inout Shard
+        _ connection: Connection, _ format: ReplyFormat, ms: UInt64, on shard: inout Shard
     ) {
         guard !shard.store.isInCluster else {
             return connection.replyError(
-                shape, .conflict, "A cluster keeps the real time", on: &shard)
+                format, .conflict, message: "A cluster keeps the real time", on: &shard)
         }
         guard Clock.testOffsetNs / 1_000_000 + ms <= Configuration.testClockMsMax else {
             return connection.replyError(
-                shape, .badRequest, "The clock cannot move that far", on: &shard)
+                format, .badRequest, message: "The clock cannot move that far", on: &shard)
         }
         Clock.advanceForTest(ms: ms)
         shard.nodeState.wakeAllShards()
         shard.nodeState.hooks.wakeSenderIfStarted()
         Signals.wakeMainThread()
         replyNumbers(
-            connection, shape,
-            ["ahead_ms": Clock.testOffsetNs / 1_000_000, "now_ms": Clock.wallMs()],
+            connection, format: format,
+            numbers: ["ahead_ms": Clock.testOffsetNs / 1_000_000, "now_ms": Clock.wallMs()],
             on: &shard)
     }
 
-    private static func replyCounts(
-        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+    private static func replyDebugCounters(
+        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
     ) {
         let neverMs = UInt64(Int32.max)
         let shardSleepMs = min(shard.takeLongestSleepMs(), neverMs)
         replyNumbers(
-            connection, shape,
-            [
+            connection, format: format,
+            numbers: [
                 "heap_bytes": UInt64(Memory.heapBytesInUse()),
                 "rendered_bytes": UInt64(RecordText.renderedBytes),
                 "shard_sleep_ms": shardSleepMs,
@@ -103,41 +109,43 @@ enum TestRoutes {
     }
 
     private static func replyNumbers(
-        _ connection: Connection, _ shape: ReplyFormat, _ numbers: KeyValuePairs<String, UInt64>,
+        _ connection: Connection, format: ReplyFormat, numbers: KeyValuePairs<String, UInt64>,
         on shard: inout Shard
     ) {
         let body = JSONText(fields: numbers.map { (Array($0.utf8), JSONText(value: $1)) }).bytes
-        connection.replyJSON(shape, body.bytes, on: &shard)
+        connection.replyJSON(format, body.bytes, on: &shard)
     }
 
     /// Damages the key `n` of the table `audited` on this node alone.
-    private static func damage(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    private static func corruptRecord(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        let key = Array("\(number(request, "n"))".utf8)
-        let drops = number(request, "drop") == 1
+        let key = Array("\(queryNumber(in: request, named: "n"))".utf8)
+        let drops = queryNumber(in: request, named: "drop") == 1
         let table = "audited".withBytes { shard.store.table($0, adding: false) }
         guard let table else {
-            return connection.replyError(shape, .notFound, "There is no such table", on: &shard)
+            return connection.replyError(
+                format, .notFound, message: "There is no such table", on: &shard)
         }
         let target = shard.store.shard(of: key.bytes, in: table)
         shard.run(onShard: target) {
             $0.corruptRecordForTest(RecordName(table: table, key: key), drops: drops)
         }
-        replyFiller(connection, shape, count: 0, on: &shard)
+        replyFiller(connection, format, count: 0, on: &shard)
     }
 
     private static func replyFiller(
-        _ connection: Connection, _ shape: ReplyFormat, count asked: UInt64, on shard: inout Shard
+        _ connection: Connection, _ format: ReplyFormat, count requested: UInt64,
+        on shard: inout Shard
     ) {
-        let count = min(asked, 8 << 20)
-        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
+        let count = min(requested, 8 << 20)
+        var writer = unsafe connection.beginReply(format, .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", "text/plain", into: &writer)
         HTTPReplyHead.writeFramingField(.length(count), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
         shard.commitOutput(connection, from: writer)
-        if shape.contains(.headOnly) { return }
+        if format.contains(.headOnly) { return }
         // Without free blocks, each short piece would be allocated, and never refused.
         let piece = [UInt8](
             repeating: UInt8(ascii: "x"), count: min(Int(count), BlockPool.blockBytes))
@@ -151,27 +159,27 @@ enum TestRoutes {
     }
 
     private static func replyStream(
-        _ connection: Connection, _ shape: ReplyFormat, count: UInt64, on shard: inout Shard
+        _ connection: Connection, _ format: ReplyFormat, count: UInt64, on shard: inout Shard
     ) {
-        let isFramed = !shape.contains(.version10)
+        let isFramed = !format.contains(.version10)
         if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
         var writer = unsafe connection.beginReply(
-            isFramed ? shape : shape.union(.closes), .ok, on: &shard)
+            isFramed ? format : format.union(.closes), .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", "text/plain", into: &writer)
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         HTTPReplyHead.writeEnd(into: &writer)
         shard.commitOutput(connection, from: writer)
-        if shape.contains(.headOnly) { return }
+        if format.contains(.headOnly) { return }
         connection.phase = .streaming
         connection.stream = .filler(count)
-        Requests.produce(connection, on: &shard)
+        Requests.produceReply(connection, on: &shard)
     }
 
     private static func replyEcho(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
+        var writer = unsafe connection.beginReply(format, .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", "application/octet-stream", into: &writer)
         HTTPReplyHead.writeFramingField(.length(UInt64(request.bodySpan.count)), into: &writer)
         HTTPReplyHead.writeEnd(into: &writer)
@@ -198,8 +206,8 @@ enum TestRoutes {
                 return shard.commitOutput(connection, from: writer)
             }
             var writer = unsafe shard.outputWriter(for: connection)
-            let room = writer.remaining - HTTPChunkWriter.overheadMax
-            let size = min(Int(min(left, UInt64(room))), filler.utf8CodeUnitCount)
+            let space = writer.remaining - HTTPChunkWriter.overheadMax
+            let size = min(Int(min(left, UInt64(space))), filler.utf8CodeUnitCount)
             if isFramed { HTTPChunkWriter.writeChunkHead(size, into: &writer) }
             writer.write(filler.bytes.extracting(first: size))
             if isFramed { HTTPChunkWriter.writeChunkEnd(into: &writer) }
@@ -210,15 +218,17 @@ enum TestRoutes {
     }
 
     /// The number that the query gives for a name, or 0.
-    private static func number(_ request: borrowing Request, _ name: StaticString) -> UInt64 {
+    private static func queryNumber(in request: borrowing Request, named name: StaticString)
+        -> UInt64
+    {
         let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard all.slice(item.name).equals(name) else { continue }
             var value: UInt64 = 0
             let digits = all.slice(item.value)
-            for place in 0..<min(digits.byteCount, 18) {
-                let digit = digits[place] &- 0x30
+            for index in 0..<min(digits.byteCount, 18) {
+                let digit = digits[index] &- 0x30
                 guard digit < 10 else { return 0 }
                 value = value * 10 + UInt64(digit)
             }

@@ -12,7 +12,7 @@ public enum Uploads {
         return limits
     }
 
-    /// Whether the parsed head is that of an upload which the node will look at.
+    /// Whether the parsed head is that of an upload which the node will examine.
     @inline(never)
     static func isUpload(_ connection: Connection, _ raw: RawSpan, on shard: borrowing Shard)
         -> Bool
@@ -26,7 +26,7 @@ public enum Uploads {
 
     /// Parses a head again whose body is too long for a record. True: it is an upload.
     @inline(never)
-    static func parsesAsUpload(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
+    static func reparseAsUpload(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
         -> Bool
     {
         HTTPRequestParser.parse(raw, limits: uploadLimits(on: shard), into: &shard[.http].head)
@@ -37,14 +37,15 @@ public enum Uploads {
     /// Routes an upload whose body has not arrived. A reply that comes before the body's end closes
     /// the connection.
     @inline(never)
-    static func answerUpload(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) {
+    static func routeUpload(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) {
         let request = unsafe shard[.http].request(raw)
-        let shape = Requests.shape(connection, request, on: &shard)
+        let format = Requests.replyFormat(connection, request, on: &shard)
         connection.flags.insert(.closeAfterReply)
-        Requests.beginNote(connection, request, on: &shard)
-        Router.route(connection, request, shape.union(.closes), on: &shard)
+        Requests.beginLogEntry(connection, request, on: &shard)
+        Router.route(connection, request: request, format: format.union(.closes), on: &shard)
         shard.attachLoggedRequestToReply(on: connection)
-        if upload(for: connection, on: shard)?.expectBody(keepingAlive: !shape.contains(.closes))
+        if uploadReceiver(for: connection, on: shard)?.expectBody(
+            keepingAlive: !format.contains(.closes))
             == true
         {
             connection.flags.remove(.closeAfterReply)
@@ -52,13 +53,14 @@ public enum Uploads {
     }
 
     @inline(never)
-    static func takeUploadBody(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
+    static func receiveUploadBody(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
         -> Int
     {
-        upload(for: connection, on: shard)?.receiveBody(bytes, from: connection, on: &shard) ?? 0
+        uploadReceiver(for: connection, on: shard)?.receiveBody(bytes, from: connection, on: &shard)
+            ?? 0
     }
 
-    static func upload(for connection: Connection, on shard: borrowing Shard) -> (
+    static func uploadReceiver(for connection: Connection, on shard: borrowing Shard) -> (
         any UploadReceiver
     )? {
         shard.producer(of: connection) as? any UploadReceiver

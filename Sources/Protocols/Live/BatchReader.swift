@@ -13,7 +13,7 @@ struct BatchReader {
     }
 
     private(set) var layout: Layout
-    /// The topic's log: its index in `FollowedLogs.places`, and how far the stream has read.
+    /// The topic's log: its index in `FollowedLogs.positions`, and how far the stream has read.
     private(set) var log: (index: Int, offset: LogOffset)?
 
     /// nil: the stream's bytes are its own. It has a form, is catching up, or its ids name other
@@ -23,8 +23,8 @@ struct BatchReader {
         if stream.sharesIDs { return }
         guard stream.isPlain, queue.isOfKey, let logs = stream.logs, logs.dialect == .events,
             stream.logsInID <= 1, let topic = queue.events.last?.frame.topic,
-            let index = logs.index(of: topic), logs.places[index].isNamed,
-            let offset = logs.places[index].from.offset
+            let index = logs.index(of: topic), logs.positions[index].isNamed,
+            let offset = logs.positions[index].from.offset
         else { return nil }
         layout.followsLog = true
         layout.hasPosition = stream.hasPositionInID(besideLogs: stream.logsInID)

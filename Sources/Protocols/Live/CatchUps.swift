@@ -9,22 +9,22 @@ import Storage
 import Wire
 
 /// Brings a subscription up to date: requests the missing data from the shards of its topic, and
-/// handles their answers.
+/// handles the pages that come back.
 ///
 /// A subscription is *live* when it receives changes as they happen. Before that it waits for an
-/// answer. The answer is ordered among those changes, so nothing is missed or delivered twice. The
-/// subscriptions of a slow client stop being live, and become live again in the same way: when its
-/// socket has drained, the newest state of its stale keys is requested.
+/// catch-up page. The page is ordered among those changes, so nothing is missed or delivered twice.
+/// The subscriptions of a slow client stop being live, and become live again in the same way: when
+/// its socket has drained, the newest state of its stale keys is requested.
 public enum CatchUps {
-    /// The most catch-up requests in flight for one stream. Their answers have to fit its buffer.
-    private static let askedMax: UInt16 = 8
+    /// The most catch-up requests in flight for one stream. Their pages have to fit its buffer.
+    private static let requestsInFlightMax: UInt16 = 8
     /// The serial of `requestOwnerCheck`. No catch-up request has it.
     private static let ownerCheckSerial: UInt32 = 0
 
     // MARK: Requesting
 
-    /// Requests a stream's catch-up data, as far as its buffer has room for the answers.
-    public static func askNext(_ stream: SubscriberID, on shard: inout Shard) {
+    /// Requests a stream's catch-up data, as far as its buffer has space for the pages.
+    public static func sendRequests(for stream: SubscriberID, on shard: inout Shard) {
         guard !shard[.subscribers][stream].flags.contains(.ended),
             shard.transport.connection(shard[.subscribers][stream].connection).state == .open
         else { return }
@@ -33,9 +33,9 @@ public enum CatchUps {
         {
             // Send `lagged` only after the client has read all earlier output.
             guard shard[.subscribers][stream].heldBytes == 0 else { return }
-            SlowSubscribers.reportLag(stream, on: &shard)
+            SlowSubscribers.reportLag(to: stream, on: &shard)
         }
-        guard shard[.subscribers][stream].pending > 0 else { return }
+        guard shard[.subscribers][stream].catchUpCount > 0 else { return }
         for subscription in shard[.subscribers].subscriptions(of: stream) {
             // Nothing can be sent before the reply's head, so request only the access checks that
             // the head waits for.
@@ -44,86 +44,93 @@ public enum CatchUps {
             {
                 return
             }
-            while !shard[.subscribers].topics[subscription].state.isLive, mayAsk(stream, on: &shard)
+            while !shard[.subscribers].topics[subscription].state.isLive,
+                maySendRequest(for: stream, on: &shard)
             {
-                guard askNext(subscription, stream, on: &shard) else { break }
+                guard sendNextRequest(for: subscription, of: stream, on: &shard) else { break }
             }
-            guard mayAsk(stream, on: &shard) else { return }
+            guard maySendRequest(for: stream, on: &shard) else { return }
         }
     }
 
-    /// Like `askNext`, but further pages are bulk work that waits for its tenant's turn.
+    /// Like `sendRequests`, but further pages are bulk work that waits for its tenant's turn.
     @inline(never)
     static func continueCatchUp(of stream: SubscriberID, on shard: inout Shard) {
-        guard shard[.subscribers][stream].pending > 0 else { return askNext(stream, on: &shard) }
+        guard shard[.subscribers][stream].catchUpCount > 0 else {
+            return sendRequests(for: stream, on: &shard)
+        }
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         if shard.turn.isBusy, shard.postponeOutputIfNeeded(of: connection) { return }
-        let askedCount = shard[.subscribers][stream].asked
+        let countBefore = shard[.subscribers][stream].requestsInFlight
         shard.beginTimedStep()
-        askNext(stream, on: &shard)
-        let hasAsked = shard[.subscribers][stream].asked > askedCount
-        shard.endTimedStep(of: connection, addingNs: hasAsked ? Shard.sliceNs : 0)
+        sendRequests(for: stream, on: &shard)
+        let hasSent = shard[.subscribers][stream].requestsInFlight > countBefore
+        shard.endTimedStep(of: connection, addingNs: hasSent ? Shard.sliceNs : 0)
     }
 
-    /// Answers may fill half of a stream's buffer. The rest is for changes that happen meanwhile:
-    /// if one of them finds no room, a list has to begin again.
-    private static func mayAsk(_ stream: SubscriberID, on shard: inout Shard) -> Bool {
-        let asked = shard[.subscribers][stream].asked
+    /// Pages may fill half of a stream's buffer. The rest is for changes that happen meanwhile:
+    /// if one of them finds no space, a list has to begin again.
+    private static func maySendRequest(for stream: SubscriberID, on shard: inout Shard) -> Bool {
+        let inFlight = shard[.subscribers][stream].requestsInFlight
         let held = Int(shard[.subscribers][stream].heldBytes)
-        if asked == 0, held < 4096 { return true }
-        return asked < askedMax
-            && held + (Int(asked) + 1) * EventPage.bytesMax <= shard.settings.streamBufferBytes / 2
+        if inFlight == 0, held < 4096 { return true }
+        return inFlight < requestsInFlightMax
+            && held + (Int(inFlight) + 1) * EventPage.bytesMax <= shard.settings.streamBufferBytes
+                / 2
     }
 
     /// Sends the next request of a subscription. False: it has none.
-    private static func askNext(
-        _ subscription: SubscriptionID, _ stream: SubscriberID, on shard: inout Shard
+    private static func sendNextRequest(
+        for subscription: SubscriptionID, of stream: SubscriberID, on shard: inout Shard
     ) -> Bool {
         let state = shard[.subscribers].topics[subscription].state
         let topic = shard[.subscribers].topics.topic(of: subscription)
         guard let catchUp = shard[.subscribers].catchUps[subscription] else {
             guard state.isWaiting else { return false }
-            let serial = shard[.subscribers].nextAskSerial()
-            shard[.subscribers].topics[subscription].state = state.asked(serial)
+            let serial = shard[.subscribers].nextRequestSerial()
+            shard[.subscribers].topics[subscription].state = state.requested(serial: serial)
             // Before the head is sent, the only question is whether the client may read the record.
             let isHeld = shard[.subscribers][stream].flags.contains(.headWaits)
-            ask(
-                stream, subscription, serial, isHeld ? .fromNow : state.missing, topic, after: [],
-                seq: 0, of: shard.store.shard(of: topic.key.bytes, in: topic.table), on: &shard)
+            sendRequest(
+                for: stream, subscription: subscription, serial: serial,
+                missing: isHeld ? .fromNow : state.missing, topic: topic, after: [],
+                seq: 0, to: shard.store.shard(of: topic.key.bytes, in: topic.table), on: &shard)
             return true
         }
         if catchUp.missing == .stale {
             guard let key = catchUp.stale.first(where: { $0.value == 0 })?.key else { return false }
-            let serial = shard[.subscribers].nextAskSerial()
+            let serial = shard[.subscribers].nextRequestSerial()
             catchUp.stale[key] = serial
             let staleKey = Topic(topic.table, isKey: true, key, hasher: shard.store.keyspace.hasher)
-            let other = shard.store.shard(of: key.bytes, in: topic.table)
-            ask(
-                stream, subscription, serial, .stale, staleKey, after: [], seq: 0, of: other,
+            let target = shard.store.shard(of: key.bytes, in: topic.table)
+            sendRequest(
+                for: stream, subscription: subscription, serial: serial, missing: .stale,
+                topic: staleKey, after: [], seq: 0, to: target,
                 isKeyUnderPrefix: true, on: &shard)
             return true
         }
-        for other in 0..<catchUp.parts.count where catchUp.parts[other].state == .waiting {
-            let serial = shard[.subscribers].nextAskSerial()
-            catchUp.parts[other].state = .asked
-            catchUp.parts[other].serial = serial
-            let part = catchUp.parts[other]
-            ask(
-                stream, subscription, serial, catchUp.missing, topic, after: part.after,
-                seq: part.seq, of: other, place: part.place, on: &shard)
+        for target in 0..<catchUp.parts.count where catchUp.parts[target].state == .waiting {
+            let serial = shard[.subscribers].nextRequestSerial()
+            catchUp.parts[target].state = .requested
+            catchUp.parts[target].serial = serial
+            let part = catchUp.parts[target]
+            sendRequest(
+                for: stream, subscription: subscription, serial: serial, missing: catchUp.missing,
+                topic: topic, after: part.after,
+                seq: part.seq, to: target, listPosition: part.listPosition, on: &shard)
             return true
         }
         return false
     }
 
-    private static func ask(
-        _ stream: SubscriberID, _ subscription: SubscriptionID, _ serial: UInt32,
-        _ missing: SubscriptionState.Missing, _ topic: Topic, after: [UInt8], seq: UInt64,
-        of target: Int, isKeyUnderPrefix: Bool = false, place: ListPosition? = nil,
+    private static func sendRequest(
+        for stream: SubscriberID, subscription: SubscriptionID, serial: UInt32,
+        missing: SubscriptionState.Missing, topic: Topic, after: [UInt8], seq: UInt64,
+        to target: Int, isKeyUnderPrefix: Bool = false, listPosition: ListPosition? = nil,
         on shard: inout Shard
     ) {
-        shard[.subscribers][stream].asked += 1
-        let head = Message.Ask(
+        shard[.subscribers][stream].requestsInFlight += 1
+        let head = Message.CatchUpRequest(
             connection: shard[.subscribers][stream].connection,
             stream: shard[.subscribers][stream].serial,
             subscription: subscription, serial: serial, missing: missing,
@@ -131,13 +138,14 @@ public enum CatchUps {
             isKey: topic.isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: topic.table,
             byteCount: UInt32(topic.key.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
-            payer: shard.tenant(
+            tenant: shard.tenant(
                 of: shard.transport.connection(shard[.subscribers][stream].connection)),
-            log: LogFollowing.logRequest(
-                topic, missing, isKeyUnderPrefix: isKeyUnderPrefix, stream, on: &shard),
-            place: place,
+            log: LogFollowing.makeLogRequest(
+                for: topic, missing: missing, isKeyUnderPrefix: isKeyUnderPrefix, stream: stream,
+                on: &shard),
+            listPosition: listPosition,
             endsAtMs: shard[.subscribers][stream].credential.endsAtMs)
-        post(head, about: topic, after: after, to: target, on: &shard)
+        sendRequestToShard(head, about: topic, after: after, to: target, on: &shard)
     }
 
     /// Asks a key's shard whether its record belongs to another user, which ends the stream. The
@@ -145,34 +153,37 @@ public enum CatchUps {
     static func requestOwnerCheck(for subscription: SubscriptionID, on shard: inout Shard) {
         let subscriber = shard[.subscribers][shard[.subscribers].topics[subscription].stream]
         let topic = shard[.subscribers].topics.topic(of: subscription)
-        let head = Message.Ask(
+        let head = Message.CatchUpRequest(
             connection: subscriber.connection, stream: subscriber.serial,
             subscription: subscription, serial: ownerCheckSerial, missing: .fromNow,
             caller: subscriber.credential.caller(atMs: shard.turn.wallMs), isKey: true,
             isKeyUnderPrefix: false, table: topic.table, byteCount: UInt32(topic.key.count),
-            afterCount: 0, hash: topic.hash, seq: 0, payer: subscriber.payer, log: nil)
-        post(
+            afterCount: 0, hash: topic.hash, seq: 0, tenant: subscriber.tenant, log: nil)
+        sendRequestToShard(
             head, about: topic, after: [],
             to: shard.store.shard(of: topic.key.bytes, in: topic.table), on: &shard)
     }
 
-    private static func post(
-        _ head: Message.Ask, about topic: Topic, after: [UInt8], to target: Int,
+    private static func sendRequestToShard(
+        _ head: Message.CatchUpRequest, about topic: Topic, after: [UInt8], to target: Int,
         on shard: inout Shard
     ) {
         guard target != shard.shardIndex else {
-            return Publishing.answer(head, topic.key, after: after, from: target, on: &shard)
+            return Publishing.handleCatchUpRequest(
+                head, key: topic.key, after: after, from: target, on: &shard)
         }
-        withMessage(head, topic.key, after, on: &shard) { $0.postMessageCopy($1, to: target) }
+        withRequestMessage(head, key: topic.key, after: after, on: &shard) {
+            $0.postMessageCopy($1, to: target)
+        }
     }
 
     /// A request in the form in which it travels between shards.
-    static func withMessage(
-        _ ask: Message.Ask, _ bytes: [UInt8], _ after: [UInt8], on shard: inout Shard,
+    static func withRequestMessage(
+        _ request: Message.CatchUpRequest, key: [UInt8], after: [UInt8], on shard: inout Shard,
         _ body: (inout Shard, MessageView) -> Void
     ) {
-        ask.withMessage(bodyCount: bytes.count + after.count) {
-            $0.write(bytes.bytes)
+        request.withMessage(bodyCount: key.count + after.count) {
+            $0.write(key.bytes)
             $0.write(after.bytes)
         } use: {
             body(&shard, $0)
@@ -181,7 +192,7 @@ public enum CatchUps {
 
     // MARK: Receiving
 
-    /// Handles a catch-up answer when it reaches the front of the event queue.
+    /// Handles a catch-up page when it reaches the front of the event queue.
     static func applyCatchUpPage(_ page: EventPage, on shard: inout Shard) {
         let head = page.head
         guard Int(head.connection) < shard.transport.slotCount,
@@ -199,7 +210,8 @@ public enum CatchUps {
         let state = shard[.subscribers].topics[subscription].state
         let connection = shard.transport.connection(head.connection)
         invariant(
-            shard[.subscribers][stream].pending <= shard[.subscribers][stream].subscriptionCount,
+            shard[.subscribers][stream].catchUpCount
+                <= shard[.subscribers][stream].subscriptionCount,
             "more subscriptions catch up than there are")
         if head.serial == ownerCheckSerial {
             if head.isUnavailable { return endUnavailableStream(connection, on: &shard) }
@@ -209,37 +221,37 @@ public enum CatchUps {
         var isSingleReplay = false
 
         if let catchUp = shard[.subscribers].catchUps[subscription] {
-            guard isAwaited(catchUp, head) else { return }
-            shard[.subscribers][stream].asked -= 1
+            guard isAwaitingPage(catchUp, head: head) else { return }
+            shard[.subscribers][stream].requestsInFlight -= 1
             if head.isUnavailable { return endUnavailableStream(connection, on: &shard) }
-            if head.isForgotten {
-                SlowSubscribers.restart(stream, on: &shard)
+            if head.isHistoryGone {
+                SlowSubscribers.restartStream(stream, on: &shard)
                 return continueCatchUp(of: stream, on: &shard)
             }
-            continueCatchUp(catchUp, page)
+            recordProgress(of: catchUp, after: page)
             isSingleReplay =
                 catchUp.missing == .replay && shard[.subscribers][stream].subscriptionCount == 1
                 && !shard[.subscribers][stream].spansShards
             if isDone(catchUp) {
                 shard[.subscribers].catchUps[subscription] = nil
                 shard[.subscribers].topics[subscription].state = .live
-                shard[.subscribers][stream].pending -= 1
+                shard[.subscribers][stream].catchUpCount -= 1
             }
         } else {
-            guard state.isAsked, state.serial == head.serial else { return }
-            shard[.subscribers][stream].asked -= 1
+            guard state.isRequested, state.serial == head.serial else { return }
+            shard[.subscribers][stream].requestsInFlight -= 1
             if head.isUnavailable { return endUnavailableStream(connection, on: &shard) }
             if shard[.subscribers][stream].flags.contains(.headWaits), !head.wantsEntries {
                 if head.isRefused {
                     return refuseStream(stream, forOwnerOf: head.subscription, on: &shard)
                 }
                 shard[.subscribers].topics[subscription].state = state.checked
-                Streams.sendHeadIfChecked(stream, on: &shard)
+                Streams.sendHeadIfAuthorized(to: stream, on: &shard)
                 return continueCatchUp(of: stream, on: &shard)
             }
             let next = head.isLast ? SubscriptionState.live : SubscriptionState(waitingFor: .stale)
             shard[.subscribers].topics[subscription].state = next
-            if head.isLast { shard[.subscribers][stream].pending -= 1 }
+            if head.isLast { shard[.subscribers][stream].catchUpCount -= 1 }
         }
         if head.isRefused, !shard[.subscribers][stream].mayGrow,
             let handler = shard.streamHandler(of: connection)
@@ -248,7 +260,7 @@ public enum CatchUps {
             shard.recordForcedClose(of: connection, because: "\(reason)")
             return handler.endStream(because: reason, mayRetry: false, on: &shard)
         }
-        Streams.sendHeadIfChecked(stream, on: &shard)
+        Streams.sendHeadIfAuthorized(to: stream, on: &shard)
         sendPage(page, to: stream, isSingleReplay: isSingleReplay, on: &shard)
     }
 
@@ -258,46 +270,50 @@ public enum CatchUps {
     ) {
         let head = page.head
         if !page.entries.isEmpty { shard[.subscribers][stream].lastEventMs = shard.turn.wallMs }
-        let isCurrent = shard[.subscribers][stream].pending == 0
-        if !isSingleReplay { shard[.subscribers].advance(stream, to: head.seq, on: Int(head.from)) }
+        let isCurrent = shard[.subscribers][stream].catchUpCount == 0
+        if !isSingleReplay {
+            shard[.subscribers].advancePosition(of: stream, to: head.seq, on: Int(head.from))
+        }
         if let translator = Translation.translator(of: stream, on: &shard) {
-            return Translation.translatePage(page, for: translator, stream, on: &shard)
+            return Translation.translatePage(page, for: translator, stream: stream, on: &shard)
         }
 
-        let isOfLog = head.wantsEntries && LogFollowing.applyEntries(page, stream, on: &shard)
+        let isOfLog = head.wantsEntries && LogFollowing.sendLogPage(page, to: stream, on: &shard)
         if isOfLog, head.endsStream { return }
 
         for (index, entry) in page.entries.enumerated() where !isOfLog {
             let isLast = index == page.entries.count - 1
             // With one topic on one shard, the client can resume after any of the missed changes.
             if isSingleReplay {
-                shard[.subscribers].advance(stream, to: entry.seq, on: Int(head.from))
+                shard[.subscribers].advancePosition(of: stream, to: entry.seq, on: Int(head.from))
             }
             let withID = isSingleReplay || isCurrent && isLast
             if let logHead = LogEventHead(in: entry.text.bytes) {
-                LogFollowing.replay(
-                    logHead, entry, to: head.subscription, stream, withID: withID, on: &shard)
+                LogFollowing.replayEntry(
+                    logHead, entry: entry, to: head.subscription, stream: stream, withID: withID,
+                    on: &shard)
             } else if let long = entry.long {
-                StreamOutput.sendEvent(stream, long, withID: withID, on: &shard)
+                StreamOutput.sendLongEvent(to: stream, bytes: long, withID: withID, on: &shard)
             } else if isLast, !withID {
-                StreamOutput.sendEvent(unended: entry.text.bytes, stream, on: &shard)
+                StreamOutput.sendUnterminatedEvent(entry.text.bytes, to: stream, on: &shard)
             } else {
-                StreamOutput.sendEvent(stream, entry.text.bytes, withID: withID, on: &shard)
+                StreamOutput.sendEvent(
+                    to: stream, text: entry.text.bytes, withID: withID, on: &shard)
             }
         }
         if isCurrent, !shard[.subscribers][stream].flags.contains(.isCurrent) {
-            shard[.subscribers].advance(stream, to: head.seq, on: Int(head.from))
+            shard[.subscribers].advancePosition(of: stream, to: head.seq, on: Int(head.from))
             shard[.subscribers][stream].flags.insert(.isCurrent)
             // Some clients deliver an id without data as an empty message. So a bare id is sent
             // only if the client needs it to resume, or if it ends the previous message.
             let isAwaited = !shard[.subscribers][stream].flags.isDisjoint(with: [
-                .skipsInitial, .isUnended,
+                .skipsInitial, .isUnterminated,
             ])
             if isAwaited, !isOfLog, page.entries.isEmpty || isSingleReplay {
-                StreamOutput.sendID(stream, on: &shard)
+                StreamOutput.sendID(to: stream, on: &shard)
             } else if !isOfLog, page.entries.isEmpty {
                 // Until it learns that nothing more comes, a client shows records that are gone.
-                StreamOutput.sendHeartbeat(stream, on: &shard)
+                StreamOutput.sendHeartbeat(to: stream, on: &shard)
             }
         }
         continueCatchUp(of: stream, on: &shard)
@@ -319,13 +335,13 @@ public enum CatchUps {
         Streams.endStream(connection, goesAway: true, on: &shard)
     }
 
-    private static func isAwaited(_ catchUp: CatchUp, _ head: EventPage.Head) -> Bool {
+    private static func isAwaitingPage(_ catchUp: CatchUp, head: EventPage.Head) -> Bool {
         if catchUp.missing == .stale {
             guard head.isKeyUnderPrefix else { return false }
             return catchUp.stale.contains { $0.value == head.serial }
         }
         let part = catchUp.parts[Int(head.from)]
-        return part.state == .asked && part.serial == head.serial
+        return part.state == .requested && part.serial == head.serial
     }
 
     private static func isDone(_ catchUp: CatchUp) -> Bool {
@@ -333,7 +349,7 @@ public enum CatchUps {
         return catchUp.parts.allSatisfy { $0.state == .live }
     }
 
-    private static func continueCatchUp(_ catchUp: CatchUp, _ page: EventPage) {
+    private static func recordProgress(of catchUp: CatchUp, after page: EventPage) {
         let head = page.head
         let last = page.lastKey
         if catchUp.missing == .stale {
@@ -345,8 +361,8 @@ public enum CatchUps {
         let from = Int(head.from)
         catchUp.parts[from].state = head.isLast ? .live : .waiting
         if !last.isEmpty { catchUp.parts[from].after = last }
-        if head.place?.current.isEmpty == true { catchUp.parts[from].after = [] }
-        catchUp.parts[from].place = head.place
+        if head.listPosition?.current.isEmpty == true { catchUp.parts[from].after = [] }
+        catchUp.parts[from].listPosition = head.listPosition
         catchUp.parts[from].seq = head.seq
     }
 }

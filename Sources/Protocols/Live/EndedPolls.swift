@@ -6,12 +6,12 @@ import ShardRuntime
 /// One append, or the end of one token, can end thousands at once. Each then reads its log, which
 /// takes time, reply slots and space in a mailbox. So they take turns.
 struct EndedPolls {
-    typealias Reply = (inout Shard, Connection, Credential) -> Void
+    typealias Completion = (inout Shard, Connection, Credential) -> Void
 
     struct Poll {
         let connection: UInt32
         var credential: Credential
-        let reply: Reply
+        let completion: Completion
     }
 
     /// About a millisecond's work.
@@ -30,14 +30,14 @@ struct EndedPolls {
     }
 
     /// A poll must not read what was appended after its login had ended.
-    mutating func revoke(where isEnded: (Credential) -> Bool) {
+    mutating func revokeCredentials(where isEnded: (Credential) -> Bool) {
         for poll in polls.values where isEnded(poll.credential) {
             polls[poll.connection]?.credential = Credential()
         }
     }
 
     /// nil: none waits, or this turn has had its share.
-    mutating func next(inTurn turn: UInt32) -> Poll? {
+    mutating func popNext(inTurn turn: UInt32) -> Poll? {
         if turn != self.turn {
             self.turn = turn
             countInTurn = 0

@@ -7,20 +7,21 @@ import Storage
 
 /// Reads a log for a subscriber, a page at a time, on the log's shard.
 public enum EntryPages {
-    enum EntriesAdded {
+    enum AddResult {
         case done
         /// The key is answered like any other.
         case noLog
-        case lacksMemory
+        case outOfMemory
     }
 
     static func addEntries(
-        _ topic: Topic, _ ask: Message.Ask, _ logRequest: Message.Ask.OfLog,
-        _ page: inout EventPage, on shard: inout Shard
-    ) -> EntriesAdded {
+        of topic: Topic, for request: Message.CatchUpRequest,
+        logRequest: Message.CatchUpRequest.LogRequest,
+        to page: inout EventPage, on shard: inout Shard
+    ) -> AddResult {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         var record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
-        let access = shard.store.readAccess(to: topic.table, for: ask.caller)
+        let access = shard.store.readAccess(to: topic.table, for: request.caller)
         let isHidden = unsafe record.map { unsafe !access.permits($0) } ?? false
         // To a client that may see other users' records, a hidden one looks absent.
         if isHidden, access.reach.contains(.others) { unsafe record = nil }
@@ -29,12 +30,13 @@ public enum EntryPages {
         let mayBeBehind = shard.store.isInCluster && logRequest.hasAllWrites != true
         let hasRead = logRequest.from.offset ?? .zero != .zero
         if !isLog, hasRead, mayBeBehind {
-            return lacksWrites(logRequest, &page)
+            return markMissingWrites(for: logRequest, in: &page)
         }
         switch logRequest.dialect {
         case .events: break
         case .durable:
-            return unsafe addRendered(isLog ? record : nil, key, logRequest, &page, on: &shard)
+            return unsafe addRenderedEntries(
+                of: isLog ? record : nil, at: key, logRequest: logRequest, to: &page, on: &shard)
         case .poll:
             let log = unsafe isLog ? record.map { unsafe Log($0) } : nil
             page.head.endsStream =
@@ -44,15 +46,17 @@ public enum EntryPages {
         guard let record = unsafe record else {
             guard logRequest.isExpected else { return .noLog }
             page.head.logEnd = .zero
-            if hasRead || ask.missing == .stale {
-                Publishing.addAbsence(of: topic, &page, on: &shard)
+            if hasRead || request.missing == .stale {
+                Publishing.addDeletedEvent(of: topic, to: &page, on: &shard)
             }
-            if logRequest.announces { add(.following, at: .zero, topic, &page, on: &shard) }
+            if logRequest.announces {
+                addControlEvent(.following, at: .zero, of: topic, to: &page, on: &shard)
+            }
             return .done
         }
         guard isLog else { return .noLog }
         guard shard.replyMemory.admits(EventPage.bytesMax) else {
-            return .lacksMemory
+            return .outOfMemory
         }
 
         let log = unsafe Log(record)
@@ -60,18 +64,21 @@ public enum EntryPages {
         var floor = LogOffset.zero
         if cursor.state == .gone || cursor.state == .ahead {
             if mayBeBehind, unsafe cursor.offset > log.start {
-                return lacksWrites(logRequest, &page)
+                return markMissingWrites(for: logRequest, in: &page)
             }
             floor = unsafe shard.store.recoveryOffset(forMissing: cursor.offset, in: log)
             cursor = unsafe shard.store.seek(log, to: .beyond(floor))
-            guard cursor.state == .ready else { return lacksWrites(logRequest, &page) }
+            guard cursor.state == .ready else {
+                return markMissingWrites(for: logRequest, in: &page)
+            }
             if !logRequest.isAfterReset || floor != logRequest.from.offset {
-                add(.reset, at: floor, topic, &page, on: &shard)
+                addControlEvent(.reset, at: floor, of: topic, to: &page, on: &shard)
             }
         }
         cursor.holesLeft = LogCursor.holesPerStep
         if let framing = logRequest.framing, page.entries.isEmpty,
-            unsafe EntryRuns.addRun(framing, of: log, topic, &cursor, &page, on: &shard)
+            unsafe EntryRuns.addRun(
+                framing, of: log, topic: topic, cursor: &cursor, to: &page, on: &shard)
         {
             page.head.logEnd = cursor.offset
             page.head.isLast = false
@@ -80,17 +87,21 @@ public enum EntryPages {
         var idBytes = 0
         while cursor.state == .ready {
             page.head.logEnd = max(floor, cursor.offset)
-            guard page.hasRoom(besides: idBytes) else { break }
+            guard page.hasCapacity(reserving: idBytes) else { break }
             guard let entry = unsafe shard.store.nextEntry(&cursor) else {
                 guard cursor.state == .ready else { break }
                 let end = unsafe max(floor, log.end)
                 page.head.logEnd = end
-                if unsafe log.isClosed { add(.closed, at: end, topic, &page, on: &shard) }
-                if logRequest.announces { add(.following, at: end, topic, &page, on: &shard) }
+                if unsafe log.isClosed {
+                    addControlEvent(.closed, at: end, of: topic, to: &page, on: &shard)
+                }
+                if logRequest.announces {
+                    addControlEvent(.following, at: end, of: topic, to: &page, on: &shard)
+                }
                 return .done
             }
-            guard unsafe add(entry, of: log, topic, &page, on: &shard) else {
-                if page.entries.isEmpty { return .lacksMemory }
+            guard unsafe addEntry(entry, of: log, topic: topic, to: &page, on: &shard) else {
+                if page.entries.isEmpty { return .outOfMemory }
                 break
             }
             idBytes += logRequest.idBytes
@@ -98,13 +109,14 @@ public enum EntryPages {
         if cursor.state == .paused { page.head.logEnd = cursor.offset }
         page.head.isLast = false
         let isStuck = page.entries.isEmpty && cursor.state != .ready && cursor.state != .paused
-        return isStuck ? lacksWrites(logRequest, &page) : .done
+        return isStuck ? markMissingWrites(for: logRequest, in: &page) : .done
     }
 
-    private static func addRendered(
-        _ record: Record?, _ key: Key, _ logRequest: Message.Ask.OfLog, _ page: inout EventPage,
+    private static func addRenderedEntries(
+        of record: Record?, at key: Key, logRequest: Message.CatchUpRequest.LogRequest,
+        to page: inout EventPage,
         on shard: inout Shard
-    ) -> EntriesAdded {
+    ) -> AddResult {
         guard let renderer = shard[.live].entryRenderer, let record = unsafe record,
             let offset = logRequest.from.offset
         else {
@@ -115,14 +127,15 @@ public enum EntryPages {
             record, at: key, after: offset, cursor: logRequest.cursor, on: &shard)
         {
         case .ended: page.head.endsStream = true
-        case .missing: return lacksWrites(logRequest, &page)
-        case .lacksMemory: return .lacksMemory
+        case .missing: return markMissingWrites(for: logRequest, in: &page)
+        case .outOfMemory: return .outOfMemory
         case .page(let text, let end, let isUpToDate, let isFinal):
             if let text {
                 guard shard.replyMemory.admits(max(text.count, EventPage.bytesMax)) else {
-                    return .lacksMemory
+                    return .outOfMemory
                 }
-                unsafe page.add(Array(record.key), seq: 0, textCount: text.count, text.write)
+                unsafe page.addEvent(
+                    for: Array(record.key), seq: 0, textCount: text.count, text.write)
             }
             page.head.logEnd = end
             page.head.isLast = isUpToDate
@@ -131,9 +144,11 @@ public enum EntryPages {
         return .done
     }
 
-    /// The answer needs writes of other nodes. If they do not come, the client should try elsewhere.
-    static func lacksWrites(_ logRequest: Message.Ask.OfLog, _ page: inout EventPage)
-        -> EntriesAdded
+    /// The page needs writes of other nodes. If they do not come, the client should try elsewhere.
+    static func markMissingWrites(
+        for logRequest: Message.CatchUpRequest.LogRequest, in page: inout EventPage
+    )
+        -> AddResult
     {
         page.head.awaitsWrites = logRequest.hasAllWrites == nil
         page.head.endsStream = true
@@ -142,30 +157,30 @@ public enum EntryPages {
 
     /// Answers a request again once this node has what the others have acknowledged.
     @inline(never)
-    static func answerAfterWrites(
-        _ ask: Message.Ask, _ key: [UInt8], from sender: Int, on shard: inout Shard
+    static func retryAfterReplication(
+        _ request: Message.CatchUpRequest, key: [UInt8], from sender: Int, on shard: inout Shard
     ) {
-        let again = { (me: inout Shard, hasAll: Bool) in
-            var ask = ask
-            ask.log?.hasAllWrites = hasAll
-            Publishing.answer(ask, key, after: [], from: sender, on: &me)
+        let retry = { (shard: inout Shard, hasAll: Bool) in
+            var request = request
+            request.log?.hasAllWrites = hasAll
+            Publishing.handleCatchUpRequest(request, key: key, after: [], from: sender, on: &shard)
         }
-        shard.afterCatchingUp(onLog: RecordName(table: ask.table, key: key), again)
+        shard.afterCatchingUp(onLog: RecordName(table: request.table, key: key), retry)
     }
 
-    private static func add(
-        _ kind: LogEventHead.Kind, at offset: LogOffset, _ topic: Topic, _ page: inout EventPage,
+    private static func addControlEvent(
+        _ kind: LogEventHead.Kind, at offset: LogOffset, of topic: Topic, to page: inout EventPage,
         on shard: inout Shard
     ) {
         let text = unsafe LogEventText(
             LogEventHead(kind, at: offset), table: shard.store.tableName(topic.table),
             key: topic.key.bytes.unsafeBuffer)
-        unsafe page.add(topic.key, text, count: text.byteCount)
+        unsafe page.addLogEvent(for: topic.key, text: text, count: text.byteCount)
     }
 
     /// False: there is no memory for a long entry now.
-    private static func add(
-        _ entry: LogEntry, of log: Log, _ topic: Topic, _ page: inout EventPage,
+    private static func addEntry(
+        _ entry: LogEntry, of log: Log, topic: Topic, to page: inout EventPage,
         on shard: inout Shard
     ) -> Bool {
         var text = unsafe LogEventText(
@@ -186,7 +201,7 @@ public enum EntryPages {
                 count = unsafe text.byteCount
             }
             if count <= ReplyMemory.inlineBytesMax {
-                unsafe page.add(topic.key, text, count: count)
+                unsafe page.addLogEvent(for: topic.key, text: text, count: count)
                 return true
             }
             event = shard.replyMemory.sharedText(
@@ -197,12 +212,12 @@ public enum EntryPages {
             }
         }
         guard let event else { return false }
-        page.add(topic.key, text.logHead, event)
+        page.addLongLogEvent(for: topic.key, head: text.logHead, bytes: event)
         return true
     }
 
     /// Lets a feature write the events of streams in the dialect `durable`.
-    public static func render(with renderer: any EntryRenderer, on shard: inout Shard) {
+    public static func installRenderer(_ renderer: any EntryRenderer, on shard: inout Shard) {
         invariant(shard[.live].entryRenderer == nil, "two features render entries")
         shard[.live].entryRenderer = renderer
     }

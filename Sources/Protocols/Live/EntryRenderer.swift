@@ -23,5 +23,5 @@ public enum RenderedEntries {
     /// This node lacks the offset, which another node may have.
     case missing
     /// The shard asks again when there is memory.
-    case lacksMemory
+    case outOfMemory
 }

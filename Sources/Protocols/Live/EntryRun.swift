@@ -16,7 +16,7 @@ final class EntryRun {
         /// The log's name in the ids. nil: the entries have no ids.
         let logName: UInt32?
 
-        /// Writes the same bytes as `StreamOutput.sendEvent`. The text has `count` bytes.
+        /// Writes the same bytes as `StreamOutput` sends for an event. The text has `count` bytes.
         @unsafe func write(_ text: LogEventText, count: Int, into writer: inout ByteWriter) {
             // The head needs the id's length.
             let start = writer.count
@@ -62,7 +62,7 @@ final class EntryRun {
 
     struct Mark {
         let offset: LogOffset
-        /// The length of the entry in the log, and its place in the run's bytes.
+        /// The length of the entry in the log, and its offset in the run's bytes.
         let entryBytes: Int
         let start: Int
     }
@@ -80,7 +80,7 @@ final class EntryRun {
 
 /// Finds the runs of a shard's logs that some reader still has to send. It keeps none alive.
 struct RecentRuns {
-    private struct Known {
+    private struct CachedRun {
         let name: EntryRun.Name
         let offsets: ClosedRange<LogOffset>
         /// Of a short run: the log's end when it was made.
@@ -93,10 +93,12 @@ struct RecentRuns {
     /// Once its log has grown, a shorter run is not worth a send of its own.
     private static let shortBytesMax = 8 * 1024
 
-    private var runs: [Known] = []
+    private var runs: [CachedRun] = []
 
     /// The newest run that may have the entry at `offset`.
-    func find(_ name: EntryRun.Name, _ offset: LogOffset, logEnd: LogOffset) -> SharedBytes? {
+    func findRun(named name: EntryRun.Name, containing offset: LogOffset, logEnd: LogOffset)
+        -> SharedBytes?
+    {
         for index in runs.indices.reversed()
         where runs[index].name == name && runs[index].offsets.contains(offset) {
             if runs[index].logEnd ?? logEnd == logEnd, let bytes = runs[index].bytes {
@@ -107,7 +109,7 @@ struct RecentRuns {
     }
 
     mutating func add(
-        _ bytes: SharedBytes, _ name: EntryRun.Name, _ offsets: ClosedRange<LogOffset>,
+        _ bytes: SharedBytes, named name: EntryRun.Name, offsets: ClosedRange<LogOffset>,
         logEnd: LogOffset
     ) {
         if runs.count == Self.countMax {
@@ -116,6 +118,6 @@ struct RecentRuns {
         }
         let isShort = bytes.count <= Self.shortBytesMax
         runs.append(
-            Known(name: name, offsets: offsets, logEnd: isShort ? logEnd : nil, bytes: bytes))
+            CachedRun(name: name, offsets: offsets, logEnd: isShort ? logEnd : nil, bytes: bytes))
     }
 }

@@ -12,43 +12,48 @@ import Wire
 /// a run, and so joins the readers that are a little behind it.
 enum EntryRuns {
     /// A reader that needs less than this part of a run gets a copy, and does not keep all of it.
-    private static let copiedRunPart = 8
+    private static let copiedRunDivisor = 8
 
     /// Begins a page with a run, if the next entry fits one. True: the page must end after it.
     static func addRun(
-        _ framing: EntryRun.Framing, of log: Log, _ topic: Topic, _ cursor: inout LogCursor,
-        _ page: inout EventPage, on shard: inout Shard
+        _ framing: EntryRun.Framing, of log: Log, topic: Topic, cursor: inout LogCursor,
+        to page: inout EventPage, on shard: inout Shard
     ) -> Bool {
         let name = unsafe EntryRun.Name(
             hash: topic.hash, table: topic.table, isJSON: log.holdsJSON, framing: framing)
         var ahead = cursor
-        guard let first = unsafe nextInRun(&ahead, of: log, framing, on: &shard) else {
+        guard let first = unsafe nextRunEntry(at: &ahead, of: log, framing: framing, on: &shard)
+        else {
             return false
         }
-        if let known = unsafe shard[.live].runs.find(name, first.offset, logEnd: log.end),
-            let start = unsafe pass(known, from: first.offset, &cursor, on: &shard)
+        if let cached = unsafe shard[.live].runs.findRun(
+            named: name, containing: first.offset, logEnd: log.end),
+            let start = unsafe skipRun(cached, from: first.offset, cursor: &cursor, on: &shard)
         {
-            if known.count - start < known.count / copiedRunPart,
-                let rest = sharedCopy(known.span.extracting(start...), on: &shard)
+            if cached.count - start < cached.count / copiedRunDivisor,
+                let rest = sharedCopy(of: cached.span.extracting(start...), on: &shard)
             {
                 page.add(run: rest, from: 0, of: topic)
             } else {
-                page.add(run: known, from: start, of: topic)
+                page.add(run: cached, from: start, of: topic)
             }
         } else {
-            guard let made = unsafe makeRun(name, of: log, topic, &cursor, on: &shard) else {
+            guard
+                let made = unsafe makeRun(name, of: log, topic: topic, cursor: &cursor, on: &shard)
+            else {
                 return false
             }
-            unsafe shard[.live].runs.add(made, name, first.offset...cursor.offset, logEnd: log.end)
+            unsafe shard[.live].runs.add(
+                made, named: name, offsets: first.offset...cursor.offset, logEnd: log.end)
             page.add(run: made, from: 0, of: topic)
         }
         ahead = cursor
-        return unsafe nextInRun(&ahead, of: log, framing, on: &shard) != nil
+        return unsafe nextRunEntry(at: &ahead, of: log, framing: framing, on: &shard) != nil
     }
 
     /// If entries have no ids, the log's last one is in no run: it carries the stream's position.
-    private static func nextInRun(
-        _ cursor: inout LogCursor, of log: Log, _ framing: EntryRun.Framing, on shard: inout Shard
+    private static func nextRunEntry(
+        at cursor: inout LogCursor, of log: Log, framing: EntryRun.Framing, on shard: inout Shard
     ) -> LogEntry? {
         guard let entry = unsafe shard.store.nextEntry(&cursor) else { return nil }
         return unsafe framing.logName == nil && entry.offset == log.end ? nil : entry
@@ -56,8 +61,8 @@ enum EntryRuns {
 
     /// Moves the cursor to the run's end, and returns where the entry at `offset` begins in its
     /// bytes. nil: the log has other entries now.
-    @unsafe private static func pass(
-        _ bytes: SharedBytes, from offset: LogOffset, _ cursor: inout LogCursor,
+    @unsafe private static func skipRun(
+        _ bytes: SharedBytes, from offset: LogOffset, cursor: inout LogCursor,
         on shard: inout Shard
     ) -> Int? {
         guard let run = bytes.source as? EntryRun,
@@ -76,14 +81,16 @@ enum EntryRuns {
     /// Frames as many entries as fit one send. nil: memory is short, or the first entry is long, and
     /// so is shared by itself.
     private static func makeRun(
-        _ name: EntryRun.Name, of log: Log, _ topic: Topic, _ cursor: inout LogCursor,
+        _ name: EntryRun.Name, of log: Log, topic: Topic, cursor: inout LogCursor,
         on shard: inout Shard
     ) -> SharedBytes? {
         ByteWriter.withScratch(capacity: StreamOutput.batchBytesMax) { writer -> SharedBytes? in
             var marks: [EntryRun.Mark] = []
             var ahead = cursor
             var end = cursor
-            while let entry = unsafe nextInRun(&ahead, of: log, name.framing, on: &shard) {
+            while let entry = unsafe nextRunEntry(
+                at: &ahead, of: log, framing: name.framing, on: &shard)
+            {
                 let entryBytes = unsafe entry.bytes.count
                 guard entryBytes <= ReplyMemory.inlineBytesMax else { break }
                 let text = unsafe LogEventText(
@@ -101,7 +108,7 @@ enum EntryRuns {
             guard !marks.isEmpty else { return nil }
             let held = HeldBytes(countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
             guard let run = EntryRun(marks, heldBy: held),
-                let bytes = sharedCopy(writer.bytes(), on: &shard)
+                let bytes = sharedCopy(of: writer.bytes(), on: &shard)
             else { return nil }
             bytes.source = run
             cursor = end
@@ -109,7 +116,7 @@ enum EntryRuns {
         }
     }
 
-    private static func sharedCopy(_ bytes: RawSpan, on shard: inout Shard) -> SharedBytes? {
+    private static func sharedCopy(of bytes: RawSpan, on shard: inout Shard) -> SharedBytes? {
         SharedBytes.make(bytes.count, countedIn: shard.clientMemory, for: shard.replyMemory.tenant)
         {
             $0.write(bytes)

@@ -5,7 +5,7 @@ import ShardRuntime
 
 extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.
-    struct Listen: MessageHead {
+    struct SubscriptionChange: MessageHead {
         static var kind: Kind { .subscribe }
         let kind = Self.kind
         var subscription: SubscriptionID
@@ -20,7 +20,7 @@ extension Message {
 
     /// Requests the data that a subscription needs to catch up. The topic's bytes follow, then the
     /// key after which a list continues.
-    struct Ask: MessageHead {
+    struct CatchUpRequest: MessageHead {
         static var kind: Kind { .subscriptionRequest }
         let kind = Self.kind
         var connection: UInt32
@@ -38,10 +38,10 @@ extension Message {
         var hash: UInt64
         /// For a replay: the last change that the client has received.
         var seq: UInt64
-        var payer: Tenant
-        var log: OfLog?
+        var tenant: Tenant
+        var log: LogRequest?
         /// For a prefix of a spread table. The page lists the current groups.
-        var place: ListPosition? = nil
+        var listPosition: ListPosition? = nil
         /// In the request of another node: what its rules let the caller read.
         var reach = OwnerSet.nothing
         /// When the request first needed another node; 0 if it has not.
@@ -50,7 +50,7 @@ extension Message {
         var endsAtMs = Int64.max
 
         /// A request may wait for memory or another node for longer than its token lasts.
-        mutating func checkExpiry(atMs nowMs: Int64) {
+        mutating func dropCallerIfExpired(atMs nowMs: Int64) {
             if nowMs >= endsAtMs { caller = .nobody }
         }
     }
@@ -63,7 +63,7 @@ extension Message {
     }
 
     /// The receiver was too far behind: it has lost changes of the sending shard.
-    struct Lost: MessageHead {
+    struct EventsLost: MessageHead {
         static var kind: Kind { .lost }
         let kind = Self.kind
     }

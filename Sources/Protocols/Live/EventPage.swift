@@ -21,7 +21,7 @@ struct EventPage {
         /// The record belongs to another user, so the client may not read it.
         var isRefused = false
         /// The changes that the client missed are no longer kept.
-        var isForgotten = false
+        var isHistoryGone = false
         /// The page answers a request for one stale key, whose events the subscriber has missed.
         var isKeyUnderPrefix = false
         /// The request was for the entries of a log.
@@ -33,7 +33,7 @@ struct EventPage {
         /// No node that has the records has answered in time.
         var isUnavailable = false
         /// How far the prefix of a spread table is listed after this page.
-        var place: ListPosition? = nil
+        var listPosition: ListPosition? = nil
         /// The page answers no request, and only carries this.
         var sourceChange: SourceChange? = nil
         /// Where the reader of a log stands after this page; nil if the key holds no log.
@@ -86,10 +86,10 @@ struct EventPage {
 
     init(_ head: Head) { self.head = head }
 
-    var isFull: Bool { !hasRoom(besides: 0) }
+    var isFull: Bool { !hasCapacity(reserving: 0) }
 
     /// `bytes` is what the stream will add to the page's events.
-    func hasRoom(besides bytes: Int) -> Bool { count + longCount + bytes < Self.bytesMax }
+    func hasCapacity(reserving bytes: Int) -> Bool { count + longCount + bytes < Self.bytesMax }
 
     mutating func add(_ entry: Entry) {
         entries.append(entry)
@@ -98,32 +98,34 @@ struct EventPage {
     }
 
     /// Adds an entry; `write` writes exactly `textCount` bytes.
-    mutating func add(
-        _ key: [UInt8], seq: UInt64, textCount: Int, _ write: (inout ByteWriter) -> Void
+    mutating func addEvent(
+        for key: [UInt8], seq: UInt64, textCount: Int, _ write: (inout ByteWriter) -> Void
     ) {
         let text = [UInt8](capacity: textCount, writing: write)
         add(Entry(seq: seq, key: key, text: text, long: nil))
     }
 
     /// Adds an event that is sent from shared memory: a `LongEvent`.
-    mutating func add(_ key: [UInt8], seq: UInt64, _ event: SharedBytes) {
+    mutating func addLongEvent(for key: [UInt8], seq: UInt64, bytes event: SharedBytes) {
         add(Entry(seq: seq, key: key, text: [], long: event))
     }
 
     /// Adds an event of a log, whose text has `count` bytes.
-    @unsafe mutating func add(_ key: [UInt8], _ text: LogEventText, count: Int) {
-        add(key, seq: head.seq, textCount: LogEventHead.byteCount + count) {
+    @unsafe mutating func addLogEvent(for key: [UInt8], text: LogEventText, count: Int) {
+        addEvent(for: key, seq: head.seq, textCount: LogEventHead.byteCount + count) {
             text.logHead.write(into: &$0)
             unsafe text.write(into: &$0)
         }
     }
 
-    mutating func add(_ key: [UInt8], _ logHead: LogEventHead, _ event: SharedBytes) {
+    mutating func addLongLogEvent(
+        for key: [UInt8], head logHead: LogEventHead, bytes event: SharedBytes
+    ) {
         let text = [UInt8](capacity: LogEventHead.byteCount) { logHead.write(into: &$0) }
         add(Entry(seq: head.seq, key: key, text: text, long: event))
     }
 
-    /// Begins the page with the bytes of an `EntryRun`. They take none of the page's room.
+    /// Begins the page with the bytes of an `EntryRun`. They do not count towards the page's size.
     mutating func add(run: SharedBytes, from start: Int, of topic: Topic) {
         invariant(entries.isEmpty, "a run does not begin its page")
         head.runBytes = UInt16(run.count - start)

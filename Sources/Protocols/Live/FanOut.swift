@@ -17,7 +17,7 @@ import Storage
 /// it has come, and one send carries many events.
 enum FanOut {
     /// How many streams get a lone event in one turn: a millisecond of sending in the kernel. Each
-    /// send is a completion in the next batch, which must have room for everybody's requests as
+    /// send is a completion in the next batch, which must have space for everybody's requests as
     /// well. If every turn made more completions than the next one can take, requests would wait
     /// longer and longer.
     private static let sendsPerTurn = 128
@@ -65,69 +65,71 @@ enum FanOut {
     // MARK: Sorting by topic
 
     /// Whether there is more to deliver in the next turn.
-    static func hasToFanOut(on shard: inout Shard) -> Bool {
-        shard[.subscribers].turnCount > 0 || shard[.subscribers].queue.count > 0
+    static func hasPendingEvents(on shard: inout Shard) -> Bool {
+        shard[.subscribers].scheduledCount > 0 || shard[.subscribers].queue.count > 0
     }
 
     /// Delivers waiting events, as many as one turn allows.
     @inline(never)
-    static func fanOut(on shard: inout Shard) {
-        let sends = sendsInTurn(on: shard)
+    static func deliverPendingEvents(on shard: inout Shard) {
+        let sends = sendBudget(on: shard)
         var left = sends
-        sortArrivals(&left, on: &shard)
-        var budget = max(left, sends / 4) * cost(events: 1)
-        while budget > 0, let queue = shard[.subscribers].takeTurn() {
-            let share = budget / (shard[.subscribers].turnCount + 1)
+        dispatchArrivedEvents(sendsLeft: &left, on: &shard)
+        var budget = max(left, sends / 4) * deliveryCost(events: 1)
+        while budget > 0, let queue = shard[.subscribers].popScheduledQueue() {
+            let share = budget / (shard[.subscribers].scheduledCount + 1)
             budget -=
                 shard.turn.isPaused
-                ? advanceInPause(queue, share: share, on: &shard)
-                : deliver(queue, share: share, on: &shard)
+                ? deliverDuringPause(queue, share: share, on: &shard)
+                : deliverQueue(queue, share: share, on: &shard)
         }
     }
 
     @inline(__always)
-    private static func deliver(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int {
+    private static func deliverQueue(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int
+    {
         shard.transport.isPaced
-            ? PacedTopics.pace(queue, share: share, on: &shard)
-            : advance(queue, share: share, on: &shard)
+            ? PacedTopics.deliverPaced(queue, share: share, on: &shard)
+            : advanceRound(queue, share: share, on: &shard)
     }
 
     /// Lets a quiet topic go on while bulk work waits for the CPU quota. Returns the cost.
     @inline(never)
-    private static func advanceInPause(_ queue: TopicQueue, share: Int, on shard: inout Shard)
+    private static func deliverDuringPause(_ queue: TopicQueue, share: Int, on shard: inout Shard)
         -> Int
     {
-        let left = sendsInPause * cost(events: 1) - shard[.subscribers].paused.work(of: queue)
+        let left =
+            sendsInPause * deliveryCost(events: 1) - shard[.subscribers].paused.workDone(by: queue)
         guard left > 0 else {
             shard[.subscribers].paused.add(queue)
             return 1
         }
         let topic = queue.topic
-        let work = deliver(queue, share: min(share, left), on: &shard)
-        shard[.subscribers].paused.count(work: work, of: topic)
+        let work = deliverQueue(queue, share: min(share, left), on: &shard)
+        shard[.subscribers].paused.recordWork(work, of: topic)
         return work
     }
 
-    private static func sendsInTurn(on shard: borrowing Shard) -> Int {
+    private static func sendBudget(on shard: borrowing Shard) -> Int {
         shard.transport.driver.isBehind ? sendsWhenBehind : sendsPerTurn
     }
 
     /// What the visits of one turn may cost.
     static func fanOutBudget(on shard: borrowing Shard) -> Int {
-        sendsInTurn(on: shard) * cost(events: 1)
+        sendBudget(on: shard) * deliveryCost(events: 1)
     }
 
     /// The work of one visit, in sixteenths of a send.
-    private static func cost(events: Int, bytes: Int = 0) -> Int {
+    private static func deliveryCost(events: Int, bytes: Int = 0) -> Int {
         events == 0 ? 1 : 10 + 6 * events + min(bytes, StreamOutput.batchBytesMax) / 512
     }
 
     /// Moves events to the queues of their topics, and applies the pages between them.
-    private static func sortArrivals(_ sends: inout Int, on shard: inout Shard) {
+    private static func dispatchArrivedEvents(sendsLeft sends: inout Int, on shard: inout Shard) {
         var freePages = freePagesPerTurn
         while let item = shard[.subscribers].queue.popFirst() {
             switch item {
-            case .event(let frame): sort(frame, on: &shard)
+            case .event(let frame): appendToTopicQueues(frame, on: &shard)
             case .page(var page):
                 // Events wait behind pages, but not without a limit.
                 if shard[.subscribers].queue.count > shard.settings.capacities.topicEvents {
@@ -145,53 +147,58 @@ enum FanOut {
                         .stream
                     {
                         cost +=
-                            deliverAll(to: stream, through: shard[.subscribers].order, on: &shard)
+                            deliverAllWaitingEvents(
+                                to: stream, through: shard[.subscribers].order, on: &shard)
                             / 64
                     }
                     CatchUps.applyCatchUpPage(page, on: &shard)
-                } else if !FeedSources.restartStreams(after: &page.head, &sends, on: &shard) {
+                } else if !FeedSources.restartStreams(after: &page.head, budget: &sends, on: &shard)
+                {
                     return shard[.subscribers].queue.putBack(.page(page))
                 }
                 sends -= cost
-            case .lost(let target): restartStreams(of: target, on: &shard)
+            case .lost(let target): restartStreams(afterLossFrom: target, on: &shard)
             }
         }
     }
 
-    private static func sort(_ frame: EventFrame, on shard: inout Shard) {
+    private static func appendToTopicQueues(_ frame: EventFrame, on shard: inout Shard) {
         let key = frame.topic.key
         let topics = shard[.subscribers].topics.matchingTopics(
             in: frame.change.table, hash: frame.change.hash, key: key.bytes)
         guard !topics.isEmpty else { return }
         for topic in topics {
-            let queue = shard[.subscribers].topicQueue(of: topic)
+            let queue = shard[.subscribers].findOrAddQueue(of: topic)
             let isLost = frame.change.isMessage && mustDrop(frame, from: queue)
             let event = TopicQueue.Event(
                 frame: frame, order: EventOrder(number: shard[.subscribers].order.number &+ 1),
                 queuedMs: shard.turn.nowMs, isShared: topics.count > 1, isLost: isLost)
             queue.append(event)
             if event.messageBytes > 0 {
-                Self.countMessages(
+                Self.countMessageBytes(
                     event.messageBytes, of: Self.publisher(of: frame), in: queue, on: &shard)
             }
             // Among thousands of topics, a turn comes too late to bound the memory.
-            if queue.isBehind(roundBytes: 0, nowMs: shard.turn.nowMs), isCrowded(on: &shard) {
-                shorten(queue, on: &shard)
+            if queue.isBehind(roundBytes: 0, nowMs: shard.turn.nowMs), isOverFrameBudget(on: &shard)
+            {
+                conflateOrAbandon(queue, on: &shard)
             }
         }
         shard[.subscribers].order.number &+= 1
-        if shard[.subscribers].order.number.trailingZeroBitCount >= 30 { renewOrders(on: &shard) }
+        if shard[.subscribers].order.number.trailingZeroBitCount >= 30 {
+            preventOrderWraparound(on: &shard)
+        }
     }
 
-    /// Keeps the place of an idle stream from wrapping around into the future.
-    private static func renewOrders(on shard: inout Shard) {
+    /// Keeps an idle stream's `lastDelivered` from wrapping around into the future.
+    private static func preventOrderWraparound(on shard: inout Shard) {
         let oldest = EventOrder(number: shard[.subscribers].order.number &- 1 << 29)
         for index in shard.transport.connectionNumbers {
             guard case .events(let stream) = shard.transport.connection(index).stream else {
                 continue
             }
-            if oldest.isAfter(shard[.subscribers][stream].served) {
-                shard[.subscribers][stream].served = oldest
+            if oldest.isAfter(shard[.subscribers][stream].lastDelivered) {
+                shard[.subscribers][stream].lastDelivered = oldest
             }
         }
     }
@@ -208,23 +215,23 @@ enum FanOut {
 
     /// Counts bytes that enter or leave a queue. A publisher waits while it has its share.
     @inline(never)
-    private static func countMessages(
+    private static func countMessageBytes(
         _ bytes: Int, of publisher: RecordOwner, in queue: TopicQueue, on shard: inout Shard
     ) {
-        for change in queue.shares.add(bytes, of: publisher) {
+        for change in queue.shares.addBytes(bytes, of: publisher) {
             let name = queue.name ?? TopicScope(shard[.subscribers].topic(of: queue))
             queue.name = name
-            announce(change, to: name, on: &shard)
+            announceShareChange(change, in: name, on: &shard)
         }
         if queue.shares.isEmpty { queue.name = nil }
-        for change in shard[.live].messageShares.add(bytes, of: publisher) {
-            announce(change, to: .all, on: &shard)
+        for change in shard[.live].messageShares.addBytes(bytes, of: publisher) {
+            announceShareChange(change, in: .all, on: &shard)
         }
     }
 
     /// Makes a topic full for a publisher, or ends that and wakes the messages that wait.
-    static func announce(
-        _ change: MessageShares.Change, to name: TopicScope, on shard: inout Shard
+    static func announceShareChange(
+        _ change: MessageShares.Change, in name: TopicScope, on shard: inout Shard
     ) {
         shard[.live].shared.fullTopics.apply(change, to: name)
         guard !change.isFull else { return }
@@ -239,19 +246,19 @@ enum FanOut {
 
     // MARK: Rounds
 
-    /// A round's events fit one send, and leave room in a stream's buffer.
+    /// A round's events fit one send, and leave space in a stream's buffer.
     static func roundBytesMax(on shard: borrowing Shard) -> Int {
         min(StreamOutput.batchBytesMax, shard.settings.streamBufferBytes / 4)
     }
 
     /// Gives a topic its turn: at least one visit. Returns the cost.
-    static func advance(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int {
+    static func advanceRound(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int {
         let (roundBytes, backlogBytes) =
             shard.transport.isPaced
             ? PacedTopics.pacedLimits(of: queue, on: shard)
             : (roundBytesMax(on: shard), roundBytesMax(on: shard))
         if !queue.isAbandoned, queue.isBehind(roundBytes: backlogBytes, nowMs: shard.turn.nowMs) {
-            shorten(queue, on: &shard)
+            conflateOrAbandon(queue, on: &shard)
         }
         var spent = 1
         if !queue.isAbandoned {
@@ -263,18 +270,19 @@ enum FanOut {
             spent = 0
         }
         if shard.transport.isPaced {
-            spent += PacedTopics.visitPaced(queue, share: share, on: &shard)
+            spent += PacedTopics.deliverToSubscribers(of: queue, share: share, on: &shard)
         } else {
             while queue.nextSubscription != .null, spent < max(1, share) {
                 spent +=
                     SlowSubscribers.mustWithhold(in: queue, on: &shard)
-                    ? withholdNext(of: queue, on: &shard) : visitNext(of: queue, on: &shard)
+                    ? withholdFromNextSubscriber(of: queue, on: &shard)
+                    : deliverToNextSubscriber(of: queue, on: &shard)
             }
         }
         if queue.nextSubscription == .null, !shard.transport.isPaced || queue.pacing.unpaid == nil {
             endRound(of: queue, on: &shard)
         } else {
-            shard[.subscribers].giveTurn(to: queue)
+            shard[.subscribers].schedule(queue)
         }
         return max(1, spent)
     }
@@ -282,7 +290,7 @@ enum FanOut {
     private static func endRound(of queue: TopicQueue, on shard: inout Shard) {
         if queue.messageBytes > 0 {
             for event in queue.endingEvents where event.messageBytes > 0 {
-                countMessages(
+                countMessageBytes(
                     -event.messageBytes, of: publisher(of: event.frame), in: queue, on: &shard)
             }
         }
@@ -299,9 +307,9 @@ enum FanOut {
         if shard.transport.isPaced { queue.pacing.endRound(isIdle: queue.count == 0) }
         if queue.messageBytes > 0 {
             // A stream may get only one send in a turn. More rounds would make the fastest reader lag.
-            shard.runLater(onShard: shard.shardIndex) { $0[.subscribers].giveTurn(to: queue) }
+            shard.runLater(onShard: shard.shardIndex) { $0[.subscribers].schedule(queue) }
         } else if queue.count > 0 {
-            shard[.subscribers].giveTurn(to: queue)
+            shard[.subscribers].schedule(queue)
         } else {
             shard[.subscribers].queues[queue.topic] = nil
             if shard[.subscribers].spareQueues.count < spareQueuesMax, queue.events.capacity < 256 {
@@ -325,7 +333,7 @@ enum FanOut {
     // MARK: Visits
 
     /// Gives the next subscriber the round's events that it lacks. Returns the cost.
-    static func visitNext(of queue: TopicQueue, on shard: inout Shard) -> Int {
+    static func deliverToNextSubscriber(of queue: TopicQueue, on shard: inout Shard) -> Int {
         let subscription = queue.nextSubscription
         invariant(
             shard[.subscribers].topics[subscription].topic == queue.topic,
@@ -334,49 +342,52 @@ enum FanOut {
         let stream = shard[.subscribers].topics[subscription].stream
         let heldBytes = shard[.subscribers][stream].heldBytes
         queue.visitedCount += 1
-        let start = queue.index(after: shard[.subscribers][stream].served)
-        guard start < queue.taken else { return cost(events: 0) }
-        let events = start..<queue.taken
-        let last = queue.events[queue.taken - 1].order
+        let start = queue.index(after: shard[.subscribers][stream].lastDelivered)
+        guard start < queue.roundEnd else { return deliveryCost(events: 0) }
+        let events = start..<queue.roundEnd
+        let last = queue.events[queue.roundEnd - 1].order
         var count = events.count
         if shard[.subscribers][stream].subscriptionCount > 1, shard[.subscribers].queues.count > 1 {
-            count = deliverAll(to: stream, through: last, on: &shard)
+            count = deliverAllWaitingEvents(to: stream, through: last, on: &shard)
         } else {
-            shard[.subscribers][stream].served = last
-            if let reader = batchReader(of: subscription, for: events, of: queue, on: shard) {
-                deliverBatch(events, of: queue, to: subscription, stream, reader, on: &shard)
+            shard[.subscribers][stream].lastDelivered = last
+            if let reader = batchReader(of: subscription, for: events, in: queue, on: shard) {
+                deliverBatch(
+                    events, of: queue, to: subscription, stream: stream, reader: reader, on: &shard)
             } else {
-                for place in events {
-                    deliverEvent(queue.events[place], to: subscription, on: &shard)
+                for index in events {
+                    deliverEvent(queue.events[index], to: subscription, on: &shard)
                 }
             }
         }
-        return cost(events: count, bytes: Int(shard[.subscribers][stream].heldBytes &- heldBytes))
+        return deliveryCost(
+            events: count, bytes: Int(shard[.subscribers][stream].heldBytes &- heldBytes))
     }
 
-    /// Passes the next subscriber as if its buffer were full. Returns the cost, which has no send.
+    /// Skips the next subscriber as if its buffer were full. Returns the cost, which has no send.
     @inline(never)
-    static func withholdNext(of queue: TopicQueue, on shard: inout Shard) -> Int {
+    static func withholdFromNextSubscriber(of queue: TopicQueue, on shard: inout Shard) -> Int {
         let subscription = queue.nextSubscription
         queue.nextSubscription = shard[.subscribers].topics[subscription].next
         let stream = shard[.subscribers].topics[subscription].stream
         queue.visitedCount += 1
         queue.withheldCount += 1
-        let start = queue.index(after: shard[.subscribers][stream].served)
-        guard start < queue.taken else { return cost(events: 0) }
-        let last = queue.events[queue.taken - 1].order
-        SlowSubscribers.wakeLater(stream, on: &shard)
+        let start = queue.index(after: shard[.subscribers][stream].lastDelivered)
+        guard start < queue.roundEnd else { return deliveryCost(events: 0) }
+        let last = queue.events[queue.roundEnd - 1].order
+        SlowSubscribers.scheduleWithheldStreamWake(stream, on: &shard)
         if shard[.subscribers][stream].subscriptionCount > 1, shard[.subscribers].queues.count > 1 {
-            return cost(
-                events: deliverAll(to: stream, through: last, except: subscription, on: &shard))
+            return deliveryCost(
+                events: deliverAllWaitingEvents(
+                    to: stream, through: last, except: subscription, on: &shard))
         }
-        shard[.subscribers][stream].served = last
-        return withhold(start..<queue.taken, of: queue, from: subscription, on: &shard)
+        shard[.subscribers][stream].lastDelivered = last
+        return withholdEvents(start..<queue.roundEnd, of: queue, from: subscription, on: &shard)
     }
 
     /// Messages are counted at once where the first stands for all. Otherwise a flood would still
     /// cost time for each stream and message, and its publisher would wait. Returns the cost.
-    private static func withhold(
+    private static func withholdEvents(
         _ events: Range<Int>, of queue: TopicQueue, from subscription: SubscriptionID,
         on shard: inout Shard
     ) -> Int {
@@ -390,7 +401,7 @@ enum FanOut {
         {
             shard[.subscribers][stream].skipped = skipped &+ count
             shard.metrics.counters.eventsConflated &+= UInt64(events.count - 1)
-            _ = markReceived(queue.events[events.upperBound - 1].frame, by: stream, on: &shard)
+            _ = markReceivedIfNew(queue.events[events.upperBound - 1].frame, by: stream, on: &shard)
             return 2
         }
         for index in events.dropFirst() {
@@ -401,14 +412,14 @@ enum FanOut {
 
     /// nil: the stream gets these events one by one.
     private static func batchReader(
-        of subscription: SubscriptionID, for events: Range<Int>, of queue: TopicQueue,
+        of subscription: SubscriptionID, for events: Range<Int>, in queue: TopicQueue,
         on shard: borrowing Shard
     ) -> BatchReader? {
         let stream = shard[.subscribers].topics[subscription].stream
         let flags = shard[.subscribers][stream].flags
         // A lone event is shared in its own frame, but that lacks the id of a log's reader.
         let sharesLogID = flags.contains(.followsLogs) && queue.visitedCount > 1
-        guard events.count > 1 || sharesLogID, !flags.contains(.isUnended),
+        guard events.count > 1 || sharesLogID, !flags.contains(.isUnterminated),
             shard[.subscribers][stream].skipped == 0,
             shard[.subscribers].topics[subscription].state.isLive
         else { return nil }
@@ -416,27 +427,28 @@ enum FanOut {
     }
 
     /// Delivers events to a stream whose bytes are those of other streams. The first stream at a
-    /// place gets the events one by one, and the next ones share the result.
+    /// position gets the events one by one, and the next ones share the result.
     private static func deliverBatch(
         _ events: Range<Int>, of queue: TopicQueue, to subscription: SubscriptionID,
-        _ stream: SubscriberID, _ reader: BatchReader, on shard: inout Shard
+        stream: SubscriberID, reader: BatchReader, on shard: inout Shard
     ) {
-        let known = queue.batches.firstIndex { $0.layout == reader.layout }
-        if let known, queue.batches[known].events == events {
-            let isShared = share(queue.batches[known], of: queue, with: stream, reader, on: &shard)
+        let batchIndex = queue.batches.firstIndex { $0.layout == reader.layout }
+        if let batchIndex, queue.batches[batchIndex].events == events {
+            let isShared = shareBatch(
+                queue.batches[batchIndex], of: queue, with: stream, reader: reader, on: &shard)
             if isShared { return }
         }
         let before = StreamOutput.lastPiece(of: stream, on: shard)
         let pushed = shard.metrics.counters.eventsPushed
-        for place in events { deliverEvent(queue.events[place], to: subscription, on: &shard) }
+        for index in events { deliverEvent(queue.events[index], to: subscription, on: &shard) }
         guard shard.metrics.counters.eventsPushed &- pushed == events.count,
             shard.transport.connection(shard[.subscribers][stream].connection).state == .open,
             reader.log == nil || queue.events[events].allSatisfy({ $0.keepsLog }),
             let after = BatchReader(shard[.subscribers][stream], of: queue),
             after.layout == reader.layout,
-            let piece = onePiece(of: stream, after: before, on: &shard)
+            let piece = coalescedPiece(of: stream, after: before, on: &shard)
         else { return }
-        if let known { queue.batches.remove(at: known) }
+        if let batchIndex { queue.batches.remove(at: batchIndex) }
         let owner = queue.events[events.lowerBound].frame.change.owner
         let hasOneOwner = queue.events[events].allSatisfy { $0.frame.change.owner == owner }
         let batch = TopicQueue.Batch(
@@ -448,61 +460,66 @@ enum FanOut {
     }
 
     /// Gives a stream the bytes that another has got. False: they are not what it must get.
-    private static func share(
+    private static func shareBatch(
         _ batch: TopicQueue.Batch, of queue: TopicQueue, with stream: SubscriberID,
-        _ reader: BatchReader, on shard: inout Shard
+        reader: BatchReader, on shard: inout Shard
     ) -> Bool {
         let firstSeq = queue.events[batch.events.lowerBound].frame.change.seq
         guard batch.logBefore == reader.log?.offset, shard[.subscribers][stream].seq < firstSeq,
-            hasRoom(stream, for: batch.bytes.count, areMessages: batch.hasOnlyMessages, on: &shard)
+            hasBufferSpace(
+                stream, forBytes: batch.bytes.count, areMessages: batch.hasOnlyMessages, on: &shard)
         else { return false }
         for index in batch.needsOneCheck ? batch.events.prefix(1) : batch.events {
-            guard mayReceive(stream, queue.events[index].frame, on: &shard) else { return false }
+            guard mayReceive(stream, event: queue.events[index].frame, on: &shard) else {
+                return false
+            }
         }
         shard.metrics.counters.eventsPushed &+= UInt64(batch.events.count)
         shard[.subscribers][stream].lastEventMs = shard.turn.wallMs
         shard[.subscribers][stream].seq = queue.events[batch.events.upperBound - 1].frame.change.seq
         if let log = reader.log, let offset = batch.logAfter {
-            shard[.subscribers][stream].logs?.places[log.index].from = .after(offset)
+            shard[.subscribers][stream].logs?.positions[log.index].from = .after(offset)
         }
-        StreamOutput.add(batch.frame, batch.bytes, to: stream, on: &shard)
+        StreamOutput.enqueue(batch.frame, range: batch.bytes, to: stream, on: &shard)
         return true
     }
 
-    private static func hasRoom(
-        _ stream: SubscriberID, for count: Int, areMessages: Bool, on shard: inout Shard
+    private static func hasBufferSpace(
+        _ stream: SubscriberID, forBytes count: Int, areMessages: Bool, on shard: inout Shard
     ) -> Bool {
-        if StreamOutput.canHold(stream, count, on: &shard) { return true }
-        return areMessages && StreamOutput.canHoldMessages(stream, count, on: &shard)
+        if StreamOutput.canBuffer(stream, bytes: count, on: &shard) { return true }
+        return areMessages && StreamOutput.canBufferMessages(stream, bytes: count, on: &shard)
     }
 
     /// All of a stream's output that follows `before`; nil if it can't be combined.
-    private static func onePiece(
+    private static func coalescedPiece(
         of stream: SubscriberID, after before: PieceID?, on shard: inout Shard
     ) -> Piece? {
-        StreamOutput.gatherPieces(stream, after: before, on: &shard)
+        StreamOutput.coalescePieces(of: stream, after: before, on: &shard)
         let first = StreamOutput.piece(of: stream, after: before, on: shard)
         guard first == StreamOutput.lastPiece(of: stream, on: shard) else { return nil }
         return shard[.subscribers].pieces[first]
     }
 
     /// Before a drain ends a stream: its messages were accepted, and no node replays them.
-    static func deliverWaiting(to connection: Connection, on shard: inout Shard) {
+    static func deliverWaitingEvents(to connection: Connection, on shard: inout Shard) {
         guard case .events(let stream) = connection.stream else { return }
         if shard[.subscribers][stream].skipped > 0, !shard[.subscribers][stream].isTranslated,
-            Interruptions.takesMessages(stream, on: &shard)
+            Interruptions.receivesMessages(stream, on: &shard)
         {
-            SlowSubscribers.reportLag(stream, on: &shard)
+            SlowSubscribers.reportLag(to: stream, on: &shard)
         }
         guard !shard[.subscribers].queues.isEmpty else { return }
-        guard !shard.transport.isPaced || PacedTopics.reserveLinkForWaiting(of: stream, on: &shard)
+        guard
+            !shard.transport.isPaced
+                || PacedTopics.reserveBandwidthForWaitingEvents(of: stream, on: &shard)
         else { return }
-        _ = deliverAll(to: stream, through: shard[.subscribers].order, on: &shard)
+        _ = deliverAllWaitingEvents(to: stream, through: shard[.subscribers].order, on: &shard)
     }
 
     /// Gives a stream the waiting events of all its topics, up to `last`. Returns their number.
     /// Those of the `withheld` subscription count as missed.
-    private static func deliverAll(
+    private static func deliverAllWaitingEvents(
         to stream: SubscriberID, through last: EventOrder, except withheld: SubscriptionID = .null,
         on shard: inout Shard
     ) -> Int {
@@ -515,7 +532,7 @@ enum FanOut {
             // A busy topic must not fill the stream's buffer before the other topics' events.
             queue.conflate(beyond: shard.settings.streamBufferBytes / 2)
             if last.isAfter(queue.seen) { queue.seen = last }
-            let start = queue.index(after: shard[.subscribers][stream].served)
+            let start = queue.index(after: shard[.subscribers][stream].lastDelivered)
             for event in queue.events[start...] {
                 if event.order.isAfter(last) { break }
                 // Of one event in several topics, the first counts: one that has left out less, or
@@ -524,7 +541,7 @@ enum FanOut {
                 due.append((event, subscription, rank))
             }
         }
-        shard[.subscribers][stream].served = last
+        shard[.subscribers][stream].lastDelivered = last
         due.sort { one, other in
             if one.event.order.number == other.event.order.number { return one.rank < other.rank }
             return other.event.order.isAfter(one.event.order)
@@ -549,44 +566,50 @@ enum FanOut {
         }
         let stream = shard[.subscribers].topics[subscription].stream
         let state = shard[.subscribers].topics[subscription].state
-        guard mayReceive(stream, frame, on: &shard) else { return }
+        guard mayReceive(stream, event: frame, on: &shard) else { return }
         let isMessage = frame.change.isMessage
         if !state.isLive, isMessage, state.missing != .stale {
             guard acceptDuringCatchUp(message: event, for: subscription, on: &shard) else { return }
         } else {
-            guard state.isLive || wants(subscription, state, event, on: &shard) else { return }
-            guard markReceived(frame, by: stream, on: &shard) else { return }
+            guard
+                state.isLive
+                    || wantsEventDuringCatchUp(subscription, state: state, event: event, on: &shard)
+            else { return }
+            guard markReceivedIfNew(frame, by: stream, on: &shard) else { return }
         }
 
         let isTranslated = shard[.subscribers][stream].isTranslated
         // An event without text says that the key's record has to be asked for.
         guard !isWithheld, !event.isLost, !frame.json.isEmpty,
-            hasRoom(
-                stream, for: frame.chunk.frame.count, areMessages: isMessage || isTranslated,
+            hasBufferSpace(
+                stream, forBytes: frame.chunk.frame.count, areMessages: isMessage || isTranslated,
                 on: &shard)
         else {
-            return SlowSubscribers.markStale(
-                event, to: subscription, stream, isWithheld: isWithheld, on: &shard)
+            return SlowSubscribers.recordMissedEvent(
+                event, for: subscription, stream: stream, isWithheld: isWithheld, on: &shard)
         }
 
         // A gap between messages is reported where it is.
         if isMessage, shard[.subscribers][stream].skipped > 0 {
-            SlowSubscribers.reportLag(stream, on: &shard)
+            SlowSubscribers.reportLag(to: stream, on: &shard)
         }
         if shard[.subscribers][stream].flags.contains(.followsLogs) {
-            guard LogFollowing.leaveLog(frame, to: subscription, stream, on: &shard) else { return }
+            guard
+                LogFollowing.updateLogPosition(
+                    before: frame, to: subscription, stream: stream, on: &shard)
+            else { return }
         }
         // Of the records under a prefix, a translator needs only the newest state.
         if event.skipped > 0, !isTranslated || shard[.subscribers].topics.isSingleKey(subscription)
         {
-            StreamOutput.sendLagged(stream, UInt64(event.skipped), on: &shard)
+            StreamOutput.sendLaggedEvent(to: stream, skipped: UInt64(event.skipped), on: &shard)
         }
-        StreamOutput.push(frame, to: stream, on: &shard)
+        StreamOutput.pushEvent(frame, to: stream, on: &shard)
     }
 
     /// Whether the stream is open, and its client may see the event.
     @inline(__always)
-    static func mayReceive(_ stream: SubscriberID, _ frame: EventFrame, on shard: inout Shard)
+    static func mayReceive(_ stream: SubscriberID, event frame: EventFrame, on shard: inout Shard)
         -> Bool
     {
         guard !shard[.subscribers][stream].flags.contains(.ended),
@@ -605,15 +628,17 @@ enum FanOut {
     /// False if the stream has already received the event through another topic. Otherwise marks
     /// the event as received.
     @inline(__always)
-    static func markReceived(_ frame: EventFrame, by stream: SubscriberID, on shard: inout Shard)
+    static func markReceivedIfNew(
+        _ frame: EventFrame, by stream: SubscriberID, on shard: inout Shard
+    )
         -> Bool
     {
-        shard[.subscribers].advance(stream, to: frame.change.seq, on: frame.shard)
+        shard[.subscribers].advancePosition(of: stream, to: frame.change.seq, on: frame.shard)
     }
 
     /// Leaves out an event for a stream that will get the key's newest state later.
-    private static func skip(
-        _ event: TopicQueue.Event, _ stream: SubscriberID, on shard: inout Shard
+    private static func skipEvent(
+        _ event: TopicQueue.Event, for stream: SubscriberID, on shard: inout Shard
     ) {
         shard[.subscribers][stream].skipped &+= event.changeCount
         shard.metrics.counters.eventsConflated &+= 1
@@ -635,46 +660,46 @@ enum FanOut {
             // The replay of a single topic has ids, which must not pass the changes still to come.
             mayAdvance = shard[.subscribers][stream].subscriptionCount > 1
         }
-        if mayAdvance, !markReceived(frame, by: stream, on: &shard) { return false }
+        if mayAdvance, !markReceivedIfNew(frame, by: stream, on: &shard) { return false }
         // Pages are requested when the buffer drains, so a flood must not keep it full.
         guard shard[.subscribers][stream].skipped == 0 else {
-            skip(message, stream, on: &shard)
+            skipEvent(message, for: stream, on: &shard)
             return false
         }
         return true
     }
 
     /// Whether a subscription that is not live yet gets an event.
-    static func wants(
-        _ subscription: SubscriptionID, _ state: SubscriptionState, _ event: TopicQueue.Event,
+    static func wantsEventDuringCatchUp(
+        _ subscription: SubscriptionID, state: SubscriptionState, event: TopicQueue.Event,
         on shard: inout Shard
     ) -> Bool {
         let frame: EventFrame = event.frame
         let stream = shard[.subscribers].topics[subscription].stream
-        // The client takes "now" to be the reply's head, and another node's answer comes much later.
+        // The client takes "now" to be the reply's head, and another node's page comes much later.
         if state.missing == .fromNow,
             shard.store.isSpread(frame.change.table) || shard[.subscribers][stream].isTranslated
         {
             return !shard[.subscribers][stream].flags.contains(.headWaits)
         }
         guard let catchUp = shard[.subscribers].catchUps[subscription] else {
-            // The pending catch-up answer will include this change or a newer one.
+            // The pending catch-up page will include this change or a newer one.
             if state.missing == .stale, state.isWaiting || frame.change.isMessage {
-                skip(event, stream, on: &shard)
+                skipEvent(event, for: stream, on: &shard)
             }
             return false
         }
         let key = frame.topic.key
         if catchUp.missing == .stale {
             guard let serial = catchUp.stale[key] else { return true }
-            if serial == 0 || frame.change.isMessage { skip(event, stream, on: &shard) }
+            if serial == 0 || frame.change.isMessage { skipEvent(event, for: stream, on: &shard) }
             return false
         }
         let from = frame.shard
         if catchUp.parts[from].state == .live { return true }
-        if let place = catchUp.parts[from].place {
+        if let listPosition = catchUp.parts[from].listPosition {
             let group = shard.store.group(of: key.bytes, in: frame.change.table)
-            return place.hasListed(key, in: group, after: catchUp.parts[from].after)
+            return listPosition.hasListed(key, in: group, after: catchUp.parts[from].after)
         }
         guard catchUp.missing == .records, !catchUp.parts[from].after.isEmpty else { return false }
         // Keys after this one are not listed yet. The listing will show their newest state, so they
@@ -684,22 +709,23 @@ enum FanOut {
 
     // MARK: Too many events
 
-    private static func isCrowded(on shard: inout Shard) -> Bool {
+    private static func isOverFrameBudget(on shard: inout Shard) -> Bool {
         shard[.subscribers].frames.value.bytesInUse
             > min(crowdedBytes, shard.clientMemory.backlogBytesMax / shard.shardCount)
     }
 
     /// Conflates a queue that is behind, and gives it up if that is not enough.
     @inline(never)
-    private static func shorten(_ queue: TopicQueue, on shard: inout Shard) {
+    private static func conflateOrAbandon(_ queue: TopicQueue, on shard: inout Shard) {
         queue.conflate()
         let hasMemory = shard.clientMemory.hasCapacity(for: 0)
-        var most = min(shard.settings.capacities.topicEvents, hasMemory ? .max : queuedWhenShortMax)
-        if !hasMemory || queue.messageBytes == 0, isCrowded(on: &shard) {
+        var limit = min(
+            shard.settings.capacities.topicEvents, hasMemory ? .max : queuedWhenShortMax)
+        if !hasMemory || queue.messageBytes == 0, isOverFrameBudget(on: &shard) {
             let share = shard.settings.capacities.topicEvents / shard[.subscribers].queues.count
-            most = min(most, max(share, queuedWhenCrowdedMin))
+            limit = min(limit, max(share, queuedWhenCrowdedMin))
         }
-        if queue.events.count - queue.taken > most { restartStreams(of: queue, on: &shard) }
+        if queue.events.count - queue.roundEnd > limit { restartStreams(of: queue, on: &shard) }
     }
 
     /// A topic has more events than conflation can bound, so its streams restart.
@@ -714,27 +740,27 @@ enum FanOut {
             subscription = shard[.subscribers].topics[subscription].next
             SlowSubscribers.recordLag(
                 of: stream, because: SlowSubscribers.nodeFellBehind, on: &shard)
-            SlowSubscribers.restart(stream, on: &shard)
-            CatchUps.askNext(stream, on: &shard)
+            SlowSubscribers.restartStream(stream, on: &shard)
+            CatchUps.sendRequests(for: stream, on: &shard)
         }
     }
 
     /// The present state replaces a queue's changes, but not its messages. Checking each of them for
     /// each stream would take too long, so the count includes those that a client may not read.
     private static func countMessagesAsSkipped(in queue: TopicQueue, on shard: inout Shard) {
-        let counts = queue.messageCounts()
+        let counts = queue.remainingMessageCounts()
         var subscription = shard[.subscribers].topics.firstSubscription(ofTopic: queue.topic)
         while subscription != .null {
             let stream = shard[.subscribers].topics[subscription].stream
             subscription = shard[.subscribers].topics[subscription].next
-            guard Interruptions.takesMessages(stream, on: &shard) else { continue }
-            let missed = counts[queue.index(after: shard[.subscribers][stream].served)]
+            guard Interruptions.receivesMessages(stream, on: &shard) else { continue }
+            let missed = counts[queue.index(after: shard[.subscribers][stream].lastDelivered)]
             shard[.subscribers][stream].skipped &+= missed
         }
     }
 
     /// Events from `shard` were lost, so the affected streams restart from the current state.
-    private static func restartStreams(of target: Int, on shard: inout Shard) {
+    private static func restartStreams(afterLossFrom target: Int, on shard: inout Shard) {
         for index in shard.transport.connectionNumbers {
             guard case .events(let stream) = shard.transport.connection(index).stream else {
                 continue
@@ -746,8 +772,8 @@ enum FanOut {
             else { continue }
             SlowSubscribers.recordLag(
                 of: stream, because: SlowSubscribers.nodeFellBehind, on: &shard)
-            SlowSubscribers.restart(stream, on: &shard)
-            CatchUps.askNext(stream, on: &shard)
+            SlowSubscribers.restartStream(stream, on: &shard)
+            CatchUps.sendRequests(for: stream, on: &shard)
         }
     }
 }

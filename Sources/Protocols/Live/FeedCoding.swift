@@ -12,14 +12,14 @@ extension Packer {
         put(offset.ordinal)
     }
 
-    mutating func put(place: ListPosition?) {
-        put(place != nil)
-        guard let place else { return }
-        put(place.left.rawValue)
-        put(place.current.rawValue)
+    mutating func put(listPosition: ListPosition?) {
+        put(listPosition != nil)
+        guard let listPosition else { return }
+        put(listPosition.left.rawValue)
+        put(listPosition.current.rawValue)
     }
 
-    mutating func put(logRequest: Message.Ask.OfLog?) {
+    mutating func put(logRequest: Message.CatchUpRequest.LogRequest?) {
         put(logRequest != nil)
         guard let logRequest else { return }
         let (kind, count): (UInt8, Int) =
@@ -41,22 +41,22 @@ extension Packer {
 }
 
 extension Unpacker {
-    mutating func takeOffset() -> LogOffset {
+    mutating func readOffset() -> LogOffset {
         LogOffset(stamp: readStamp(), ordinal: read(UInt32.self))
     }
 
-    mutating func takeListPlace() -> ListPosition? {
+    mutating func readListPosition() -> ListPosition? {
         guard readFlag() else { return nil }
         return ListPosition(
             left: GroupSet(rawValue: read(UInt128.self)),
             current: GroupSet(rawValue: read(UInt128.self)))
     }
 
-    mutating func takeLogRequest() -> Message.Ask.OfLog? {
+    mutating func readLogRequest() -> Message.CatchUpRequest.LogRequest? {
         guard readFlag() else { return nil }
         let kind = read(UInt8.self)
         let count = read(UInt16.self)
-        let offset = takeOffset()
+        let offset = readOffset()
         let from: LogStart =
             switch kind {
             case 0: .start
@@ -64,7 +64,7 @@ extension Unpacker {
             case 2: .last(Int(count))
             default: .after(offset)
             }
-        return Message.Ask.OfLog(
+        return Message.CatchUpRequest.LogRequest(
             from: from, dialect: LogDialect(rawValue: read(UInt8.self)) ?? .events,
             isExpected: readFlag(), announces: readFlag(), idBytes: Int(read(UInt16.self)),
             cursor: read(UInt64.self))

@@ -14,48 +14,52 @@ enum FeedOutlets {
     /// Beyond this backlog the feed ends, and its subscribers begin again with the present state.
     private static var backlogBytesMax: Int { 8 << 20 }
     /// How long a request may wait here. The number of its caller's topic list lasts a minute.
-    private static var askMsMax: UInt64 { 30_000 }
+    private static var requestWaitMsMax: UInt64 { 30_000 }
     private static var endedPerTurn: Int { 1024 }
 
     static func acceptFeed(_ flow: Flow, on shard: inout Shard) {
-        let feeds = FeedSources.makeFeeds(on: &shard)
-        let target = feeds.nextOutlet
+        let feeds = FeedSources.ensureFeeds(on: &shard)
+        let outletID = feeds.nextOutlet
         let outlet = Feeds.Outlet(flow)
         feeds.nextOutlet += 1
-        feeds.outlets[target] = outlet
+        feeds.outlets[outletID] = outlet
         flow.handler = { shard, _, event in
             switch event {
             case .writable: break
-            case .ended: closeOutlet(target, feeds, on: &shard)
+            case .ended: closeOutlet(outletID, in: feeds, on: &shard)
             case .message(let bytes, let tag):
-                var from = Unpacker(bytes)
+                var unpacker = Unpacker(bytes)
                 switch Feeds.Tag(rawValue: tag) {
                 case .want:
-                    dropUnserved(
-                        GroupSet(rawValue: from.read(UInt128.self)), of: outlet, feeds, on: &shard)
-                case .listen: addTopic(&from, to: outlet, target, feeds, on: &shard)
-                case .forget:
+                    dropUnservedGroups(
+                        GroupSet(rawValue: unpacker.read(UInt128.self)), of: outlet, in: feeds,
+                        on: &shard)
+                case .subscribe:
+                    addTopic(from: &unpacker, to: outlet, outletID: outletID, in: feeds, on: &shard)
+                case .unsubscribe:
                     let subscription = outlet.subscriptions.removeValue(
-                        forKey: from.read(UInt64.self))
-                    if let subscription { removeTopic(subscription, feeds, on: &shard) }
-                case .ask: answer(&from, of: outlet, target, on: &shard)
-                default: closeOutlet(target, feeds, on: &shard)
+                        forKey: unpacker.read(UInt64.self))
+                    if let subscription { removeTopic(subscription, from: feeds, on: &shard) }
+                case .request:
+                    handleCatchUpRequest(
+                        from: &unpacker, of: outlet, outletID: outletID, on: &shard)
+                default: closeOutlet(outletID, in: feeds, on: &shard)
                 }
             }
         }
     }
 
-    private static func closeOutlet(_ target: Int, _ feeds: Feeds, on shard: inout Shard) {
-        guard let outlet = feeds.outlets.removeValue(forKey: target) else { return }
+    private static func closeOutlet(_ outletID: Int, in feeds: Feeds, on shard: inout Shard) {
+        guard let outlet = feeds.outlets.removeValue(forKey: outletID) else { return }
         if outlet.flow.isOpen { shard.closeFlow(outlet.flow) }
-        feeds.ended += outlet.subscriptions.values
-        if !feeds.ended.isEmpty { shard.store.events.feedsDueMs = shard.turn.nowMs }
+        feeds.endedSubscriptions += outlet.subscriptions.values
+        if !feeds.endedSubscriptions.isEmpty { shard.store.events.feedsDueMs = shard.turn.nowMs }
     }
 
-    /// Lets an outlet carry those of `groups` that this shard serves. The other node hears of the
+    /// Lets an outlet carry those of `groups` that this shard serves. The other node learns of the
     /// rest before any later page, and so ignores pages about them.
-    static func dropUnserved(
-        _ groups: GroupSet, of outlet: Feeds.Outlet, _ feeds: Feeds, on shard: inout Shard
+    static func dropUnservedGroups(
+        _ groups: GroupSet, of outlet: Feeds.Outlet, in feeds: Feeds, on shard: inout Shard
     ) {
         outlet.groups = groups.intersection(feeds.router.groups)
             .intersection(shard.store.mapView?.served ?? [])
@@ -63,37 +67,37 @@ enum FeedOutlets {
         var packer = Packer()
         packer.put(groups.subtracting(outlet.groups).rawValue)
         packer.put(UInt16(shard.shardCount))
-        FeedSources.send(.dropped, packer, at: outlet.flow, on: &shard)
+        FeedSources.send(.dropped, payload: packer, over: outlet.flow, on: &shard)
     }
 
     // MARK: Topics
 
     /// A subscription makes no table, so the table may be an awaited one.
-    private static func takeAwaitedTable(
-        _ from: inout Unpacker, of peer: Origin, on shard: inout Shard
+    private static func readAwaitedTable(
+        from unpacker: inout Unpacker, of peer: Origin, on shard: inout Shard
     ) -> TableNumber? {
-        let space = Space(rawValue: from.read(UInt64.self))
-        let name = from.readBytes()
+        let space = Space(rawValue: unpacker.read(UInt64.self))
+        let name = unpacker.readBytes()
         guard space == .shared else {
             return shard.store.findOrAddTable(in: space, named: name.bytes)
         }
-        return Streams.awaitedTable(name.bytes, for: .address(UInt64(peer)), on: &shard)
+        return Streams.findOrAwaitTable(named: name.bytes, for: .address(UInt64(peer)), on: &shard)
     }
 
     private static func addTopic(
-        _ from: inout Unpacker, to outlet: Feeds.Outlet, _ target: Int, _ feeds: Feeds,
+        from unpacker: inout Unpacker, to outlet: Feeds.Outlet, outletID: Int, in feeds: Feeds,
         on shard: inout Shard
     ) {
-        let id = from.read(UInt64.self)
-        let table = takeAwaitedTable(&from, of: outlet.flow.peer, on: &shard)
-        let isKey = from.readFlag()
-        let bytes = from.readBytes()
+        let id = unpacker.read(UInt64.self)
+        let table = readAwaitedTable(from: &unpacker, of: outlet.flow.peer, on: &shard)
+        let isKey = unpacker.readFlag()
+        let bytes = unpacker.readBytes()
         if let old = outlet.subscriptions.removeValue(forKey: id) {
-            removeTopic(old, feeds, on: &shard)
+            removeTopic(old, from: feeds, on: &shard)
         }
-        guard let table, from.isValid, bytes.count <= Key.bytesMax else { return }
+        guard let table, unpacker.isValid, bytes.count <= Key.bytesMax else { return }
         let topic = Topic(table, isKey: isKey, bytes, hasher: shard.store.keyspace.hasher)
-        guard let subscription = feeds.topics.subscribe(to: topic, streamNumber: UInt32(target))
+        guard let subscription = feeds.topics.subscribe(to: topic, streamNumber: UInt32(outletID))
         else { return }
         outlet.subscriptions[id] = subscription
         if shard.store.tables[table].isAwaited {
@@ -106,7 +110,7 @@ enum FeedOutlets {
     }
 
     private static func removeTopic(
-        _ subscription: SubscriptionID, _ feeds: Feeds, on shard: inout Shard
+        _ subscription: SubscriptionID, from feeds: Feeds, on shard: inout Shard
     ) {
         let topic = feeds.topics.topic(of: subscription)
         if shard.store.tables[topic.table].isAwaited {
@@ -118,9 +122,9 @@ enum FeedOutlets {
         feeds.topics.unsubscribe(subscription)
     }
 
-    static func removeEndedTopics(_ feeds: Feeds, on shard: inout Shard) {
-        for _ in 0..<min(endedPerTurn, feeds.ended.count) {
-            removeTopic(feeds.ended.removeLast(), feeds, on: &shard)
+    static func removeEndedTopics(from feeds: Feeds, on shard: inout Shard) {
+        for _ in 0..<min(endedPerTurn, feeds.endedSubscriptions.count) {
+            removeTopic(feeds.endedSubscriptions.removeLast(), from: feeds, on: &shard)
         }
     }
 
@@ -128,7 +132,7 @@ enum FeedOutlets {
 
     /// Messages that are not stored reach every node by themselves.
     @unsafe @inline(never)
-    static func sendToOutlets(_ change: RecentChanges.EntryView, on shard: inout Shard) {
+    static func sendChangeToOtherNodes(_ change: RecentChanges.EntryView, on shard: inout Shard) {
         guard let feeds = shard[.live].feeds, !change.entry.isMessage else { return }
         let entry = change.entry
         let group = unsafe shard.store.group(of: change.key.bytes, in: entry.table)
@@ -138,9 +142,9 @@ enum FeedOutlets {
         {
             var next = feeds.topics.firstSubscription(ofTopic: topic)
             while next != .null {
-                let target = Int(feeds.topics[next].streamNumber)
+                let outletID = Int(feeds.topics[next].streamNumber)
                 next = feeds.topics[next].next
-                guard let outlet = feeds.outlets[target], outlet.groups.has(group),
+                guard let outlet = feeds.outlets[outletID], outlet.groups.has(group),
                     outlet.seq != entry.seq
                 else { continue }
                 outlet.seq = entry.seq
@@ -149,18 +153,19 @@ enum FeedOutlets {
                     entry.textCount <= ReplyMemory.inlineBytesMax
                     || outlet.backlogBytes <= longBacklogBytesMax
                 let event =
-                    unsafe (hasText ? whole : nil) ?? packed(change, withText: hasText, on: &shard)
+                    unsafe (hasText ? whole : nil)
+                    ?? packedEvent(for: change, withText: hasText, on: &shard)
                 if hasText { whole = event }
                 let isBehind = outlet.backlogBytes > backlogBytesMax
                 outlet.backlogBytes += min(event.bytes.count, longBacklogBytesMax + 1)
-                FeedSources.send(.event, event, at: outlet.flow, on: &shard)
-                if isBehind { closeOutlet(target, feeds, on: &shard) }
+                FeedSources.send(.event, payload: event, over: outlet.flow, on: &shard)
+                if isBehind { closeOutlet(outletID, in: feeds, on: &shard) }
             }
         }
     }
 
-    @unsafe private static func packed(
-        _ change: RecentChanges.EntryView, withText: Bool, on shard: inout Shard
+    @unsafe private static func packedEvent(
+        for change: RecentChanges.EntryView, withText: Bool, on shard: inout Shard
     ) -> Packer {
         var packer = Packer()
         shard.packTable(change.entry.table, into: &packer)
@@ -175,75 +180,82 @@ enum FeedOutlets {
 
     // MARK: Pages
 
-    private static func answer(
-        _ from: inout Unpacker, of outlet: Feeds.Outlet, _ target: Int, on shard: inout Shard
+    private static func handleCatchUpRequest(
+        from unpacker: inout Unpacker, of outlet: Feeds.Outlet, outletID: Int, on shard: inout Shard
     ) {
-        let ticket = from.read(UInt32.self)
-        let id = from.read(UInt64.self)
-        let table = takeAwaitedTable(&from, of: outlet.flow.peer, on: &shard)
-        let isKey = from.readFlag()
-        let bytes = from.readBytes()
-        let after = from.readBytes()
-        let isKeyUnderPrefix = from.readFlag()
-        let missing = SubscriptionState.Missing(rawValue: from.read(UInt8.self))
-        let reach = OwnerSet(rawValue: from.read(UInt8.self))
-        let place = from.takeListPlace()
-        let logRequest = from.takeLogRequest()
+        let ticket = unpacker.read(UInt32.self)
+        let id = unpacker.read(UInt64.self)
+        let table = readAwaitedTable(from: &unpacker, of: outlet.flow.peer, on: &shard)
+        let isKey = unpacker.readFlag()
+        let bytes = unpacker.readBytes()
+        let after = unpacker.readBytes()
+        let isKeyUnderPrefix = unpacker.readFlag()
+        let missing = SubscriptionState.Missing(rawValue: unpacker.read(UInt8.self))
+        let reach = OwnerSet(rawValue: unpacker.read(UInt8.self))
+        let listPosition = unpacker.readListPosition()
+        let logRequest = unpacker.readLogRequest()
         guard let table, let missing,
-            let caller = shard.unpackCaller(from: &from, for: outlet.flow),
-            from.isValid,
+            let caller = shard.unpackCaller(from: &unpacker, for: outlet.flow),
+            unpacker.isValid,
             max(bytes.count, after.count) <= Key.bytesMax,
             isKeyUnderPrefix || outlet.subscriptions[id] != nil
-        else { return postpone(ticket, of: outlet, on: &shard) }
+        else { return postponeRequest(ticket, of: outlet, on: &shard) }
         shard.releaseGrants(of: outlet.flow)
         let topic = Topic(table, isKey: isKey, bytes, hasher: shard.store.keyspace.hasher)
-        let ask = Message.Ask(
+        let request = Message.CatchUpRequest(
             connection: 0, stream: 0, subscription: .null, serial: ticket, missing: missing,
             caller: caller, isKey: isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: table,
             byteCount: UInt32(bytes.count), afterCount: UInt32(after.count), hash: topic.hash,
-            seq: 0, payer: Tenant(caller), log: logRequest, place: place, reach: reach,
+            seq: 0, tenant: Tenant(caller), log: logRequest, listPosition: listPosition,
+            reach: reach,
             routedMs: shard.turn.nowMs)
-        Publishing.answer(ask, bytes, after: after, from: target, on: &shard)
+        Publishing.handleCatchUpRequest(
+            request, key: bytes, after: after, from: outletID, on: &shard)
     }
 
     /// A new rule reaches the nodes one after another. A page is made only under rules that both
     /// nodes have.
-    static func mayAnswer(
-        _ ask: Message.Ask, ofOutlet target: Int, _ feeds: Feeds, on shard: inout Shard
+    static func admitRequest(
+        _ request: Message.CatchUpRequest, ofOutlet outletID: Int, in feeds: Feeds,
+        on shard: inout Shard
     ) -> Bool {
-        guard let outlet = feeds.outlets[target] else { return false }
-        let isInTime = shard.turn.nowMs < ask.routedMs + askMsMax
-        if isInTime, shard.store.readAccess(to: ask.table, for: ask.caller).reach == ask.reach {
+        guard let outlet = feeds.outlets[outletID] else { return false }
+        let isInTime = shard.turn.nowMs < request.routedMs + requestWaitMsMax
+        if isInTime,
+            shard.store.readAccess(to: request.table, for: request.caller).reach == request.reach
+        {
             return true
         }
-        postpone(ask.serial, of: outlet, on: &shard)
+        postponeRequest(request.serial, of: outlet, on: &shard)
         return false
     }
 
-    private static func postpone(_ ticket: UInt32, of outlet: Feeds.Outlet, on shard: inout Shard) {
+    private static func postponeRequest(
+        _ ticket: UInt32, of outlet: Feeds.Outlet, on shard: inout Shard
+    ) {
         var packer = Packer()
         packer.put(ticket)
-        FeedSources.send(.postponed, packer, at: outlet.flow, on: &shard)
+        FeedSources.send(.postponed, payload: packer, over: outlet.flow, on: &shard)
     }
 
     @inline(never)
-    static func sendToOutlet(_ answer: Publisher.PendingPage, on shard: inout Shard) {
-        guard let outlet = shard[.live].feeds?.outlets[answer.target] else { return }
-        let head = answer.page.head
+    static func sendPageToOtherNode(_ pending: Publisher.PendingPage, on shard: inout Shard) {
+        guard let outlet = shard[.live].feeds?.outlets[pending.target] else { return }
+        let head = pending.page.head
         var packer = Packer()
         packer.put(head.serial)
         for flag in [head.isLast, head.isRefused, head.endsStream, head.logEnd != nil] {
             packer.put(flag)
         }
         if let end = head.logEnd { packer.put(offset: end) }
-        packer.put(place: head.place)
-        packer.put(UInt32(answer.page.entries.count))
-        for entry in answer.page.entries {
+        packer.put(listPosition: head.listPosition)
+        packer.put(UInt32(pending.page.entries.count))
+        for entry in pending.page.entries {
             packer.put(entry.key)
             packer.put(entry.text)
             packer.put(entry.long.map { [UInt8]($0.span) } ?? [])
         }
-        packer.put(answer.page.lastKey)
-        FeedSources.send(.page, packer, at: outlet.flow, on: &shard)
+        packer.put(pending.page.lastKey)
+        FeedSources.send(.page, payload: packer, over: outlet.flow, on: &shard)
     }
 }

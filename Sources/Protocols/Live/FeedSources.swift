@@ -18,7 +18,7 @@ enum FeedSources {
     /// How many connections one turn examines after a change of the source.
     private static var connectionsPerTurn: UInt32 { 1024 }
 
-    static func makeFeeds(on shard: inout Shard) -> Feeds {
+    static func ensureFeeds(on shard: inout Shard) -> Feeds {
         if let feeds = shard[.live].feeds { return feeds }
         let feeds = Feeds(
             shard: shard.shardIndex, of: shard.shardCount, hashing: shard.store.keyspace.hasher)
@@ -27,22 +27,22 @@ enum FeedSources {
     }
 
     /// Called when `store.mapView` has replaced `former`.
-    static func adoptSources(after former: MapView?, on shard: inout Shard) {
+    static func updateSources(after former: MapView?, on shard: inout Shard) {
         let mapView = shard.store.mapView
         guard mapView != nil || shard[.live].feeds != nil else { return }
-        let feeds = makeFeeds(on: &shard)
+        let feeds = ensureFeeds(on: &shard)
         for outlet in feeds.outlets.values {
-            FeedOutlets.dropUnserved(outlet.groups, of: outlet, feeds, on: &shard)
+            FeedOutlets.dropUnservedGroups(outlet.groups, of: outlet, in: feeds, on: &shard)
         }
         feeds.router.adoptMap(mapView, seq: shard.store.events.recent.countUnrecordedChange())
-        carryOut(feeds, under: former?.map ?? mapView?.map, on: &shard)
-        if mapView?.served != former?.served { KeyPresence.reviewPresences(on: &shard) }
+        executeRouterOutputs(of: feeds, under: former?.map ?? mapView?.map, on: &shard)
+        if mapView?.served != former?.served { KeyPresence.recheckAllPresences(on: &shard) }
         guard let old = former?.map, let new = mapView?.map else { return }
         for name in old.exceptions.symmetricDifference(new.exceptions) {
             let table = shard.store.registry.number(
                 includingAwaited: name.bytes, updating: &shard.store.tables)
             guard let table else { continue }
-            announce(
+            announceSourceChange(
                 SourceChange(feeds.router.groups.subtracting(feeds.router.local), table: table),
                 on: &shard)
         }
@@ -51,56 +51,62 @@ enum FeedSources {
     @inline(never)
     static func pollFeeds(on shard: inout Shard) {
         guard let feeds = shard[.live].feeds else { return }
-        FeedOutlets.removeEndedTopics(feeds, on: &shard)
+        FeedOutlets.removeEndedTopics(from: feeds, on: &shard)
         feeds.router.tick(at: shard.turn.nowMs) { topic in
             shard.store.events.interest.contains(
                 Topic(topic.table, isKey: topic.isKey, hash: topic.id, topic.bytes))
         }
-        carryOut(feeds, on: &shard)
+        executeRouterOutputs(of: feeds, on: &shard)
     }
 
     /// `map` says which tables a reset concerns, if the present map does not.
-    static func carryOut(_ feeds: Feeds, under map: Placement? = nil, on shard: inout Shard) {
+    static func executeRouterOutputs(
+        of feeds: Feeds, under map: Placement? = nil, on shard: inout Shard
+    ) {
         while let output = feeds.router.nextOutput() {
             var packer = Packer()
             switch output {
             case .setGroups(let groups, let source):
-                if feeds.flows[source] == nil { openFeed(to: source, feeds, on: &shard) }
+                if feeds.flows[source] == nil { openFeed(to: source, in: feeds, on: &shard) }
                 packer.put(groups.rawValue)
-                send(.want, packer, at: feeds.flows[source], on: &shard)
+                send(.want, payload: packer, over: feeds.flows[source], on: &shard)
             case .subscribe(let topic, let source):
                 packer.put(topic.id)
                 packer.put(topic.space.rawValue)
                 packer.put(topic.tableName)
                 packer.put(topic.isKey)
                 packer.put(topic.bytes)
-                send(.listen, packer, at: feeds.flows[source], on: &shard)
+                send(.subscribe, payload: packer, over: feeds.flows[source], on: &shard)
             case .unsubscribe(let id, let source):
                 packer.put(id)
-                send(.forget, packer, at: feeds.flows[source], on: &shard)
+                send(.unsubscribe, payload: packer, over: feeds.flows[source], on: &shard)
             case .request(let request, let ticket, let groups, let source):
                 packer.put(ticket)
-                pack(request, for: groups, into: &packer, on: &shard)
-                send(.ask, packer, at: feeds.flows[source], on: &shard)
+                packRequest(request, for: groups, into: &packer, on: &shard)
+                send(.request, payload: packer, over: feeds.flows[source], on: &shard)
             case .close(let source):
                 if let flow = feeds.flows.removeValue(forKey: source) { shard.closeFlow(flow) }
             case .reset(let groups):
-                announce(SourceChange(groups, map: map ?? shard.store.mapView?.map), on: &shard)
+                announceSourceChange(
+                    SourceChange(groups, map: map ?? shard.store.mapView?.map), on: &shard)
             case .retry(let request):
-                Publishing.answer(
-                    request.ask, request.bytes, after: request.after, from: request.shard,
+                Publishing.handleCatchUpRequest(
+                    request.request, key: request.bytes, after: request.after, from: request.shard,
                     on: &shard)
             }
         }
-        shard.store.events.feedsDueMs = feeds.ended.isEmpty ? feeds.router.dueMs : shard.turn.nowMs
+        shard.store.events.feedsDueMs =
+            feeds.endedSubscriptions.isEmpty ? feeds.router.dueMs : shard.turn.nowMs
         if shard.store.events.feedsDueMs != nil { shard.store.events.hasSubscribers = true }
     }
 
-    static func send(_ tag: Feeds.Tag, _ packer: Packer, at flow: Flow?, on shard: inout Shard) {
+    static func send(
+        _ tag: Feeds.Tag, payload packer: Packer, over flow: Flow?, on shard: inout Shard
+    ) {
         if let flow { shard.sendFlowMessage(packer.bytes, tag: tag.rawValue, on: flow) }
     }
 
-    private static func openFeed(to source: FeedSource, _ feeds: Feeds, on shard: inout Shard) {
+    private static func openFeed(to source: FeedSource, in feeds: Feeds, on shard: inout Shard) {
         feeds.flows[source] = shard.openFlow(
             to: source.node, shard: source.shard, kind: .feed, first: []
         ) { shard, _, event in
@@ -108,14 +114,16 @@ enum FeedSources {
             case .writable: return
             case .ended: feeds.router.feedDidEnd(source, at: shard.turn.nowMs)
             case .message(let bytes, let tag):
-                var from = Unpacker(bytes)
-                if !receive(Feeds.Tag(rawValue: tag), &from, of: source, feeds, on: &shard) {
+                var unpacker = Unpacker(bytes)
+                if !receiveMessage(
+                    Feeds.Tag(rawValue: tag), from: &unpacker, of: source, feeds: feeds, on: &shard)
+                {
                     feeds.router.feedDidEnd(source, at: shard.turn.nowMs)
                 } else if tag == Feeds.Tag.event.rawValue {
                     return
                 }
             }
-            carryOut(feeds, on: &shard)
+            executeRouterOutputs(of: feeds, on: &shard)
         }
     }
 
@@ -129,80 +137,84 @@ enum FeedSources {
         return GroupSet(group: shard.store.group(of: topic.key.bytes, in: topic.table))
     }
 
-    /// True: this shard answers the request from what it has, for the groups that `ask.place` names.
+    /// True: this shard answers the request from what it has, for the groups that the request's
+    /// list position names.
     @inline(never)
-    static func route(
-        _ ask: inout Message.Ask, _ topic: Topic, after: [UInt8], from sender: Int, _ feeds: Feeds,
+    static func routeRequest(
+        _ request: inout Message.CatchUpRequest, topic: Topic, after: [UInt8], from sender: Int,
+        feeds: Feeds,
         on shard: inout Shard
     ) -> Bool {
         guard sender < Feeds.firstOutlet else {
-            return FeedOutlets.mayAnswer(ask, ofOutlet: sender, feeds, on: &shard)
+            return FeedOutlets.admitRequest(request, ofOutlet: sender, in: feeds, on: &shard)
         }
-        guard shard.store.isSpread(ask.table) else {
-            ask.place = nil
+        guard shard.store.isSpread(request.table) else {
+            request.listPosition = nil
             return true
         }
         let groups = Self.groups(of: topic, on: &shard).intersection(feeds.router.groups)
-        if ask.missing == .replay {
+        if request.missing == .replay {
             // No replay begins after a change that is yet to come.
-            if !feeds.router.canReplay(topic: ask.hash, in: groups, after: ask.seq) {
-                ask.seq = .max
+            if !feeds.router.canReplay(topic: request.hash, in: groups, after: request.seq) {
+                request.seq = .max
             }
             return true
         }
-        if ask.isKey, groups.isSubset(of: feeds.router.local) { return true }
-        if ask.routedMs == 0 { ask.routedMs = shard.turn.nowMs }
-        let place = ask.place ?? ListPosition(left: groups)
-        if !ask.isKey { ask.place = place }
-        guard shard.turn.nowMs < ask.routedMs + sourceWaitMs, !feeds.router.isFull else {
-            var page = EventPage(Publishing.head(answering: ask, on: shard))
+        if request.isKey, groups.isSubset(of: feeds.router.local) { return true }
+        if request.routedMs == 0 { request.routedMs = shard.turn.nowMs }
+        let listPosition = request.listPosition ?? ListPosition(left: groups)
+        if !request.isKey { request.listPosition = listPosition }
+        guard shard.turn.nowMs < request.routedMs + sourceWaitMs, !feeds.router.isFull else {
+            var page = EventPage(Publishing.pageHead(for: request, on: shard))
             page.head.isUnavailable = true
-            queue(&page, after: ask.isKeyUnderPrefix ? topic.key : [], for: sender, on: &shard)
+            enqueuePage(
+                &page, after: request.isKeyUnderPrefix ? topic.key : [], for: sender, on: &shard)
             return false
         }
-        let request = Feeds.Request(
-            ask: ask, bytes: topic.key, after: after, shard: sender,
-            reach: shard.store.readAccess(to: ask.table, for: ask.caller).reach)
-        let wanted = unsafe FeedTopic(
-            id: ask.hash, table: ask.table, space: shard.store.space(of: ask.table),
-            tableName: Array(shard.store.tableName(ask.table)), isKey: ask.isKey,
-            bytes: request.bytes)
-        let here = feeds.router.route(
-            request, topic: ask.isKeyUnderPrefix ? nil : wanted, position: place,
+        let forwarded = Feeds.ForwardedRequest(
+            request: request, bytes: topic.key, after: after, shard: sender,
+            reach: shard.store.readAccess(to: request.table, for: request.caller).reach)
+        let feedTopic = unsafe FeedTopic(
+            id: request.hash, table: request.table, space: shard.store.space(of: request.table),
+            tableName: Array(shard.store.tableName(request.table)), isKey: request.isKey,
+            bytes: forwarded.bytes)
+        let localGroups = feeds.router.route(
+            forwarded, topic: request.isKeyUnderPrefix ? nil : feedTopic, position: listPosition,
             at: shard.turn.nowMs)
-        if let here {
-            ask.place = ListPosition(left: place.left, current: here)
-            ask.routedMs = 0
+        if let localGroups {
+            request.listPosition = ListPosition(left: listPosition.left, current: localGroups)
+            request.routedMs = 0
         }
-        carryOut(feeds, on: &shard)
-        return here != nil
+        executeRouterOutputs(of: feeds, on: &shard)
+        return localGroups != nil
     }
 
-    private static func pack(
-        _ request: Feeds.Request, for groups: GroupSet, into packer: inout Packer,
+    private static func packRequest(
+        _ forwarded: Feeds.ForwardedRequest, for groups: GroupSet, into packer: inout Packer,
         on shard: inout Shard
     ) {
-        let ask = request.ask
-        packer.put(ask.hash)
-        shard.packTable(ask.table, into: &packer)
-        packer.put(ask.isKey)
-        packer.put(request.bytes)
-        packer.put(request.after)
-        packer.put(ask.isKeyUnderPrefix)
-        packer.put(ask.missing.rawValue)
-        packer.put(request.reach.rawValue)
-        packer.put(place: ask.place.map { ListPosition(left: $0.left, current: groups) })
-        packer.put(logRequest: ask.log)
-        shard.packCaller(ask.caller, into: &packer)
+        let request = forwarded.request
+        packer.put(request.hash)
+        shard.packTable(request.table, into: &packer)
+        packer.put(request.isKey)
+        packer.put(forwarded.bytes)
+        packer.put(forwarded.after)
+        packer.put(request.isKeyUnderPrefix)
+        packer.put(request.missing.rawValue)
+        packer.put(forwarded.reach.rawValue)
+        packer.put(
+            listPosition: request.listPosition.map { ListPosition(left: $0.left, current: groups) })
+        packer.put(logRequest: request.log)
+        shard.packCaller(request.caller, into: &packer)
     }
 
     /// Delivers a page after all changes so far.
-    private static func queue(
+    private static func enqueuePage(
         _ page: inout EventPage, after last: [UInt8], for index: Int, on shard: inout Shard
     ) {
         page.finish(after: last, countedIn: shard.clientMemory)
         shard.store.events.hasSubscribers = true
-        shard[.live].publisher.answers.append(
+        shard[.live].publisher.pendingPages.append(
             Publisher.PendingPage(
                 target: index, seq: shard.store.events.recent.lastSeq, position: 0, page: page))
     }
@@ -210,19 +222,19 @@ enum FeedSources {
     // MARK: What a feed brings
 
     /// False: the message can't be used, so the feed has a gap.
-    private static func receive(
-        _ tag: Feeds.Tag?, _ from: inout Unpacker, of source: FeedSource, _ feeds: Feeds,
+    private static func receiveMessage(
+        _ tag: Feeds.Tag?, from unpacker: inout Unpacker, of source: FeedSource, feeds: Feeds,
         on shard: inout Shard
     ) -> Bool {
         switch tag {
-        case .event: return receiveEvent(&from, of: source, feeds, on: &shard)
-        case .page: return receivePage(&from, of: source, feeds, on: &shard)
+        case .event: return receiveEvent(from: &unpacker, of: source, feeds: feeds, on: &shard)
+        case .page: return receivePage(from: &unpacker, of: source, feeds: feeds, on: &shard)
         case .postponed:
             feeds.router.postponeRequest(
-                ticket: from.read(UInt32.self), from: source, at: shard.turn.nowMs)
+                ticket: unpacker.read(UInt32.self), from: source, at: shard.turn.nowMs)
         case .dropped:
-            let groups = from.read(UInt128.self)
-            let shards = from.read(UInt16.self)
+            let groups = unpacker.read(UInt128.self)
+            let shards = unpacker.read(UInt16.self)
             guard shards > 0 else { return false }
             feeds.router.dropGroups(
                 GroupSet(rawValue: groups), of: source, shards: Int(shards), at: shard.turn.nowMs)
@@ -232,17 +244,17 @@ enum FeedSources {
     }
 
     private static func receiveEvent(
-        _ from: inout Unpacker, of source: FeedSource, _ feeds: Feeds, on shard: inout Shard
+        from unpacker: inout Unpacker, of source: FeedSource, feeds: Feeds, on shard: inout Shard
     ) -> Bool {
-        guard let table = shard.unpackTable(from: &from, adding: true),
-            let owner = shard.unpackOwner(from: &from),
-            let kind = Change.Kind(rawValue: from.read(UInt8.self))
+        guard let table = shard.unpackTable(from: &unpacker, adding: true),
+            let owner = shard.unpackOwner(from: &unpacker),
+            let kind = Change.Kind(rawValue: unpacker.read(UInt8.self))
         else { return false }
-        let stamp = from.readStamp()
-        let skipped = from.read(UInt32.self)
-        let key = from.readBytes()
-        let text = from.readBytes()
-        guard from.isValid, key.count <= Key.bytesMax else { return false }
+        let stamp = unpacker.readStamp()
+        let skipped = unpacker.read(UInt32.self)
+        let key = unpacker.readBytes()
+        let text = unpacker.readBytes()
+        guard unpacker.isValid, key.count <= Key.bytesMax else { return false }
         let group = shard.store.group(of: key.bytes, in: table)
         guard shard.store.isSpread(table),
             feeds.router.acceptEvent(
@@ -255,46 +267,46 @@ enum FeedSources {
     }
 
     private static func receivePage(
-        _ from: inout Unpacker, of source: FeedSource, _ feeds: Feeds, on shard: inout Shard
+        from unpacker: inout Unpacker, of source: FeedSource, feeds: Feeds, on shard: inout Shard
     ) -> Bool {
-        let ticket = from.read(UInt32.self)
+        let ticket = unpacker.read(UInt32.self)
         let seq = shard.store.events.recent.countUnrecordedChange()
-        guard var request = feeds.router.acceptPage(ticket: ticket, from: source, seq: seq) else {
+        guard var forwarded = feeds.router.acceptPage(ticket: ticket, from: source, seq: seq) else {
             return true
         }
         // The replica has filtered the page by rules that may have changed here meanwhile.
-        let caller = request.ask.caller
-        request.ask.checkExpiry(atMs: shard.turn.wallMs)
-        let reach = shard.store.readAccess(to: request.ask.table, for: caller).reach
-        let hasSameRights = reach == request.reach && caller == request.ask.caller
-        guard hasSameRights, shard.clientMemory.hasCapacity(for: from.remainingBytes) else {
+        let caller = forwarded.request.caller
+        forwarded.request.dropCallerIfExpired(atMs: shard.turn.wallMs)
+        let reach = shard.store.readAccess(to: forwarded.request.table, for: caller).reach
+        let hasSameRights = reach == forwarded.reach && caller == forwarded.request.caller
+        guard hasSameRights, shard.clientMemory.hasCapacity(for: unpacker.remainingBytes) else {
             if hasSameRights { shard.replyMemory.signalMemoryPressure() }
-            request.ask.routedMs = 0
-            feeds.router.park(request, at: shard.turn.nowMs)
+            forwarded.request.routedMs = 0
+            feeds.router.park(forwarded, at: shard.turn.nowMs)
             return true
         }
-        var page = EventPage(Publishing.head(answering: request.ask, on: shard))
-        page.head.wantsEntries = request.ask.log != nil
-        page.head.isLast = from.readFlag()
-        page.head.isRefused = from.readFlag()
-        page.head.endsStream = from.readFlag()
-        if from.readFlag() { page.head.logEnd = from.takeOffset() }
-        page.head.place = from.takeListPlace()
-        for _ in 0..<from.readCount(bytesMin: 12) {
-            let key = from.readBytes()
-            let text = from.readBytes()
-            let long = from.readBytes()
-            let event = long.isEmpty ? nil : shared(long, on: shard)
+        var page = EventPage(Publishing.pageHead(for: forwarded.request, on: shard))
+        page.head.wantsEntries = forwarded.request.log != nil
+        page.head.isLast = unpacker.readFlag()
+        page.head.isRefused = unpacker.readFlag()
+        page.head.endsStream = unpacker.readFlag()
+        if unpacker.readFlag() { page.head.logEnd = unpacker.readOffset() }
+        page.head.listPosition = unpacker.readListPosition()
+        for _ in 0..<unpacker.readCount(bytesMin: 12) {
+            let key = unpacker.readBytes()
+            let text = unpacker.readBytes()
+            let long = unpacker.readBytes()
+            let event = long.isEmpty ? nil : sharedCopy(of: long, on: shard)
             page.add(EventPage.Entry(seq: page.head.seq, key: key, text: text, long: event))
         }
-        let last = from.readBytes()
-        // The subscriber waits for an answer, even if the page is damaged.
-        page.head.isUnavailable = !from.isValid
-        queue(&page, after: last, for: request.shard, on: &shard)
-        return from.isValid
+        let last = unpacker.readBytes()
+        // The subscriber waits for a reply, even if the page is damaged.
+        page.head.isUnavailable = !unpacker.isValid
+        enqueuePage(&page, after: last, for: forwarded.shard, on: &shard)
+        return unpacker.isValid
     }
 
-    private static func shared(_ bytes: [UInt8], on shard: borrowing Shard) -> SharedBytes {
+    private static func sharedCopy(of bytes: [UInt8], on shard: borrowing Shard) -> SharedBytes {
         SharedBytes(bytes.count, countedIn: shard.clientMemory) { writer in
             writer.write(bytes.bytes)
         }
@@ -303,7 +315,7 @@ enum FeedSources {
     // MARK: Changes of the source
 
     /// Tells every shard, in order with the events.
-    private static func announce(_ change: SourceChange, on shard: inout Shard) {
+    private static func announceSourceChange(_ change: SourceChange, on shard: inout Shard) {
         guard !shard.store.events.interest.isEmpty else { return }
         for index in 0..<shard.shardCount {
             var page = EventPage(
@@ -312,7 +324,7 @@ enum FeedSources {
                     from: UInt16(shard.shardIndex),
                     missing: .records))
             page.head.sourceChange = change
-            queue(&page, after: [], for: index, on: &shard)
+            enqueuePage(&page, after: [], for: index, on: &shard)
         }
     }
 
@@ -320,7 +332,7 @@ enum FeedSources {
     /// `connection` on. False: it must go on in the next turn, before any later event.
     @inline(never)
     static func restartStreams(
-        after page: inout EventPage.Head, _ budget: inout Int, on shard: inout Shard
+        after page: inout EventPage.Head, budget: inout Int, on shard: inout Shard
     ) -> Bool {
         guard let change = page.sourceChange else { return true }
         let target = Int(page.from)
@@ -331,19 +343,19 @@ enum FeedSources {
             guard case .events(let stream) = shard.transport.connection(index).stream,
                 shard.transport.connection(index).state == .open
             else { continue }
-            let isConcerned = shard[.subscribers].subscriptions(of: stream).contains {
-                concerns(change, of: target, $0, on: &shard)
+            let needsRestart = shard[.subscribers].subscriptions(of: stream).contains {
+                isAffected(by: change, from: target, subscription: $0, on: &shard)
             }
-            guard isConcerned else { continue }
-            SlowSubscribers.restart(stream, keepsMessages: true, on: &shard)
-            CatchUps.askNext(stream, on: &shard)
+            guard needsRestart else { continue }
+            SlowSubscribers.restartStream(stream, keepsMessages: true, on: &shard)
+            CatchUps.sendRequests(for: stream, on: &shard)
             budget -= 1
         }
         return true
     }
 
-    private static func concerns(
-        _ change: SourceChange, of target: Int, _ subscription: SubscriptionID,
+    private static func isAffected(
+        by change: SourceChange, from target: Int, subscription: SubscriptionID,
         on shard: inout Shard
     ) -> Bool {
         let topic = shard[.subscribers].topics.topic(of: subscription)
@@ -360,6 +372,7 @@ enum FeedSources {
         guard let part = shard[.subscribers].catchUps[subscription]?.parts[target] else {
             return false
         }
-        return part.place?.hasBegunListing(groups) ?? (part.state == .live || !part.after.isEmpty)
+        return part.listPosition?.hasBegunListing(groups)
+            ?? (part.state == .live || !part.after.isEmpty)
     }
 }

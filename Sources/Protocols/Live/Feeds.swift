@@ -6,8 +6,8 @@ import ShardRuntime
 /// through which it sends its own. A shard has none of this while the cluster has no map.
 final class Feeds {
     /// A subscription's catch-up request, while another node answers it.
-    struct Request {
-        var ask: Message.Ask
+    struct ForwardedRequest {
+        var request: Message.CatchUpRequest
         let bytes: [UInt8]
         let after: [UInt8]
         /// The subscriber's shard.
@@ -24,7 +24,7 @@ final class Feeds {
         var subscriptions: [UInt64: SubscriptionID] = [:]
         /// The last change that was sent, which several topics may match.
         var seq: UInt64 = 0
-        /// The bytes of events that were sent since the flow last had room.
+        /// The bytes of events that were sent since the flow last had capacity.
         var backlogBytes = 0
 
         init(_ flow: Flow) { self.flow = flow }
@@ -32,18 +32,18 @@ final class Feeds {
 
     /// The tags of a feed's messages; formats.md has their fields.
     enum Tag: UInt8 {
-        case want, listen, forget, ask
+        case want, subscribe, unsubscribe, request
         case dropped, event, page, postponed
     }
 
-    /// An outlet stands where a shard's number would, as the target of an answer.
+    /// An outlet stands where a shard's number would, as the target of a page.
     static let firstOutlet = 1 << 16
     /// Marks the changes that an outlet may want, in a `ShardSet`.
     static let interestBit = ShardSet.shardsMax - 1
     /// The most topics of all other nodes at one shard: 400 MiB.
     private static let topicsMax = 1 << 22
 
-    let router: FeedRouter<Request>
+    let router: FeedRouter<ForwardedRequest>
     var flows: [FeedSource: Flow] = [:]
 
     var outlets: [Int: Outlet] = [:]
@@ -51,7 +51,7 @@ final class Feeds {
     /// The outlets' topics. A subscription's `streamNumber` is its outlet.
     var topics: TopicIndex
     /// Subscriptions of closed outlets, which are removed a few in each turn.
-    var ended: [SubscriptionID] = []
+    var endedSubscriptions: [SubscriptionID] = []
 
     init(shard: Int, of shards: Int, hashing: KeyHash) {
         router = FeedRouter(shard: shard, of: shards)

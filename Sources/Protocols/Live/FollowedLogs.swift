@@ -18,7 +18,7 @@ public enum LogDialect: UInt8, Sendable, BitwiseCopyable {
 /// Where a stream stands in its logs: in each one that it names by key, and in those under its
 /// prefixes with which it is behind. The entries stay in the log, so a slow reader costs no more.
 final class FollowedLogs {
-    struct Place {
+    struct Position {
         let table: TableNumber
         let hash: UInt64
         let key: [UInt8]
@@ -33,58 +33,59 @@ final class FollowedLogs {
         var isNamed: Bool { name != nil }
     }
 
-    /// The memory of this object, and that of a place besides the bytes of its key.
+    /// The memory of this object, and that of a position besides the bytes of its key.
     private static let ownBytes = 160
-    static let placeBytes = 128
+    static let positionBytes = 128
 
-    var places: [Place] = [] {
-        didSet { if places.count != countedPlaces { countPlaces() } }
+    var positions: [Position] = [] {
+        didSet { if positions.count != countedPositions { updateMemoryAndLogCounts() } }
     }
     /// Each event's id needs this number.
     private(set) var namedCount = 0
-    private var countedPlaces = 0
+    private var countedPositions = 0
     private let held: HeldBytes
     var dialect = LogDialect.events
     /// The cursor that a reader of Durable Streams was given first. Later ones are not smaller.
     var cursor: UInt64 = 0
-    var onPollEnd: EndedPolls.Reply?
+    var onPollEnd: EndedPolls.Completion?
 
     init(heldBy held: HeldBytes) { self.held = held }
 
-    /// A key may become a log at any time, so its place can't be refused. No share counts it here:
-    /// the subscription has paid in advance.
-    private func countPlaces() {
-        let bytes = places.reduce(Self.ownBytes) { $0 + Self.placeBytes + $1.key.count }
+    /// A key may become a log at any time, so its position can't be refused. No share counts it
+    /// here: the subscription has paid in advance.
+    private func updateMemoryAndLogCounts() {
+        let bytes = positions.reduce(Self.ownBytes) { $0 + Self.positionBytes + $1.key.count }
         if bytes > held.count { _ = held.tryGrow(by: bytes - held.count, isNeeded: true) }
         if bytes < held.count { held.shrink(by: held.count - bytes) }
-        countedPlaces = places.count
-        namedCount = places.count { $0.isNamed }
+        countedPositions = positions.count
+        namedCount = positions.count { $0.isNamed }
     }
 
     func index(of topic: Topic) -> Int? {
-        places.firstIndex {
+        positions.firstIndex {
             $0.hash == topic.hash && $0.table == topic.table && $0.key == topic.key
         }
     }
 
-    /// Forgets the places of a subscription that ends.
+    /// Forgets the positions of a subscription that ends.
     func remove(_ topic: Topic) {
-        places.removeAll { place in
-            place.isNamed == topic.isKey
-                && topic.matches(table: place.table, hash: place.hash, key: place.key.bytes)
+        positions.removeAll { position in
+            position.isNamed == topic.isKey
+                && topic.matches(
+                    table: position.table, hash: position.hash, key: position.key.bytes)
         }
     }
 
     func setName(_ name: UInt32, at index: Int) {
-        places[index].name = name
-        countPlaces()
+        positions[index].name = name
+        updateMemoryAndLogCounts()
     }
 
     func writeID(into writer: inout ByteWriter) {
         var left = LogPositions.countMax
-        for place in places where left > 0 {
-            guard let name = place.name else { continue }
-            LogPositions.write(name, place.from.offset, into: &writer)
+        for position in positions where left > 0 {
+            guard let name = position.name else { continue }
+            LogPositions.write(name, position.from.offset, into: &writer)
             left -= 1
         }
     }
@@ -100,18 +101,18 @@ extension Subscriber {
 
     /// Logs need no position in the feed, and other topics have none while they catch up.
     func hasPositionInID(besideLogs count: Int) -> Bool {
-        count == 0 || count != subscriptionCount && pending == 0
+        count == 0 || count != subscriptionCount && catchUpCount == 0
     }
 }
 
-extension Message.Ask {
+extension Message.CatchUpRequest {
     /// How to answer if the key holds a log.
-    struct OfLog: BitwiseCopyable {
+    struct LogRequest: BitwiseCopyable {
         var from: LogStart
         var dialect = LogDialect.events
-        /// The stream has a place in this log, so it hears of it even if the log is absent.
+        /// The stream has a position in this log, so it gets an event even if the log is absent.
         var isExpected = false
-        /// The answer that reaches the log's end adds `following`.
+        /// The page that reaches the log's end adds `following`.
         var announces = false
         /// The client has got `reset` at this very offset.
         var isAfterReset = false

@@ -11,17 +11,17 @@ import Wire
 package enum ForeignPresence {
     enum PresenceCall: UInt8 { case check, keep }
 
-    /// The answers to a call, by their number on the wire.
-    private static var presenceAnswers: [Reply.Status] {
+    /// The replies to a call, by their number on the wire.
+    private static var replyStatuses: [Reply.Status] {
         [.found, .notOwner, .outOfMemory, .overQuota, .unwritable, .strongLog]
     }
 
-    package static func place(of name: RecordName, on shard: inout Shard) -> KeyLocation {
+    package static func location(of name: RecordName, on shard: inout Shard) -> KeyLocation {
         shard.store.location(of: name.key.bytes, in: name.table)
     }
 
     /// The living nodes that have a present record, in the order in which they act; nil: all nodes.
-    static func replicas(of name: RecordName, on shard: inout Shard) -> [Origin]? {
+    static func livingReplicas(of name: RecordName, on shard: inout Shard) -> [Origin]? {
         guard let mapView = shard.store.mapView, shard.store.isSpread(name.table) else {
             return nil
         }
@@ -33,7 +33,7 @@ package enum ForeignPresence {
 
     /// Neither call does harm if it runs twice, so both are repeated like reads.
     static func callReplica(
-        _ kind: PresenceCall, _ name: RecordName, _ caller: Caller, _ terms: PresenceMarker.Terms,
+        _ kind: PresenceCall, for name: RecordName, caller: Caller, terms: PresenceMarker.Terms,
         retry: Retry? = nil, on shard: inout Shard,
         then: @escaping (inout Shard, Reply.Status) -> Void
     ) {
@@ -52,9 +52,9 @@ package enum ForeignPresence {
         if !terms.value.isEmpty { packer.put(terms.value) }
         shard.callPeer(node, shard: group, kind: .presence, request: packer.bytes) {
             shard, result in
-            if case .success(let answer) = result, let number = answer.first {
+            if case .success(let reply) = result, let code = reply.first {
                 return then(
-                    &shard, presenceAnswers[min(Int(number), presenceAnswers.count - 1)])
+                    &shard, replyStatuses[min(Int(code), replyStatuses.count - 1)])
             }
             var next = retry
             guard
@@ -63,37 +63,40 @@ package enum ForeignPresence {
                 return then(&shard, .unwritable)
             }
             shard.after(ms: next.pauseMs) { [next] in
-                callReplica(kind, name, caller, terms, retry: next, on: &$0, then: then)
+                callReplica(
+                    kind, for: name, caller: caller, terms: terms, retry: next, on: &$0, then: then)
             }
         }
     }
 
-    static func acceptPresenceCall(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
-        var from = Unpacker(first)
-        guard let kind = PresenceCall(rawValue: from.read(UInt8.self)),
-            let table = shard.unpackTable(from: &from, adding: true),
-            case let key = from.readBytes(),
-            let caller = shard.unpackCaller(from: &from, for: flow)
+    static func acceptPresenceCall(_ flow: Flow, firstMessage first: [UInt8], on shard: inout Shard)
+    {
+        var unpacker = Unpacker(first)
+        guard let kind = PresenceCall(rawValue: unpacker.read(UInt8.self)),
+            let table = shard.unpackTable(from: &unpacker, adding: true),
+            case let key = unpacker.readBytes(),
+            let caller = shard.unpackCaller(from: &unpacker, for: flow)
         else { return shard.refuseFlow(flow) }
         let name = RecordName(table: table, key: key)
         let terms = PresenceMarker.Terms(
-            principal: caller.principal, reach: OwnerSet(rawValue: from.read(UInt8.self)),
-            lingerMs: from.read(Int64.self), value: from.remainingBytes > 0 ? from.readBytes() : [])
-        guard from.isValid, key.count <= Key.bytesMax, place(of: name, on: &shard) == .here,
+            principal: caller.principal, reach: OwnerSet(rawValue: unpacker.read(UInt8.self)),
+            lingerMs: unpacker.read(Int64.self),
+            value: unpacker.remainingBytes > 0 ? unpacker.readBytes() : [])
+        guard unpacker.isValid, key.count <= Key.bytesMax, location(of: name, on: &shard) == .here,
             !(shard.hasLocks && shard.mustWaitForLock(shard.store.hash(of: name))),
             shard.writeRefusal == nil
         else { return shard.refuseFlow(flow) }
-        let reply = { (shard: inout Shard, status: Reply.Status) in
-            let answer = presenceAnswers.firstIndex(of: status.isDone ? .found : status)
-            shard.sendFlowMessage([UInt8(answer ?? presenceAnswers.count - 1)], tag: 0, on: flow)
+        let sendReply = { (shard: inout Shard, status: Reply.Status) in
+            let code = replyStatuses.firstIndex(of: status.isDone ? .found : status)
+            shard.sendFlowMessage([UInt8(code ?? replyStatuses.count - 1)], tag: 0, on: flow)
             shard.closeFlow(flow)
         }
         guard kind == .keep else {
-            let check = KeyPresence.checkPresence(of: name, caller, on: &shard)
+            let check = KeyPresence.checkPresenceAccess(to: name, caller: caller, on: &shard)
             guard !check.mustWait, check.status != .serviceUnavailable else {
                 return shard.refuseFlow(flow)
             }
-            return reply(&shard, check.status == .ok ? .found : .notOwner)
+            return sendReply(&shard, check.status == .ok ? .found : .notOwner)
         }
         // The other node's own marker may never arrive, and a record without one would stay for
         // ever.
@@ -103,9 +106,10 @@ package enum ForeignPresence {
             case let status = shard.store.writePresenceMarker(marker, of: marker.origin, for: name),
             !status.isDone
         {
-            return reply(&shard, status)
+            return sendReply(&shard, status)
         }
-        KeyPresence.writePresent(
-            name, on: &shard, { $0.createOrPersistPresentRecord(name, terms: terms) }, then: reply)
+        KeyPresence.writePresentRecord(
+            name, on: &shard, { $0.createOrPersistPresentRecord(name, terms: terms) },
+            then: sendReply)
     }
 }

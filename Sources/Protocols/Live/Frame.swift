@@ -22,7 +22,7 @@ import Wire
         in pool: Immortal<FramePool>, capacity: Int, headCapacity: Int = 0,
         body: (inout ByteWriter) -> Void, head: (Int, inout ByteWriter) -> Void = { _, _ in }
     ) {
-        let block = unsafe pool.unsafeValue.takeBlock(headCapacity + capacity)
+        let block = unsafe pool.unsafeValue.acquireBlock(headCapacity + capacity)
         let start = unsafe block.baseAddress!.assumingMemoryBound(to: UInt8.self)
         var bodyWriter = unsafe ByteWriter(start + headCapacity, capacity: capacity)
         body(&bodyWriter)
@@ -40,13 +40,13 @@ import Wire
     /// A frame that refers to shared bytes instead of containing them.
     init(in pool: Immortal<FramePool>, sharing shared: SharedBytes) {
         // The pool counts a frame by its block.
-        unsafe block = pool.unsafeValue.takeBlock(0)
+        unsafe block = pool.unsafeValue.acquireBlock(0)
         unsafe content = shared.bytes
         self.pool = pool
         self.shared = shared
     }
 
-    deinit { unsafe pool.unsafeValue.returnBlock(block) }
+    deinit { unsafe pool.unsafeValue.releaseBlock(block) }
 
     var count: Int { unsafe content.count }
 
@@ -76,7 +76,7 @@ import Wire
     private var freeCounts: InlineArray<10, Int> = .init(repeating: 0)
     /// The lowest number of free frames per size class since the last check. That many were not
     /// needed.
-    private var fewest: InlineArray<10, Int> = .init(repeating: 0)
+    private var freeCountsMin: InlineArray<10, Int> = .init(repeating: 0)
     /// One bit for each size class whose free frames exceed `warmBytesMax`.
     private var warmClasses: UInt16 = 0
     /// The memory of all frames in use, and of the events that hold them.
@@ -88,7 +88,7 @@ import Wire
     }
 
     /// At least `byteCount` bytes. A block and its frame together have the size of their class.
-    fileprivate mutating func takeBlock(_ byteCount: Int) -> UnsafeMutableRawBufferPointer {
+    fileprivate mutating func acquireBlock(_ byteCount: Int) -> UnsafeMutableRawBufferPointer {
         let kind = Self.sizeClass(byteCount + Frame.ownBytes)
         let isPooled = kind < Self.classes
         let count = isPooled ? 1 << (kind + Self.smallestBits) - Frame.ownBytes : byteCount
@@ -98,11 +98,11 @@ import Wire
         }
         unsafe free[kind] = kept.load(as: UnsafeMutableRawPointer?.self)
         freeCounts[kind] -= 1
-        fewest[kind] = min(fewest[kind], freeCounts[kind])
+        freeCountsMin[kind] = min(freeCountsMin[kind], freeCounts[kind])
         return unsafe UnsafeMutableRawBufferPointer(start: kept, count: count)
     }
 
-    fileprivate mutating func returnBlock(_ block: UnsafeMutableRawBufferPointer) {
+    fileprivate mutating func releaseBlock(_ block: UnsafeMutableRawBufferPointer) {
         let total = block.count + Frame.ownBytes
         let kind = Self.sizeClass(total)
         bytesInUse -= total
@@ -111,32 +111,34 @@ import Wire
         unsafe block.storeBytes(of: free[kind], as: UnsafeMutableRawPointer?.self)
         unsafe free[kind] = block.baseAddress
         freeCounts[kind] += 1
-        if freeCounts[kind] > Self.warmCount(kind) { warmClasses |= 1 << UInt16(kind) }
+        if freeCounts[kind] > Self.warmFrameCount(inSizeClass: kind) {
+            warmClasses |= 1 << UInt16(kind)
+        }
     }
 
-    private static func warmCount(_ sizeClass: Int) -> Int {
+    private static func warmFrameCount(inSizeClass sizeClass: Int) -> Int {
         max(1, warmBytesMax >> (smallestBits + sizeClass))
     }
 
     /// Whether a burst of events has left surplus free frames.
-    var mayGiveBack: Bool { warmClasses != 0 }
+    var hasSurplusFrames: Bool { warmClasses != 0 }
 
-    /// Frees the frames that were not used since the last call, at most `most` of them. `freed`
+    /// Frees the frames that were not used since the last call, at most `limit` of them. `freed`
     /// counts them. True: there are more.
-    mutating func giveBack(most: Int, freed: inout Int) -> Bool {
-        var left = most
+    mutating func freeUnusedFrames(limit: Int, freed: inout Int) -> Bool {
+        var left = limit
         for kind in 0..<Self.classes where warmClasses & 1 << UInt16(kind) != 0 {
-            let warm = Self.warmCount(kind)
-            while fewest[kind] > 0, freeCounts[kind] > warm {
+            let warm = Self.warmFrameCount(inSizeClass: kind)
+            while freeCountsMin[kind] > 0, freeCounts[kind] > warm {
                 guard left > 0, let frame = unsafe free[kind] else { return true }
                 unsafe free[kind] = frame.load(as: UnsafeMutableRawPointer?.self)
                 unsafe frame.deallocate()
                 freeCounts[kind] -= 1
-                fewest[kind] -= 1
+                freeCountsMin[kind] -= 1
                 freed += 1
                 left -= 1
             }
-            fewest[kind] = freeCounts[kind]
+            freeCountsMin[kind] = freeCounts[kind]
             if freeCounts[kind] <= warm { warmClasses &= ~(1 << UInt16(kind)) }
         }
         return false

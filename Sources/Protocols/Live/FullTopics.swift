@@ -9,11 +9,11 @@ import Synchronization
 final class FullTopics: Sendable {
 
     /// With the number of shards on which the topic is full.
-    private struct Names {
+    private struct Scopes {
         var prefixes: [TopicScope: Int] = [:]
         var others: [TopicScope: Int] = [:]
 
-        mutating func add(_ step: Int, to name: TopicScope) {
+        mutating func adjustShardCount(by step: Int, of name: TopicScope) {
             let shards = (prefixes[name] ?? others[name] ?? 0) + step
             if case .prefix = name {
                 prefixes[name] = shards > 0 ? shards : nil
@@ -25,10 +25,10 @@ final class FullTopics: Sendable {
 
     private let count = Atomic(0)
     /// By publisher; nil stands for all users.
-    private let names = Guarded([Principal?: Names]())
+    private let names = Guarded([Principal?: Scopes]())
     private let waitingShards = Guarded(Set<Int>())
 
-    /// The shard wants to hear when any topic gets room.
+    /// The shard is notified when any topic stops being full.
     func addWaitingShard(_ shard: Int) { _ = waitingShards.withLock { $0.insert(shard) } }
 
     func takeWaitingShards() -> Set<Int> { waitingShards.withLock { exchange(&$0, with: []) } }
@@ -36,25 +36,27 @@ final class FullTopics: Sendable {
     func apply(_ change: MessageShares.Change, to name: TopicScope) {
         let step = change.isFull ? 1 : -1
         names.withLock { names in
-            var own = names.removeValue(forKey: change.publisher) ?? Names()
-            own.add(step, to: name)
+            var own = names.removeValue(forKey: change.publisher) ?? Scopes()
+            own.adjustShardCount(by: step, of: name)
             if !own.prefixes.isEmpty || !own.others.isEmpty { names[change.publisher] = own }
         }
         count.add(step, ordering: .relaxed)
     }
 
-    func cover(channel: RawSpan, of publisher: Principal) -> Bool {
+    func isFull(channel: RawSpan, for publisher: Principal) -> Bool {
         guard count.load(ordering: .relaxed) > 0, let own = names.withLock({ $0[publisher] })
         else { return false }
         return own.others[.channel(nil)] != nil || own.others[.channel(Array(channel))] != nil
     }
 
     /// Whether the message of `work` has to wait for a publisher's share, or for that of all users.
-    func cover(_ work: TableWork, of publisher: Principal?) -> Bool {
+    func isFull(topicOf work: TableWork, for publisher: Principal?) -> Bool {
         guard count.load(ordering: .relaxed) > 0, let own = names.withLock({ $0[publisher] })
         else { return false }
         if own.others[.key(hash: work.hash)] != nil { return true }
-        if own.others[.all] != nil, WaitingMessages.payer(work.caller) != .backend { return true }
+        if own.others[.all] != nil, WaitingMessages.tenant(of: work.caller) != .backend {
+            return true
+        }
         for case .prefix(work.table, let bytes) in own.prefixes.keys
         where unsafe work.key.starts(with: bytes) {
             return true

@@ -14,8 +14,8 @@ enum KeyPresence {
     private static var presenceNsMax: UInt64 { 500_000 }
     /// How soon a write is tried again that the disk, the memory or the cluster has refused.
     private static var presenceRetryMs: Int64 { 1000 }
-    /// How often a member of a cluster looks which others are alive.
-    private static var outlookEveryMs: Int64 { 250 }
+    /// How often a member of a cluster checks which others are alive.
+    private static var viewIntervalMs: Int64 { 250 }
     /// After a longer pause of the process, markers of other nodes may still be on their way.
     private static var pauseMsMax: Int64 { 2000 }
 
@@ -25,29 +25,31 @@ enum KeyPresence {
 
     /// Adds a present client. `then` gets nil once the record exists, or else the refusal.
     static func addPresentClient(
-        of name: RecordName, _ caller: Caller, _ terms: PresenceMarker.Terms, on shard: inout Shard,
+        of name: RecordName, caller: Caller, terms: PresenceMarker.Terms, on shard: inout Shard,
         then: @escaping (inout Shard, Outcome?) -> Void
     ) {
-        guard ForeignPresence.place(of: name, on: &shard) == .here else {
-            return ForeignPresence.callReplica(.check, name, caller, terms, on: &shard) {
+        guard ForeignPresence.location(of: name, on: &shard) == .here else {
+            return ForeignPresence.callReplica(
+                .check, for: name, caller: caller, terms: terms, on: &shard
+            ) {
                 shard, status in
                 guard status.isDone else {
                     return then(&shard, refusal(ofPresence: status, on: &shard))
                 }
-                join(name, caller, terms, on: &shard, then: then)
+                joinPresence(name, caller: caller, terms: terms, on: &shard, then: then)
             }
         }
-        let check = checkPresence(of: name, caller, on: &shard)
+        let check = checkPresenceAccess(to: name, caller: caller, on: &shard)
         if check.mustWait || (shard.hasLocks && shard.mustWaitForLock(shard.store.hash(of: name))) {
             return shard.scheduleRetry {
-                addPresentClient(of: name, caller, terms, on: &$0, then: then)
+                addPresentClient(of: name, caller: caller, terms: terms, on: &$0, then: then)
             }
         }
         guard check.status == .ok else { return then(&shard, check) }
-        join(name, caller, terms, on: &shard, then: then)
+        joinPresence(name, caller: caller, terms: terms, on: &shard, then: then)
     }
 
-    static func checkPresence(of name: RecordName, _ caller: Caller, on shard: inout Shard)
+    static func checkPresenceAccess(to name: RecordName, caller: Caller, on shard: inout Shard)
         -> Outcome
     {
         let hash = shard.store.hash(of: name)
@@ -57,8 +59,8 @@ enum KeyPresence {
         }
     }
 
-    private static func join(
-        _ name: RecordName, _ caller: Caller, _ terms: PresenceMarker.Terms, on shard: inout Shard,
+    private static func joinPresence(
+        _ name: RecordName, caller: Caller, terms: PresenceMarker.Terms, on shard: inout Shard,
         then: @escaping (inout Shard, Outcome?) -> Void
     ) {
         let hash = shard.store.hash(of: name)
@@ -73,7 +75,7 @@ enum KeyPresence {
         }
         shard.store.events.hasSubscribers = true
         shard.store.events.presences.addClient(to: name, hash: hash, terms: terms)
-        renewOutlook(on: &shard)
+        refreshClusterView(on: &shard)
         let finish = { (shard: inout Shard, status: Reply.Status) in
             if status.isDone { return then(&shard, nil) }
             shard.store.events.presences.removeClient(from: hash)
@@ -87,21 +89,21 @@ enum KeyPresence {
             return finish(&shard, status)
         }
         shard.nodeState.presentKeys.set(hash, isPresent: true)
-        keep(name, terms, on: &shard, then: finish)
+        keepRecordAlive(name, terms: terms, on: &shard, then: finish)
     }
 
-    private static func keep(
-        _ name: RecordName, _ terms: PresenceMarker.Terms, on shard: inout Shard,
+    private static func keepRecordAlive(
+        _ name: RecordName, terms: PresenceMarker.Terms, on shard: inout Shard,
         then: @escaping (inout Shard, Reply.Status) -> Void
     ) {
-        if ForeignPresence.place(of: name, on: &shard) == .here {
-            return writePresent(
+        if ForeignPresence.location(of: name, on: &shard) == .here {
+            return writePresentRecord(
                 name, on: &shard, { $0.createOrPersistPresentRecord(name, terms: terms) },
                 then: then)
         }
         ForeignPresence.callReplica(
-            .keep, name, Caller(terms.principal), terms, on: &shard,
-            then: awaitWrite(name, on: &shard, then))
+            .keep, for: name, caller: Caller(terms.principal), terms: terms, on: &shard,
+            then: trackPendingWrite(to: name, on: &shard, then: then))
     }
 
     private static func refusal(ofPresence status: Reply.Status, on shard: inout Shard) -> Outcome {
@@ -125,13 +127,13 @@ enum KeyPresence {
         guard let dueMs = shard.store.events.presences.dueMs, dueMs <= shard.turn.wallMs else {
             return
         }
-        renewOutlook(on: &shard)
+        refreshClusterView(on: &shard)
         let endNs = Clock.monotonicNs() + presenceNsMax
         while Clock.monotonicNs() < endNs,
             let hash = shard.store.events.presences.nextDuePresenceHash(at: shard.turn.wallMs)
         {
             if let presence = shard.store.events.presences[hash] {
-                advancePresence(presence, hash, on: &shard)
+                advancePresence(presence, hash: hash, on: &shard)
             }
             shard.nodeState.presentKeys.set(
                 hash, isPresent: shard.store.events.presences.isPresent(hash))
@@ -140,28 +142,31 @@ enum KeyPresence {
     }
 
     /// This node serves other groups now, so it may have to end other presences.
-    static func reviewPresences(on shard: inout Shard) {
-        if !shard.store.events.presences.isEmpty { renewOutlook(isAnew: true, on: &shard) }
+    static func recheckAllPresences(on shard: inout Shard) {
+        if !shard.store.events.presences.isEmpty {
+            refreshClusterView(restartingLingers: true, on: &shard)
+        }
     }
 
-    private static func renewOutlook(isAnew: Bool = false, on shard: inout Shard) {
-        var outlook = presenceOutlook(on: &shard)
-        if Shedding.takesNoStreams(on: &shard) || shard.isLoading { outlook.mayEnd = false }
+    private static func refreshClusterView(
+        restartingLingers restartsLingers: Bool = false, on shard: inout Shard
+    ) {
+        var view = currentClusterView(on: &shard)
+        if Shedding.refusesNewStreams(on: &shard) || shard.isLoading { view.mayEnd = false }
         let isLate =
             shard.store.events.presences.viewDueMs.map { shard.turn.wallMs > $0 + pauseMsMax }
             ?? false
         shard.store.events.presences.updateView(
-            outlook, restartingLingers: isAnew || isLate, at: shard.turn.wallMs)
+            view, restartingLingers: restartsLingers || isLate, at: shard.turn.wallMs)
         shard.store.events.presences.viewDueMs =
-            shard.store.isInCluster ? shard.turn.wallMs + outlookEveryMs : nil
+            shard.store.isInCluster ? shard.turn.wallMs + viewIntervalMs : nil
     }
 
-    private static func advancePresence(_ presence: Presence, _ hash: UInt64, on shard: inout Shard)
-    {
+    private static func advancePresence(_ presence: Presence, hash: UInt64, on shard: inout Shard) {
         let name = presence.name
         let step = unsafe shard.store.events.presences.nextStep(
             of: presence, hasRecord: shard.store.record(named: name) != nil,
-            replicas: ForeignPresence.replicas(of: name, on: &shard),
+            replicas: ForeignPresence.livingReplicas(of: name, on: &shard),
             at: shard.turn.wallMs)
         if case .wait(let untilMs) = step {
             return shard.store.events.presences.schedule(hash, atMs: untilMs)
@@ -178,7 +183,7 @@ enum KeyPresence {
             _ = shard.store.writePresenceMarker(
                 nil, of: shard.store.pendingChanges.origin, for: name)
         case .keep(let terms):
-            keep(name, terms, on: &shard) { shard, status in
+            keepRecordAlive(name, terms: terms, on: &shard) { shard, status in
                 guard status.isDone || status == .notOwner else { return }
                 shard.store.events.presences.updatePresence(hash) {
                     $0.needsRecord = false
@@ -186,7 +191,7 @@ enum KeyPresence {
                 }
             }
         case .end:
-            writePresent(name, on: &shard) { store in
+            writePresentRecord(name, on: &shard) { store in
                 store.expirePresentRecord(name, markers: presence.markers)
             } then: { shard, status in
                 guard status.isDone else { return }
@@ -198,8 +203,8 @@ enum KeyPresence {
         }
     }
 
-    /// Changes a present record: at once, or in a strong table when the cluster has agreed.
-    static func writePresent(
+    /// Changes a present record: at once, or in a strong table after consensus.
+    static func writePresentRecord(
         _ name: RecordName, on shard: inout Shard, _ write: @escaping (inout Store) -> Reply.Status,
         then: @escaping (inout Shard, Reply.Status) -> Void
     ) {
@@ -208,7 +213,7 @@ enum KeyPresence {
             shard.announceKeyChangesIfAny()
             return then(&shard, status)
         }
-        let finish = awaitWrite(name, on: &shard, then)
+        let finish = trackPendingWrite(to: name, on: &shard, then: then)
         let request = StrongRequest([name], writes: true) { shard in
             let status = write(&shard.store)
             return { finish(&$0, status) }
@@ -220,9 +225,9 @@ enum KeyPresence {
     }
 
     /// The presence takes no step until the returned closure has been called.
-    private static func awaitWrite(
-        _ name: RecordName, on shard: inout Shard,
-        _ then: @escaping (inout Shard, Reply.Status) -> Void
+    private static func trackPendingWrite(
+        to name: RecordName, on shard: inout Shard,
+        then: @escaping (inout Shard, Reply.Status) -> Void
     ) -> (inout Shard, Reply.Status) -> Void {
         let hash = shard.store.hash(of: name)
         shard.store.events.presences.updatePresence(hash) { $0.pendingWrites += 1 }
@@ -238,7 +243,7 @@ enum KeyPresence {
 
     /// A node without a majority ends no presence: the clients may well be on the other side. Of
     /// two nodes, each decides by itself.
-    static func presenceOutlook(on shard: inout Shard) -> PresenceClusterView {
+    static func currentClusterView(on shard: inout Shard) -> PresenceClusterView {
         let origin = shard.store.pendingChanges.origin
         guard shard.store.isInCluster else {
             return PresenceClusterView(origin: origin, living: [origin], mayEnd: true)

@@ -18,7 +18,9 @@ public struct LiveFeature: Feature {
         shard.installState(LiveState(shared, for: shard), as: .live)
         shard.installState(Subscribers(origin: origin, for: shard), as: .subscribers)
         shard.streamServer = LiveStreams.self
-        shard.extensions.acceptFlows(of: .feed) { FeedOutlets.acceptFeed($0, on: &$2) }
+        shard.extensions.acceptFlows(of: .feed) { flow, _, target in
+            FeedOutlets.acceptFeed(flow, on: &target)
+        }
         shard.extensions.acceptFlows(of: .presence, with: ForeignPresence.acceptPresenceCall)
     }
 }

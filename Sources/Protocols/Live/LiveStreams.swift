@@ -8,7 +8,7 @@ import Safety
 import ShardRuntime
 import Storage
 
-/// Takes the runtime's calls, and passes each to the type whose work it is.
+/// Receives the runtime's calls, and delegates each to the type that implements it.
 enum LiveStreams: StreamServer {
     /// Changes are sent before replies if they go to at most this many subscribers.
     private static var subscribersFirstMax: Int { 8 }
@@ -18,7 +18,7 @@ enum LiveStreams: StreamServer {
     // MARK: One stream
 
     static func updateState(of connection: Connection, on shard: inout Shard) {
-        Streams.settleStream(connection, on: &shard)
+        Streams.closeIfPeerEnded(connection, on: &shard)
     }
 
     static func hasUnsentEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool {
@@ -26,11 +26,11 @@ enum LiveStreams: StreamServer {
     }
 
     static func flush(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard) {
-        StreamOutput.flushStream(connection, stream, on: &shard)
+        StreamOutput.flush(connection, stream: stream, on: &shard)
     }
 
     static func didSend(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard) {
-        StreamOutput.streamSent(connection, stream, on: &shard)
+        StreamOutput.didCompleteSend(connection, stream: stream, on: &shard)
     }
 
     static func resume(_ stream: SubscriberID, on shard: inout Shard) {
@@ -38,15 +38,15 @@ enum LiveStreams: StreamServer {
     }
 
     static func deliverWaitingEvents(to connection: Connection, on shard: inout Shard) {
-        FanOut.deliverWaiting(to: connection, on: &shard)
+        FanOut.deliverWaitingEvents(to: connection, on: &shard)
     }
 
     static func didClose(_ connection: Connection, on shard: inout Shard) {
-        Streams.dropStream(connection, on: &shard)
+        Streams.releaseStream(connection, on: &shard)
     }
 
     static func sendHeartbeats(in session: HTTP2Session, on shard: inout Shard) {
-        unsafe Streams.beatStreams(of: session, on: &shard)
+        unsafe Streams.sendHeartbeats(in: session, on: &shard)
     }
 
     static func summary(of stream: SubscriberID, on shard: inout Shard) -> StreamSummary {
@@ -58,9 +58,9 @@ enum LiveStreams: StreamServer {
             lastEventMs: subscriber.lastEventMs, hasEnded: subscriber.flags.contains(.ended))
     }
 
-    static func topics(of stream: SubscriberID, limit most: Int, on shard: inout Shard) -> [Topic] {
+    static func topics(of stream: SubscriberID, limit: Int, on shard: inout Shard) -> [Topic] {
         var topics: [Topic] = []
-        shard[.subscribers].forEachTopic(of: stream, most: most) { topics.append($0) }
+        shard[.subscribers].forEachTopic(of: stream, limit: limit) { topics.append($0) }
         return topics
     }
 
@@ -68,9 +68,9 @@ enum LiveStreams: StreamServer {
 
     static func didCommit(on shard: inout Shard) {
         if shard.store.events.hasSubscribers { Publishing.deliverChanges(on: &shard) }
-        guard FanOut.hasToFanOut(on: &shard) else { return }
+        guard FanOut.hasPendingEvents(on: &shard) else { return }
         let replies = shard.transport.dirty.count
-        FanOut.fanOut(on: &shard)
+        FanOut.deliverPendingEvents(on: &shard)
         // A few subscribers get their events before the writer gets its reply, because the send is the
         // slowest part of a delivery. Many would delay all replies.
         let count = shard.transport.dirty.count - replies
@@ -95,14 +95,16 @@ enum LiveStreams: StreamServer {
     }
 
     static func nextWorkDueMs(on shard: inout Shard) -> UInt64 {
-        if Publishing.hasUndelivered(on: &shard) || FanOut.hasToFanOut(on: &shard) { return 0 }
-        // Changes wait for room in a mailbox.
+        if Publishing.hasUndeliveredPage(on: &shard) || FanOut.hasPendingEvents(on: &shard) {
+            return 0
+        }
+        // Changes wait for space in a mailbox.
         if shard[.live].publisher.behindCount > 0 { shard.requestRetryTurn() }
         return .max
     }
 
     static func hasEventsToDeliver(on shard: inout Shard) -> Bool {
-        FanOut.hasToFanOut(on: &shard)
+        FanOut.hasPendingEvents(on: &shard)
     }
 
     static func queuedEventCount(on shard: inout Shard) -> Int {
@@ -119,15 +121,18 @@ enum LiveStreams: StreamServer {
     }
 
     static func resumePausedTopics(on shard: inout Shard) {
-        for queue in shard[.subscribers].paused.resume() { shard[.subscribers].giveTurn(to: queue) }
+        for queue in shard[.subscribers].paused.endPauseAndTakeQueues() {
+            shard[.subscribers].schedule(queue)
+        }
     }
 
     // MARK: Messages
 
     static func handleMessage(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         switch message.kind {
-        case .subscribe: Publishing.receiveListen(message, from: sender, on: &shard)
-        case .subscriptionRequest: Publishing.receiveAsk(message, from: sender, on: &shard)
+        case .subscribe: Publishing.receiveSubscriptionChange(message, from: sender, on: &shard)
+        case .subscriptionRequest:
+            Publishing.receiveCatchUpRequest(message, from: sender, on: &shard)
         case .event: FanOut.receiveEvent(message, from: sender, on: &shard)
         case .lost: shard[.subscribers].queue.append(.lost(from: sender))
         default: invariantBroken("a message has reached the wrong server")
@@ -135,14 +140,14 @@ enum LiveStreams: StreamServer {
     }
 
     static func tenant(of message: MessageView) -> Tenant? {
-        let ask = message.head(as: Message.Ask.self)
-        // Other answers tell a stream where "now" is, which must not be much later than its head.
-        let isPage = ask.missing == .stale || ask.missing != .fromNow && ask.log == nil
-        return isPage ? ask.payer : nil
+        let request = message.head(as: Message.CatchUpRequest.self)
+        // Other replies tell a stream where "now" is, which must not be much later than its head.
+        let isPage = request.missing == .stale || request.missing != .fromNow && request.log == nil
+        return isPage ? request.tenant : nil
     }
 
     static func subscription(of message: MessageView) -> SubscriptionID {
-        message.head(as: Message.Ask.self).subscription
+        message.head(as: Message.CatchUpRequest.self).subscription
     }
 
     // MARK: Publishers
@@ -154,17 +159,17 @@ enum LiveStreams: StreamServer {
     }
 
     static func delayPublish(_ message: MessageView, from sender: Int, on shard: inout Shard) {
-        Messages.delayMessage(message, from: sender, on: &shard)
+        Messages.delayPublish(message, from: sender, on: &shard)
     }
 
     static func publishDelayReason(
         of work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
     ) -> MessageDelay? {
-        unsafe Messages.messageDelay(work, by: owner, valueBytes: valueBytes, on: &shard)
+        unsafe Messages.publishDelayReason(of: work, by: owner, valueBytes: valueBytes, on: &shard)
     }
 
     static func countRefusal(of caller: Caller, after delay: MessageDelay, on shard: inout Shard) {
-        Messages.countRefusedMessage(of: caller, delay, on: shard)
+        Messages.countRefusedMessage(of: caller, after: delay, on: shard)
     }
 
     static func wakeWhenTopicsHaveCapacity(on shard: inout Shard) {
@@ -174,19 +179,19 @@ enum LiveStreams: StreamServer {
     static func throttle(
         _ publisher: Principal, in scope: TopicScope, forBytes bytes: Int, on shard: inout Shard
     ) {
-        SlowedPublishers.slowPublisher(publisher, of: scope, forBytes: bytes, on: &shard)
+        SlowedPublishers.throttle(publisher, of: scope, forBytes: bytes, on: &shard)
     }
 
     static func isThrottled(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard)
         -> Bool
     {
-        shard[.live].shared.fullTopics.cover(channel: channel, of: publisher)
+        shard[.live].shared.fullTopics.isFull(channel: channel, for: publisher)
     }
 
     // MARK: The node and its cluster
 
     static func didLoad(on shard: inout Shard) {
-        Streams.resumeAwaitingStreams(on: &shard)
+        Streams.resumeStreamsAfterLoad(on: &shard)
     }
 
     static func rulesDidChange(after generation: Int, on shard: inout Shard) {
@@ -194,27 +199,27 @@ enum LiveStreams: StreamServer {
     }
 
     static func loginsWereRevoked(on shard: inout Shard) {
-        StreamTokens.endSessions(on: &shard)
+        StreamTokens.endRevokedSessions(on: &shard)
     }
 
     static func didJoinCluster(on shard: inout Shard) {
-        KeyPresence.reviewPresences(on: &shard)
+        KeyPresence.recheckAllPresences(on: &shard)
     }
 
     static func mapDidChange(from former: MapView?, on shard: inout Shard) {
-        FeedSources.adoptSources(after: former, on: &shard)
+        FeedSources.updateSources(after: former, on: &shard)
     }
 
     static func disconnectSubscribers(on shard: inout Shard) {
-        Interruptions.dismissListeners(on: &shard)
+        Interruptions.disconnectSubscribers(on: &shard)
     }
 
     static func deliverRemoteMessage(_ message: TopicMessage, on shard: inout Shard) {
-        Messages.receive(message, on: &shard)
+        Messages.deliverBroadcastMessage(message, on: &shard)
     }
 
     static func reportLostMessages(_ counts: MessageCounts, on shard: inout Shard) {
-        Interruptions.reportMissed(counts, on: &shard)
+        Interruptions.reportLostMessages(counts, on: &shard)
     }
 
     static func shedStreams(on shard: inout Shard) {
@@ -222,13 +227,14 @@ enum LiveStreams: StreamServer {
     }
 
     static func hasReceivedFinalEvents(on shard: inout Shard) -> Bool {
-        LastEvents.hasLastEvents(on: &shard)
+        LastEvents.hasReceivedFinalEvents(on: &shard)
     }
 
     // MARK: Memory
 
-    static func isCharged(_ stream: SubscriberID, to payer: Tenant, on shard: inout Shard) -> Bool {
-        StreamMemory.isStreamCharged(stream, to: payer, on: &shard)
+    static func isCharged(_ stream: SubscriberID, to tenant: Tenant, on shard: inout Shard) -> Bool
+    {
+        StreamMemory.isStreamCharged(stream, to: tenant, on: &shard)
     }
 
     static func countBuffers(
@@ -253,16 +259,17 @@ enum LiveStreams: StreamServer {
     }
 
     static func subscriptionExcess(on shard: inout Shard) -> Pool.Excess? {
-        shard[.subscribers].furtherTopics.excess
+        shard[.subscribers].extraTopics.excess
     }
 
     static func hasSpareMemory(on shard: inout Shard) -> Bool {
-        shard[.subscribers].frames.value.mayGiveBack
+        shard[.subscribers].frames.value.hasSurplusFrames
     }
 
-    static func releaseSpareFrames(limit most: Int, on shard: inout Shard) -> Bool {
+    static func releaseSpareFrames(limit: Int, on shard: inout Shard) -> Bool {
         let frames = shard[.subscribers].frames
-        return unsafe frames.unsafeValue.giveBack(most: most, freed: &shard.transport.freedFrames)
+        return unsafe frames.unsafeValue.freeUnusedFrames(
+            limit: limit, freed: &shard.transport.freedFrames)
     }
 
     static func countLeakedResources(on shard: inout Shard) -> Leftovers {

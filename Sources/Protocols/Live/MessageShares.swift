@@ -47,7 +47,7 @@ struct MessageShares {
     }
 
     /// `count` is negative for messages that leave.
-    mutating func add(_ count: Int, of publisher: Principal) -> [Change] {
+    mutating func addBytes(_ count: Int, of publisher: Principal) -> [Change] {
         let before = bytes[publisher, default: 0]
         let wasCrowded = isCrowded
         let after = before + count

@@ -17,28 +17,32 @@ enum Messages {
     /// The most bytes of one tenant's waiting messages that are published in one turn.
     private static var resumedBytesMax: Int { 64 * 1024 }
 
-    /// nil: the node can send one more message of `valueBytes` to the listeners of the work's key.
-    static func messageDelay(
-        _ work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
+    /// nil: the node can send one more message of `valueBytes` to the subscribers of the work's
+    /// key.
+    static func publishDelayReason(
+        of work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
     ) -> MessageDelay? {
         let fullTopics = shard[.live].shared.fullTopics
         let publisher = work.caller == .pusherClient ? MessageShares.pusherClients : owner
-        if unsafe fullTopics.cover(work, of: publisher) { return .ownFlood }
-        let payer = WaitingMessages.payer(work.caller)
-        // Each listener that has stopped reading can keep a long message, until it has to give way.
-        guard shard.clientMemory.admits(valueBytes, for: payer) else {
+        if unsafe fullTopics.isFull(topicOf: work, for: publisher) { return .ownFlood }
+        let tenant = WaitingMessages.tenant(of: work.caller)
+        // Each subscriber that has stopped reading can keep a long message, until it has to give
+        // way.
+        guard shard.clientMemory.admits(valueBytes, for: tenant) else {
             shard.replyMemory.signalMemoryPressure()
             return .busyNode
         }
-        if payer != .backend, unsafe fullTopics.cover(work, of: nil) { return .fullTopic }
-        return shard.store.hasCapacityForMessage && maySpread(on: shard) ? nil : .busyNode
+        if tenant != .backend, unsafe fullTopics.isFull(topicOf: work, for: nil) {
+            return .fullTopic
+        }
+        return shard.store.hasCapacityForMessage && mayBroadcast(on: shard) ? nil : .busyNode
     }
 
     static func countRefusedMessage(
-        of caller: Caller, _ delay: MessageDelay, on shard: borrowing Shard
+        of caller: Caller, after delay: MessageDelay, on shard: borrowing Shard
     ) {
         shard[.live].waitingMessages.countRefusal(
-            for: WaitingMessages.payer(caller), isFlood: delay == .ownFlood)
+            for: WaitingMessages.tenant(of: caller), isFlood: delay == .ownFlood)
     }
 
     /// Publishes for a client that may write the key. The outcome is `later` if the message must
@@ -56,21 +60,22 @@ enum Messages {
         let owner = isJSON ? work.caller.principal : work.caller.author
         if !hasWaited, !shard[.live].resumesMessage {
             let name = WaitingMessages.Name(
-                payer: WaitingMessages.payer(work.caller), hash: work.hash)
+                tenant: WaitingMessages.tenant(of: work.caller), hash: work.hash)
             guard shard[.live].waitingMessages.queues[name] == nil,
-                unsafe messageDelay(work, by: owner, valueBytes: work.value.count, on: &shard)
+                unsafe publishDelayReason(
+                    of: work, by: owner, valueBytes: work.value.count, on: &shard)
                     == nil
             else { return .later }
         }
         if shard.transport.isPaced, work.caller.isPrivileged {
             _ = shard[.live].shared.publishingBackends.withLock { $0.insert(owner.rawValue) }
         }
-        unsafe distribute(work, by: owner, isJSON: isJSON, on: &shard)
+        unsafe publishAndBroadcast(work, by: owner, isJSON: isJSON, on: &shard)
         return Outcome(status: .accepted, body: .text("{\"message\":\"Published\"}"))
     }
 
     /// Only other shards, other nodes and Redis channels need a copy of the message.
-    private static func distribute(
+    private static func publishAndBroadcast(
         _ work: TableWork, by owner: RecordOwner, isJSON: Bool, on shard: inout Shard
     ) {
         guard
@@ -89,22 +94,25 @@ enum Messages {
             table: Array(shard.store.tableName(work.table)), key: Array(work.key),
             value: Array(work.value), isJSON: isJSON, timeMs: shard.turn.wallMs, ownerHigh: id.high,
             ownerLow: id.low, ownerName: Array(shard.store.owners.name(of: owner.rawValue)))
-        spread(message, on: &shard)
-        let subscribing = shard[.live].shared.subscriptionsInFlight.possibleSenders(
-            to: shard.shardIndex)
+        broadcast(message, on: &shard)
+        let subscribing = shard[.live].shared.subscriptionsInFlight.shardsWithUnknownSubscribers(
+            for: shard.shardIndex)
         shard.store.publish(message, in: work.table, by: owner, alsoTo: subscribing)
         shard.commandServer?.deliverTopicMessage(message, in: work.table, by: owner, on: &shard)
     }
 
-    /// Keeps the work of a publisher until its topic has room, behind its earlier messages to the key.
+    /// Keeps the work of a publisher until its topic has capacity, behind its earlier messages to
+    /// the key.
     @inline(never)
-    static func delayMessage(_ work: MessageView, from sender: Int, on shard: inout Shard) {
+    static func delayPublish(_ work: MessageView, from sender: Int, on shard: inout Shard) {
         let head = work.head(as: Message.Work.self)
-        let name = WaitingMessages.Name(payer: WaitingMessages.payer(head.caller), hash: head.hash)
-        guard shard[.live].waitingMessages.take(heldBytes(of: work), for: name.payer) else {
+        let name = WaitingMessages.Name(
+            tenant: WaitingMessages.tenant(of: head.caller), hash: head.hash)
+        guard shard[.live].waitingMessages.reserveBytes(heldBytes(of: work), for: name.tenant)
+        else {
             return refuseMessage(work, from: sender, on: &shard)
         }
-        shard.clientMemory.forceAcquire(work.count, for: name.payer)
+        shard.clientMemory.forceAcquire(work.count, for: name.tenant)
         let copy = OwnedMessage(copying: work)
         scheduleWaitingMessages(on: &shard)
         if shard[.live].waitingMessages.queues[name] == nil {
@@ -114,7 +122,7 @@ enum Messages {
         }
         shard[.live].waitingMessages.queues[name]?.waiters.append(
             Shard.MemoryWaiter(
-                message: copy, from: sender, tenant: name.payer, sinceMs: shard.turn.nowMs))
+                message: copy, from: sender, tenant: name.tenant, sinceMs: shard.turn.nowMs))
     }
 
     /// A long value lies outside its work.
@@ -127,21 +135,21 @@ enum Messages {
     static func scheduleWaitingMessages(on shard: inout Shard) {
         guard !shard[.live].waitingMessages.isScheduled else { return }
         shard[.live].waitingMessages.isScheduled = true
-        shard.runLater(onShard: shard.shardIndex) { resumeMessages(on: &$0) }
+        shard.runLater(onShard: shard.shardIndex) { publishWaitingMessages(on: &$0) }
     }
 
-    /// The same once memory, a mailbox or the way to the other nodes may have room.
-    private static func retryWaitingMessages(on shard: inout Shard) {
+    /// The same once memory, a mailbox or the queue to the other nodes may have space.
+    private static func scheduleWaitingMessagesWhenSpaceFrees(on shard: inout Shard) {
         guard !shard[.live].waitingMessages.isRetried else { return }
         shard[.live].waitingMessages.isRetried = true
         shard.scheduleRetry { shard in
             shard[.live].waitingMessages.isRetried = false
-            if !shard[.live].waitingMessages.isScheduled { resumeMessages(on: &shard) }
+            if !shard[.live].waitingMessages.isScheduled { publishWaitingMessages(on: &shard) }
         }
     }
 
     /// Wakes the shard when its oldest message has to be refused. No later message is due earlier.
-    private static func setMessageTimer(on shard: inout Shard) {
+    private static func scheduleMessageTimeout(on shard: inout Shard) {
         guard !shard[.live].waitingMessages.hasTimer else { return }
         let arrivals = shard[.live].waitingMessages.turns.compactMap { $0.waiters.first?.sinceMs }
         guard let sinceMs = arrivals.min() else { return }
@@ -154,19 +162,20 @@ enum Messages {
     }
 
     /// Gives each queue a turn, those of backends first. One that has sent goes to the back.
-    private static func resumeMessages(on shard: inout Shard) {
+    private static func publishWaitingMessages(on shard: inout Shard) {
         shard[.live].waitingMessages.isScheduled = false
         guard !shard[.live].waitingMessages.queues.isEmpty else { return }
-        // Before the topics are looked at, so that none can get room unnoticed.
+        // Register before checking the topics, so that no topic can drain unnoticed.
         shard[.live].shared.fullTopics.addWaitingShard(shard.shardIndex)
         let turns = Swift.exchange(&shard[.live].waitingMessages.turns, with: [])
-        let ofBackends = turns.filter { $0.name.payer == .backend }
+        let ofBackends = turns.filter { $0.name.tenant == .backend }
         var sentBytes: [Tenant: Int] = [:]
         var served: [WaitingMessages.Queue] = []
-        for queue in ofBackends + turns.filter({ $0.name.payer != .backend }) {
-            let before = sentBytes[queue.name.payer, default: 0]
-            let bytes = resumeMessages(of: queue, bytesMax: resumedBytesMax - before, on: &shard)
-            sentBytes[queue.name.payer] = before + bytes
+        for queue in ofBackends + turns.filter({ $0.name.tenant != .backend }) {
+            let before = sentBytes[queue.name.tenant, default: 0]
+            let bytes = publishWaitingMessages(
+                of: queue, bytesMax: resumedBytesMax - before, on: &shard)
+            sentBytes[queue.name.tenant] = before + bytes
             if queue.waiters.isEmpty {
                 shard[.live].waitingMessages.queues[queue.name] = nil
             } else if bytes > 0 {
@@ -176,11 +185,11 @@ enum Messages {
             }
         }
         shard[.live].waitingMessages.turns += served
-        setMessageTimer(on: &shard)
+        scheduleMessageTimeout(on: &shard)
     }
 
-    /// Publishes what has room, and refuses what has waited too long. Returns the published bytes.
-    private static func resumeMessages(
+    /// Publishes what fits, and refuses what has waited too long. Returns the published bytes.
+    private static func publishWaitingMessages(
         of queue: WaitingMessages.Queue, bytesMax: Int, on shard: inout Shard
     ) -> Int {
         var bytes = 0
@@ -194,8 +203,9 @@ enum Messages {
                 kind: .publish, caller: head.caller, table: head.table, hash: head.hash, key: key)
             var delay: MessageDelay? = .ownFlood
             if bytes < bytesMax {
-                delay = unsafe messageDelay(
-                    target, by: head.caller.principal, valueBytes: Int(head.valueCount), on: &shard)
+                delay = unsafe publishDelayReason(
+                    of: target, by: head.caller.principal, valueBytes: Int(head.valueCount),
+                    on: &shard)
             }
             if delay == .ownFlood { queue.isFlood = true }
             if delay == nil, !shard.hasWaitingWrite(keyHash: head.hash),
@@ -208,22 +218,22 @@ enum Messages {
             } else if shard.turn.nowMs >= waiter.sinceMs + ShardSettings.messageWaitMs {
                 if let delay {
                     countRefusedMessage(
-                        of: head.caller, queue.isFlood ? .ownFlood : delay, on: shard)
+                        of: head.caller, after: queue.isFlood ? .ownFlood : delay, on: shard)
                 }
                 refuseMessage(work, from: waiter.from, on: &shard)
             } else {
-                // Only a topic announces that it has room again.
+                // Only a topic announces that it has capacity again.
                 let waitsForTopic = delay == .ownFlood || delay == .fullTopic
                 if bytes >= bytesMax {
                     scheduleWaitingMessages(on: &shard)
                 } else if !waitsForTopic {
-                    retryWaitingMessages(on: &shard)
+                    scheduleWaitingMessagesWhenSpaceFrees(on: &shard)
                 }
                 break
             }
             queue.waiters.removeFirst()
-            shard[.live].waitingMessages.give(heldBytes(of: work), from: queue.name.payer)
-            shard.clientMemory.release(work.count, from: queue.name.payer)
+            shard[.live].waitingMessages.releaseBytes(heldBytes(of: work), from: queue.name.tenant)
+            shard.clientMemory.release(work.count, from: queue.name.tenant)
         }
         return bytes
     }
@@ -237,7 +247,7 @@ enum Messages {
     }
 
     /// Delivers a message from another shard or node.
-    static func receive(_ message: TopicMessage, on shard: inout Shard) {
+    static func deliverBroadcastMessage(_ message: TopicMessage, on shard: inout Shard) {
         let id = Identifier(high: message.ownerHigh, low: message.ownerLow)
         let owners = shard.store.owners
         guard !shard.isLoading,
@@ -251,8 +261,8 @@ enum Messages {
         guard shard.store.shard(of: message.key.bytes, in: table) == shard.shardIndex else {
             return
         }
-        let subscribing = shard[.live].shared.subscriptionsInFlight.possibleSenders(
-            to: shard.shardIndex)
+        let subscribing = shard[.live].shared.subscriptionsInFlight.shardsWithUnknownSubscribers(
+            for: shard.shardIndex)
         // The other node has accepted the message, so it can't wait.
         shard.store.publish(
             shard.store.hasCapacityForMessage ? message : message.lost, in: table,
@@ -263,12 +273,12 @@ enum Messages {
     private static var queuedMessageBytesMax: Int { 32 << 20 }
 
     /// False: too many messages wait for the shards already.
-    static func maySpread(on shard: borrowing Shard) -> Bool {
+    static func mayBroadcast(on shard: borrowing Shard) -> Bool {
         shard.peers.exchange.mergingBytes.load(ordering: .relaxed) < queuedMessageBytesMax
     }
 
     /// Sends a message to the other shards and nodes.
-    static func spread(_ message: TopicMessage, on shard: inout Shard) {
+    static func broadcast(_ message: TopicMessage, on shard: inout Shard) {
         shard.peers.exchange.deliverToShards(message, except: shard.shardIndex)
         if shard.store.isInCluster { shard.peers.exchange.sendToThread(.message(message)) }
     }

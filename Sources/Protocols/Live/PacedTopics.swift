@@ -11,9 +11,10 @@ enum PacedTopics {
     /// A round should take about so long on the link. Events that it has taken are not conflated.
     private static var roundMs: Int { 100 }
 
-    /// Lets a quiet topic go on at once, and any other wait. Returns the cost, as `advance` does.
+    /// Lets a quiet topic go on at once, and any other wait. Returns the cost, as `advanceRound`
+    /// does.
     @inline(never)
-    static func pace(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int {
+    static func deliverPaced(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int {
         guard !queue.isAbandoned, let owner = queue.firstOwner else {
             return queue.deliverEvents(share: share, wireBytes: 0, on: &shard).work
         }
@@ -22,9 +23,9 @@ enum PacedTopics {
         guard quietBytes > 0, bandwidth.admitsShortSend(atNs: shard.turn.startNs) else {
             var kind: Pacer.Kind = queue.pacing.isFirstRound ? .firstRound : .busyTopic
             if quietBytes > 0 { kind = .short }
-            let payer = Self.payer(ofEventsBy: owner, on: &shard)
+            let tenant = Self.tenant(ofEventsBy: owner, on: &shard)
             shard.transport.pacer.enqueue(
-                .topic(queue), as: kind, for: payer, atNs: shard.turn.startNs)
+                .topic(queue), as: kind, for: tenant, atNs: shard.turn.startNs)
             return 1
         }
         let used = queue.deliverEvents(share: share, wireBytes: quietBytes, on: &shard)
@@ -32,8 +33,8 @@ enum PacedTopics {
         return used.work
     }
 
-    /// The writer pays. A listener's own downloads must not hold up the topic.
-    private static func payer(ofEventsBy owner: Principal, on shard: inout Shard) -> Tenant {
+    /// The writer pays. A subscriber's own downloads must not hold up the topic.
+    private static func tenant(ofEventsBy owner: Principal, on shard: inout Shard) -> Tenant {
         if owner == .system || owner.isHidden || shard.store.limits.quota?.isBackend(owner) == true
         {
             return .backend
@@ -55,7 +56,7 @@ enum PacedTopics {
         var byWriter: [Tenant: Int] = [:]
         for (author, bytes) in byAuthor {
             let isClient = author == MessageShares.pusherClients
-            let writer = isClient ? .user(author.rawValue) : payer(ofEventsBy: author, on: &shard)
+            let writer = isClient ? .user(author.rawValue) : tenant(ofEventsBy: author, on: &shard)
             byWriter[writer, default: 0] += bytes
         }
         return byWriter
@@ -67,39 +68,41 @@ enum PacedTopics {
         round: Int, backlog: Int
     ) {
         let bytes = shard.transport.pacer.bandwidth.bytesPerS / 1000 * roundMs
-        let ofListener = max(Bandwidth.shortBytesMax, bytes / max(1, queue.pacing.listenerCount))
-        let round = min(ofListener, FanOut.roundBytesMax(on: shard))
+        let perSubscriber = max(
+            Bandwidth.shortBytesMax, bytes / max(1, queue.pacing.subscriberCount))
+        let round = min(perSubscriber, FanOut.roundBytesMax(on: shard))
         // Conflation would save the link nothing: a log's readers would ask for the same entries.
         return (round, queue.endsWithEntry ? shard.settings.streamBufferBytes / 2 : round)
     }
 
     /// Visits subscribers while the topic's turn lasts. Returns the cost.
     @inline(never)
-    static func visitPaced(_ queue: TopicQueue, share: Int, on shard: inout Shard) -> Int {
+    static func deliverToSubscribers(of queue: TopicQueue, share: Int, on shard: inout Shard) -> Int
+    {
         var spent = 0
-        payLastVisit(of: queue, on: &shard)
+        grantCreditForLastDelivery(of: queue, on: &shard)
         while queue.nextSubscription != .null, spent < max(1, share), queue.turnBytes > 0 {
             if SlowSubscribers.mustWithhold(in: queue, on: &shard) {
-                spent += FanOut.withholdNext(of: queue, on: &shard)
+                spent += FanOut.withholdFromNextSubscriber(of: queue, on: &shard)
                 continue
             }
             let stream = shard[.subscribers].topics[queue.nextSubscription].stream
             // A stream may hold these events already, from the visit of another topic. Paying for
             // twice as much keeps a backlog from staying.
             queue.pacing.unpaid = (shard[.subscribers][stream].connection, 2 * queue.roundBytes)
-            let pending = shard[.subscribers][stream].pending
-            spent += FanOut.visitNext(of: queue, on: &shard)
-            payLastVisit(of: queue, on: &shard)
+            let pending = shard[.subscribers][stream].catchUpCount
+            spent += FanOut.deliverToNextSubscriber(of: queue, on: &shard)
+            grantCreditForLastDelivery(of: queue, on: &shard)
             // This stream will ask for a page. Thousands of those at once would hold up all events.
-            if shard[.subscribers][stream].pending > pending {
-                queue.spend(Bandwidth.shortBytesMax)
+            if shard[.subscribers][stream].catchUpCount > pending {
+                queue.chargeWireBytes(Bandwidth.shortBytesMax)
             }
         }
         if queue.withheldCount > 0 {
             // Streams that get nothing need no time on the link, so they do not shorten the rounds.
-            queue.pacing.listenerCount = queue.visitedCount - queue.withheldCount
+            queue.pacing.subscriberCount = queue.visitedCount - queue.withheldCount
         } else {
-            queue.pacing.listenerCount = max(queue.pacing.listenerCount, queue.visitedCount)
+            queue.pacing.subscriberCount = max(queue.pacing.subscriberCount, queue.visitedCount)
         }
         return spent
     }
@@ -107,15 +110,17 @@ enum PacedTopics {
     /// Before a drain ends a stream. False: the link can't send its waiting events in time, and it
     /// has got `lagged` for the messages. Records and entries follow when it resumes.
     @inline(never)
-    static func reserveLinkForWaiting(of stream: SubscriberID, on shard: inout Shard) -> Bool {
+    static func reserveBandwidthForWaitingEvents(of stream: SubscriberID, on shard: inout Shard)
+        -> Bool
+    {
         let subscriber = shard[.subscribers][stream]
         var bytes = Int(subscriber.heldBytes)
         var messages = Set<UInt32>()
         for subscription in shard[.subscribers].subscriptions(of: stream) {
             let topic = shard[.subscribers].topics[subscription].topic
             guard let queue = shard[.subscribers].queues[topic] else { continue }
-            for event in queue.events[queue.index(after: subscriber.served)...]
-            where FanOut.mayReceive(stream, event.frame, on: &shard) {
+            for event in queue.events[queue.index(after: subscriber.lastDelivered)...]
+            where FanOut.mayReceive(stream, event: event.frame, on: &shard) {
                 bytes += event.bytes
                 if event.messageBytes > 0 || event.isLost { messages.insert(event.order.number) }
             }
@@ -125,13 +130,13 @@ enum PacedTopics {
         }
         guard !messages.isEmpty else { return false }
         shard[.subscribers][stream].skipped &+= UInt32(messages.count)
-        SlowSubscribers.reportLag(stream, on: &shard)
+        SlowSubscribers.reportLag(to: stream, on: &shard)
         return false
     }
 
     /// Gives the subscriber credit for its events. A long event takes several turns. The
     /// topic does not wait for a client that leaves its credit unused.
-    private static func payLastVisit(of queue: TopicQueue, on shard: inout Shard) {
+    private static func grantCreditForLastDelivery(of queue: TopicQueue, on shard: inout Shard) {
         guard let unpaid = queue.pacing.unpaid.take(), !queue.isAbandoned else { return }
         let connection = shard.transport.connection(unpaid.connection)
         guard connection.state == .open, connection.flags.contains(.paced),
@@ -140,12 +145,15 @@ enum PacedTopics {
         let subscriber = shard[.subscribers][stream]
         var unsent = Int(subscriber.heldBytes) - shard.transport.pacer.credit(of: connection.number)
         if subscriber.flags.contains(.sendingPiece) { unsent -= Int(connection.sendCount) }
-        let owed = min(unpaid.bytes, unsent)
+        let pendingBytes = min(unpaid.bytes, unsent)
         let left = max(queue.turnBytes, Bandwidth.shortBytesMax)
-        let paid = shard.transport.pacer.grantCredit(min(owed, left), to: connection.number)
-        queue.spend(Bandwidth.wireBytes(forPayload: paid))
+        let grantedBytes = shard.transport.pacer.grantCredit(
+            min(pendingBytes, left), to: connection.number)
+        queue.chargeWireBytes(Bandwidth.wireBytes(forPayload: grantedBytes))
         if connection.flags.contains(.awaitsBandwidth) { shard.scheduleFlush(connection) }
-        if paid == left, owed > paid { queue.pacing.unpaid = (unpaid.connection, owed - paid) }
+        if grantedBytes == left, pendingBytes > grantedBytes {
+            queue.pacing.unpaid = (unpaid.connection, pendingBytes - grantedBytes)
+        }
     }
 }
 
@@ -155,7 +163,7 @@ extension TopicQueue: PacedTopic {
         work: Int, wireBytes: Int
     ) {
         turnBytes = wireBytes
-        let work = FanOut.advance(self, share: share, on: &shard)
+        let work = FanOut.advanceRound(self, share: share, on: &shard)
         return (work, wireBytes - turnBytes)
     }
 }

@@ -11,14 +11,14 @@ struct PausedTopics {
     var isEmpty: Bool { waiting.isEmpty }
 
     /// The work that a topic has done in this pause.
-    func work(of queue: TopicQueue) -> Int { spent[queue.topic] ?? 0 }
+    func workDone(by queue: TopicQueue) -> Int { spent[queue.topic] ?? 0 }
 
-    mutating func count(work: Int, of topic: TopicID) { spent[topic, default: 0] += work }
+    mutating func recordWork(_ work: Int, of topic: TopicID) { spent[topic, default: 0] += work }
 
     mutating func add(_ queue: TopicQueue) { waiting.append(queue) }
 
     /// Ends the pause, and returns the topics that have waited.
-    mutating func resume() -> [TopicQueue] {
+    mutating func endPauseAndTakeQueues() -> [TopicQueue] {
         spent.removeAll(keepingCapacity: spent.count < 64)
         return exchange(&waiting, with: [])
     }

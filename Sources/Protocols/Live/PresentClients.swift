@@ -12,7 +12,7 @@ public struct StreamPresence {
     /// The key that is held.
     public let name: RecordName
     let terms: PresenceMarker.Terms
-    /// Until the key's shard has counted the client: the number by which its answer finds this
+    /// Until the key's shard has counted the client: the number by which its reply finds this
     /// presence.
     var request: UInt32?
     var held: HeldBytes?
@@ -31,8 +31,8 @@ extension StreamPresence {
 /// Present keys on the shard of the connection: from a request to a presence, and back.
 public enum PresentClients {
     /// Checks the rules of a presence. The key's shard checks the record's owner later.
-    public static func admitPresence(
-        table: RawSpan, key: RawSpan, _ caller: Caller, lingerMs: Int64, on shard: inout Shard
+    public static func validatePresence(
+        table: RawSpan, key: RawSpan, caller: Caller, lingerMs: Int64, on shard: inout Shard
     ) throws(RequestRefusal) -> StreamPresence {
         guard let number = shard.store.resolveTable(table, for: caller, writes: true) else {
             let work = unsafe TableWork(kind: .put, caller: caller, key: key.unsafeBuffer)
@@ -52,35 +52,36 @@ public enum PresentClients {
 
     /// Begins the presences of a subscribe URL. The reply's head waits for them.
     static func beginPresences(
-        _ stream: SubscriberID, _ presences: [StreamPresence], on shard: inout Shard
+        of stream: SubscriberID, _ presences: [StreamPresence], on shard: inout Shard
     ) {
         for presence in presences {
-            beginPresence(stream, presence, on: &shard) { shard, refusal, isWanted in
+            beginPresence(of: stream, presence, on: &shard) { shard, refusal, isWanted in
                 guard isWanted else { return }
                 if let refusal {
-                    return unsafe refusePresence(stream, RequestRefusal(refusal), on: &shard)
+                    return unsafe refusePresence(
+                        of: stream, with: RequestRefusal(refusal), on: &shard)
                 }
-                Streams.sendHeadIfChecked(stream, on: &shard)
-                CatchUps.askNext(stream, on: &shard)
+                Streams.sendHeadIfAuthorized(to: stream, on: &shard)
+                CatchUps.sendRequests(for: stream, on: &shard)
             }
         }
     }
 
     private static func refusePresence(
-        _ stream: SubscriberID, _ refusal: RequestRefusal, on shard: inout Shard
+        of stream: SubscriberID, with refusal: RequestRefusal, on shard: inout Shard
     ) {
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         guard let handler = shard.streamHandler(of: connection) else {
             return shard.requestServer.refuseStream(stream, with: refusal, on: &shard)
         }
         shard.recordForcedClose(of: connection, because: refusal.message.string)
-        let isPassing = refusal.status == .serviceUnavailable
-        handler.endStream(because: "The key can't be held", mayRetry: isPassing, on: &shard)
+        let isTransient = refusal.status == .serviceUnavailable
+        handler.endStream(because: "The key can't be held", mayRetry: isTransient, on: &shard)
     }
 
     /// `then` gets the refusal, if any, and whether the stream still wants the presence.
     public static func beginPresence(
-        _ stream: SubscriberID, _ wanted: StreamPresence, on shard: inout Shard,
+        of stream: SubscriberID, _ wanted: StreamPresence, on shard: inout Shard,
         then: @escaping (inout Shard, Outcome?, _ isWanted: Bool) -> Void
     ) {
         shard[.subscribers][stream].flags.formUnion([.hasPresence, .needsToken])
@@ -90,8 +91,8 @@ public enum PresentClients {
         let terms = wanted.terms
         let caller = shard[.subscribers][stream].credential.caller(atMs: shard.turn.wallMs)
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
-        noticeSilence(of: connection, on: &shard)
-        let held = StreamMemory.memory(for: stream, on: &shard)
+        limitSendStall(of: connection, on: &shard)
+        let held = StreamMemory.makeReservation(for: stream, on: &shard)
         let bytes = StreamPresence.ownBytes + name.key.count + terms.value.count
         shard.replyMemory.dropUnusedTexts(for: bytes)
         let hasMemory = held.tryGrow(by: bytes)
@@ -99,39 +100,40 @@ public enum PresentClients {
             presences(of: stream, on: &shard) + [
                 StreamPresence(name: name, terms: terms, request: request, held: held)
             ]
-        shard.runLater(
-            onShard: shardNumber(of: name, on: &shard), for: shard.tenant(of: connection)
-        ) {
+        shard.runLater(onShard: shardIndex(of: name, on: &shard), for: shard.tenant(of: connection))
+        {
             shard in
-            let answer: (inout Shard, Outcome?) -> Void = { shard, refusal in
+            let complete: (inout Shard, Outcome?) -> Void = { shard, refusal in
                 shard.run(onShard: home) { shard in
                     let isWanted = confirmPresence(
-                        stream, name, request, isPresent: refusal == nil, on: &shard)
+                        of: stream, at: name, request: request, isPresent: refusal == nil,
+                        on: &shard)
                     then(&shard, refusal, isWanted && connection.state == .open)
                 }
             }
-            guard hasMemory else { return answer(&shard, KeyPresence.tooManyPresences) }
-            KeyPresence.addPresentClient(of: name, caller, terms, on: &shard, then: answer)
+            guard hasMemory else { return complete(&shard, KeyPresence.tooManyPresences) }
+            KeyPresence.addPresentClient(
+                of: name, caller: caller, terms: terms, on: &shard, then: complete)
         }
     }
 
     /// A client of Server-Sent Events sends nothing, so only an unacknowledged heartbeat shows that
     /// its network is gone. By default the kernel would try for a quarter of an hour.
-    private static func noticeSilence(of connection: Connection, on shard: inout Shard) {
+    private static func limitSendStall(of connection: Connection, on shard: inout Shard) {
         KernelBuffers.setStallTimeout(
             of: shard.transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
     }
 
     /// False: the stream has ended meanwhile, or has released the key.
     private static func confirmPresence(
-        _ stream: SubscriberID, _ name: RecordName, _ request: UInt32, isPresent: Bool,
+        of stream: SubscriberID, at name: RecordName, request: UInt32, isPresent: Bool,
         on shard: inout Shard
     ) -> Bool {
         guard
             var presence = presences(of: stream, on: &shard).first(where: { $0.request == request })
         else {
             if isPresent {
-                shard.run(onShard: shardNumber(of: name, on: &shard)) {
+                shard.run(onShard: shardIndex(of: name, on: &shard)) {
                     KeyPresence.removePresentClient(of: name, on: &$0)
                 }
             }
@@ -159,7 +161,7 @@ public enum PresentClients {
         for presence in all where ends(presence) && presence.request == nil {
             // A captured presence would count in the client's share until the other shard has run.
             let name = presence.name
-            shard.run(onShard: shardNumber(of: name, on: &shard)) {
+            shard.run(onShard: shardIndex(of: name, on: &shard)) {
                 KeyPresence.removePresentClient(of: name, on: &$0)
             }
         }
@@ -175,7 +177,7 @@ public enum PresentClients {
     /// Ends a stream whose presences its new token, or a table's new rule, does not allow. True: it
     /// has ended.
     public static func endIfPresenceIsLost(
-        _ connection: Connection, _ stream: SubscriberID, on shard: inout Shard
+        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
     ) -> Bool {
         let caller = shard[.subscribers][stream].credential.caller(atMs: shard.turn.wallMs)
         for presence in presences(of: stream, on: &shard) {
@@ -194,7 +196,7 @@ public enum PresentClients {
         return false
     }
 
-    private static func shardNumber(of name: RecordName, on shard: inout Shard) -> Int {
+    private static func shardIndex(of name: RecordName, on shard: inout Shard) -> Int {
         shard.store.shard(of: name.key.bytes, in: name.table)
     }
 }

@@ -3,12 +3,12 @@ import Storage
 
 /// This shard's own changes on their way to subscribers, on this shard or another.
 struct Publisher: ~Copyable {
-    /// The answer to a subscription's catch-up request. It is delivered after all changes up to
+    /// The reply to a subscription's catch-up request. It is delivered after all changes up to
     /// `seq`.
     struct PendingPage {
         let target: Int
         let seq: UInt64
-        /// The answer reveals writes up to this position, so they must be safe first.
+        /// The page reveals writes up to this position, so they must be safe first.
         let position: CommitPosition
         let page: EventPage
     }
@@ -20,7 +20,7 @@ struct Publisher: ~Copyable {
         /// The first change that the shard lacks.
         var cursor: RecentChanges.Cursor
         var seq: UInt64 = 0
-        var answers: [PendingPage] = []
+        var pendingPages: [PendingPage] = []
     }
 
     /// Clients whose connection broke come back within seconds. So the changes of a topic are still
@@ -34,7 +34,7 @@ struct Publisher: ~Copyable {
     var deliveredSeq: UInt64 = 0
     var deliveredCursor: RecentChanges.Cursor
     /// In the order of their `seq`.
-    var answers: [PendingPage] = []
+    var pendingPages: [PendingPage] = []
     var outlets: [Outlet]
     var behindCount = 0
 
@@ -49,18 +49,19 @@ struct Publisher: ~Copyable {
 
     /// The changes up to this one may be dropped. Those that a shard lacks are kept up to a limit,
     /// well before which updates are conflated and publishers wait.
-    func toldSeq(recentBytes: Int) -> UInt64 {
+    func droppableSeq(recentBytes: Int) -> UInt64 {
         guard behindCount > 0, recentBytes < Self.behindBytesMax else { return deliveredSeq }
         return outlets.reduce(deliveredSeq) { $1.isBehind ? min($0, $1.seq - 1) : $0 }
     }
 
     /// Drops topics whose subscribers did not reconnect. When the last topic is gone, drops all
     /// other state too.
-    mutating func forget(at nowMs: UInt64, in events: inout ChangeEvents) {
+    mutating func dropLingeringTopics(at nowMs: UInt64, in events: inout ChangeEvents) {
         guard nowMs > Self.keptMs else { return }
         events.interest.dropAbandonedTopics(
             before: nowMs - Self.keptMs, limit: Self.forgottenPerTurn)
-        guard events.interest.isEmpty, answers.isEmpty, behindCount == 0, events.presences.isEmpty,
+        guard events.interest.isEmpty, pendingPages.isEmpty, behindCount == 0,
+            events.presences.isEmpty,
             events.feedsDueMs == nil
         else { return }
         events.hasSubscribers = false

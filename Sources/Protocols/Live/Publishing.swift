@@ -10,9 +10,9 @@ import Wire
 /// Publishes changes of this shard's keyspace to every shard that has subscribers.
 ///
 /// A change is rendered as text when it happens, and published in order once it is committed.
-/// Catch-up answers follow the same order: an answer that shows the state after change 17 is sent
+/// Catch-up pages follow the same order: a page that shows the state after change 17 is sent
 /// after that change and before the next. So a subscriber takes every change that follows the
-/// answer, ignores those before it, and compares nothing.
+/// page, ignores those before it, and compares nothing.
 enum Publishing {
     // MARK: Delivering
 
@@ -23,25 +23,27 @@ enum Publishing {
             FeedSources.pollFeeds(on: &shard)
         }
         shard.store.writeDeferredEvents()
-        if shard[.live].publisher.behindCount > 0 { catchUpOutlets(on: &shard) }
+        if shard[.live].publisher.behindCount > 0 { resendToLaggingShards(on: &shard) }
         let limit = shard.store.deliverable
         var cursor = shard[.live].publisher.deliveredCursor
-        var answered = 0
+        var deliveredPageCount = 0
         while true {
             let change = shard.store.events.recent.peek(at: &cursor)
             // Changes that were numbered but not recorded count as delivered with the change before
             // them.
             shard[.live].publisher.deliveredSeq =
                 change.map { $0.entry.seq - 1 } ?? shard.store.events.recent.lastSeq
-            while answered < shard[.live].publisher.answers.count,
-                shard[.live].publisher.answers[answered].seq <= shard[.live].publisher.deliveredSeq,
-                shard[.live].publisher.answers[answered].position <= limit
+            while deliveredPageCount < shard[.live].publisher.pendingPages.count,
+                shard[.live].publisher.pendingPages[deliveredPageCount].seq
+                    <= shard[.live].publisher.deliveredSeq,
+                shard[.live].publisher.pendingPages[deliveredPageCount].position <= limit
             {
-                deliverPage(shard[.live].publisher.answers[answered], on: &shard)
-                answered += 1
+                deliverPage(shard[.live].publisher.pendingPages[deliveredPageCount], on: &shard)
+                deliveredPageCount += 1
             }
-            if answered < shard[.live].publisher.answers.count,
-                shard[.live].publisher.answers[answered].seq <= shard[.live].publisher.deliveredSeq
+            if deliveredPageCount < shard[.live].publisher.pendingPages.count,
+                shard[.live].publisher.pendingPages[deliveredPageCount].seq
+                    <= shard[.live].publisher.deliveredSeq
             {
                 break
             }
@@ -50,9 +52,11 @@ enum Publishing {
             shard.store.events.recent.advance(&cursor, over: change)
         }
         shard[.live].publisher.deliveredCursor = cursor
-        if answered > 0 { shard[.live].publisher.answers.removeFirst(answered) }
+        if deliveredPageCount > 0 {
+            shard[.live].publisher.pendingPages.removeFirst(deliveredPageCount)
+        }
         shard.store.events.recent.trim(
-            publishedThrough: shard[.live].publisher.toldSeq(
+            publishedThrough: shard[.live].publisher.droppableSeq(
                 recentBytes: shard.store.events.recent.bytes))
         // Dropping a large change drops everything before it as well, which may include the change
         // at this cursor.
@@ -60,13 +64,14 @@ enum Publishing {
             shard[.live].publisher.deliveredCursor = shard.store.events.recent.start
         }
         if !shard.store.events.presences.isEmpty { KeyPresence.advancePresences(on: &shard) }
-        let place = shard.storeBox
-        unsafe shard[.live].publisher.forget(at: shard.turn.nowMs, in: &place.unsafeValue.events)
+        let store = shard.storeBox
+        unsafe shard[.live].publisher.dropLingeringTopics(
+            at: shard.turn.nowMs, in: &store.unsafeValue.events)
     }
 
-    /// Whether a queued answer is ready for delivery in the next turn.
-    static func hasUndelivered(on shard: inout Shard) -> Bool {
-        guard let first = shard[.live].publisher.answers.first else { return false }
+    /// Whether a queued page is ready for delivery in the next turn.
+    static func hasUndeliveredPage(on shard: inout Shard) -> Bool {
+        guard let first = shard[.live].publisher.pendingPages.first else { return false }
         return first.position <= shard.store.deliverable
     }
 
@@ -75,7 +80,9 @@ enum Publishing {
     ) {
         var shards = change.entry.interest
         while let bit = shards.popFirst() {
-            if bit == Feeds.interestBit { unsafe FeedOutlets.sendToOutlets(change, on: &shard) }
+            if bit == Feeds.interestBit {
+                unsafe FeedOutlets.sendChangeToOtherNodes(change, on: &shard)
+            }
             var target = bit
             while target < shard.shardCount {
                 if target == shard.shardIndex {
@@ -83,7 +90,7 @@ enum Publishing {
                         change.entry, key: change.key.bytes, text: change.text.bytes,
                         from: shard.shardIndex, on: &shard)
                 } else if !shard[.live].publisher.outlets[target].isBehind,
-                    unsafe !post(change, to: target, on: &shard)
+                    unsafe !sendChangeToShard(change, to: target, on: &shard)
                 {
                     shard[.live].publisher.outlets[target].isBehind = true
                     shard[.live].publisher.outlets[target].cursor = cursor
@@ -95,24 +102,24 @@ enum Publishing {
         }
     }
 
-    private static func deliverPage(_ answer: Publisher.PendingPage, on shard: inout Shard) {
-        if answer.target == shard.shardIndex {
-            shard[.subscribers].queue.append(.page(answer.page))
-        } else if answer.target >= Feeds.firstOutlet {
-            FeedOutlets.sendToOutlet(answer, on: &shard)
-        } else if shard[.live].publisher.outlets[answer.target].isBehind {
-            shard[.live].publisher.outlets[answer.target].answers.append(answer)
+    private static func deliverPage(_ pending: Publisher.PendingPage, on shard: inout Shard) {
+        if pending.target == shard.shardIndex {
+            shard[.subscribers].queue.append(.page(pending.page))
+        } else if pending.target >= Feeds.firstOutlet {
+            FeedOutlets.sendPageToOtherNode(pending, on: &shard)
+        } else if shard[.live].publisher.outlets[pending.target].isBehind {
+            shard[.live].publisher.outlets[pending.target].pendingPages.append(pending)
         } else {
-            post(answer, on: &shard)
+            sendPageToShard(pending, on: &shard)
         }
     }
 
-    private static func post(_ answer: Publisher.PendingPage, on shard: inout Shard) {
-        shard.run(onShard: answer.target) { $0[.subscribers].queue.append(.page(answer.page)) }
+    private static func sendPageToShard(_ pending: Publisher.PendingPage, on shard: inout Shard) {
+        shard.run(onShard: pending.target) { $0[.subscribers].queue.append(.page(pending.page)) }
     }
 
     /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
-    @unsafe private static func post(
+    @unsafe private static func sendChangeToShard(
         _ change: RecentChanges.EntryView, to target: Int, on shard: inout Shard
     ) -> Bool {
         let entry = change.entry
@@ -140,28 +147,28 @@ enum Publishing {
         return true
     }
 
-    /// Sends the shards whose mailbox was full as many of the missed changes as there is room for.
-    private static func catchUpOutlets(on shard: inout Shard) {
+    /// Sends the shards whose mailbox was full as many of the missed changes as now fit.
+    private static func resendToLaggingShards(on shard: inout Shard) {
         for target in 0..<shard[.live].publisher.outlets.count
         where shard[.live].publisher.outlets[target].isBehind {
-            catchUp(target, on: &shard)
+            resendMissedChanges(to: target, on: &shard)
         }
     }
 
-    private static func catchUp(_ target: Int, on shard: inout Shard) {
+    private static func resendMissedChanges(to target: Int, on shard: inout Shard) {
         var cursor = shard[.live].publisher.outlets[target].cursor
         guard shard.store.events.recent.contains(cursor) else {
             // The subscribers on that shard restart from the current state.
-            let message = Message.Lost()
+            let message = Message.EventsLost()
             shard.postMessage(message, to: target)
-            return isCaughtUp(target, on: &shard)
+            return finishResending(to: target, on: &shard)
         }
         while let change = shard.store.events.recent.peek(at: &cursor),
             change.entry.seq <= shard[.live].publisher.deliveredSeq
         {
-            answerWaiting(target, before: change.entry.seq, on: &shard)
+            sendWaitingPages(to: target, before: change.entry.seq, on: &shard)
             if change.entry.interest.contains(target % ShardSet.shardsMax),
-                unsafe !post(change, to: target, on: &shard)
+                unsafe !sendChangeToShard(change, to: target, on: &shard)
             {
                 shard[.live].publisher.outlets[target].cursor = cursor
                 shard[.live].publisher.outlets[target].seq = change.entry.seq
@@ -169,39 +176,45 @@ enum Publishing {
             }
             shard.store.events.recent.advance(&cursor, over: change)
         }
-        isCaughtUp(target, on: &shard)
+        finishResending(to: target, on: &shard)
     }
 
-    private static func answerWaiting(_ target: Int, before seq: UInt64, on shard: inout Shard) {
-        while let answer = shard[.live].publisher.outlets[target].answers.first, answer.seq < seq {
-            post(answer, on: &shard)
-            shard[.live].publisher.outlets[target].answers.removeFirst()
+    private static func sendWaitingPages(to target: Int, before seq: UInt64, on shard: inout Shard)
+    {
+        while let pending = shard[.live].publisher.outlets[target].pendingPages.first,
+            pending.seq < seq
+        {
+            sendPageToShard(pending, on: &shard)
+            shard[.live].publisher.outlets[target].pendingPages.removeFirst()
         }
     }
 
-    private static func isCaughtUp(_ target: Int, on shard: inout Shard) {
-        answerWaiting(target, before: UInt64.max, on: &shard)
+    private static func finishResending(to target: Int, on shard: inout Shard) {
+        sendWaitingPages(to: target, before: UInt64.max, on: &shard)
         shard[.live].publisher.outlets[target].isBehind = false
         shard[.live].publisher.behindCount -= 1
     }
 
     // MARK: Requests of subscriptions
 
-    static func receiveListen(_ message: MessageView, from sender: Int, on shard: inout Shard) {
-        let head = message.head(as: Message.Listen.self)
+    static func receiveSubscriptionChange(
+        _ message: MessageView, from sender: Int, on shard: inout Shard
+    ) {
+        let head = message.head(as: Message.SubscriptionChange.self)
         var body = message.body(after: head)
         let topic = Topic(
             head.table, isKey: head.isKey, hash: head.hash, Array(body.read(count: head.byteCount)))
-        listen(
-            topic, head.subscription, from: sender, begins: head.begins, isLast: head.isLast,
+        updateInterest(
+            in: topic, subscription: head.subscription, from: sender, begins: head.begins,
+            isLast: head.isLast,
             on: &shard)
         if head.begins {
             shard[.live].shared.subscriptionsInFlight.countReceived(by: shard.shardIndex)
         }
     }
 
-    static func listen(
-        _ topic: Topic, _ subscription: SubscriptionID, from sender: Int, begins: Bool,
+    static func updateInterest(
+        in topic: Topic, subscription: SubscriptionID, from sender: Int, begins: Bool,
         isLast: Bool, on shard: inout Shard
     ) {
         let bit = sender % ShardSet.shardsMax
@@ -218,85 +231,96 @@ enum Publishing {
         }
     }
 
-    static func receiveAsk(_ message: MessageView, from sender: Int, on shard: inout Shard) {
-        let head = message.head(as: Message.Ask.self)
+    static func receiveCatchUpRequest(
+        _ message: MessageView, from sender: Int, on shard: inout Shard
+    ) {
+        let head = message.head(as: Message.CatchUpRequest.self)
         var body = message.body(after: head)
         let topic = body.read(count: head.byteCount)
         let after = body.read(count: head.afterCount)
-        answer(head, Array(topic), after: Array(after), from: sender, on: &shard)
+        handleCatchUpRequest(head, key: Array(topic), after: Array(after), from: sender, on: &shard)
     }
 
-    /// Answers a subscription's catch-up request. The answer is delivered in order with the
+    /// Answers a subscription's catch-up request. The page is delivered in order with the
     /// changes.
-    static func answer(
-        _ ask: Message.Ask, _ bytes: [UInt8], after: [UInt8], from sender: Int,
+    static func handleCatchUpRequest(
+        _ request: Message.CatchUpRequest, key bytes: [UInt8], after: [UInt8], from sender: Int,
         on shard: inout Shard
     ) {
-        let topic = Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
-        shard.store.ensureTableIsKnown(ask.table)
-        let earlierPayer = Swift.exchange(&shard.replyMemory.tenant, with: ask.payer)
-        defer { shard.replyMemory.tenant = earlierPayer }
-        var ask = ask
-        ask.checkExpiry(atMs: shard.turn.wallMs)
+        let topic = Topic(request.table, isKey: request.isKey, hash: request.hash, bytes)
+        shard.store.ensureTableIsKnown(request.table)
+        let earlierTenant = Swift.exchange(&shard.replyMemory.tenant, with: request.tenant)
+        defer { shard.replyMemory.tenant = earlierTenant }
+        var request = request
+        request.dropCallerIfExpired(atMs: shard.turn.wallMs)
         if let feeds = shard[.live].feeds,
-            !FeedSources.route(&ask, topic, after: after, from: sender, feeds, on: &shard)
+            !FeedSources.routeRequest(
+                &request, topic: topic, after: after, from: sender, feeds: feeds, on: &shard)
         {
             return
         }
         shard.store.writeDeferredEvents(of: topic)
-        var page = EventPage(head(answering: ask, on: shard))
+        var page = EventPage(pageHead(for: request, on: shard))
         var last: [UInt8] = []
-        let hasRoom: Bool
-        page.head.wantsEntries = ask.log != nil
+        let hasMemory: Bool
+        page.head.wantsEntries = request.log != nil
         let entries =
-            ask.log.map { EntryPages.addEntries(topic, ask, $0, &page, on: &shard) } ?? .noLog
+            request.log.map {
+                EntryPages.addEntries(
+                    of: topic, for: request, logRequest: $0, to: &page, on: &shard)
+            } ?? .noLog
         if page.head.awaitsWrites {
-            return EntryPages.answerAfterWrites(ask, bytes, from: sender, on: &shard)
+            return EntryPages.retryAfterReplication(request, key: bytes, from: sender, on: &shard)
         }
-        switch ask.missing {
-        case _ where entries != .noLog: hasRoom = entries == .done
-        case .fromNow where !ask.isKey: hasRoom = true
-        case .fromNow: hasRoom = addRecord(topic, ask, &page, on: &shard)
+        switch request.missing {
+        case _ where entries != .noLog: hasMemory = entries == .done
+        case .fromNow where !request.isKey: hasMemory = true
+        case .fromNow: hasMemory = addRecord(of: topic, for: request, to: &page, on: &shard)
         case _ where !shard.replyMemory.admits(EventPage.bytesMax):
-            hasRoom = false
+            hasMemory = false
         case .records, .stale:
-            if ask.isKey {
-                hasRoom = addRecord(topic, ask, &page, on: &shard)
-            } else if let end = addRecords(topic, ask, after: after, &page, on: &shard) {
+            if request.isKey {
+                hasMemory = addRecord(of: topic, for: request, to: &page, on: &shard)
+            } else if let end = addRecords(
+                of: topic, for: request, after: after, to: &page, on: &shard)
+            {
                 last = end
-                hasRoom = true
+                hasMemory = true
             } else {
-                hasRoom = false
+                hasMemory = false
             }
-        case .replay: hasRoom = addMissed(topic, ask, &page, on: &shard)
+        case .replay: hasMemory = addMissedChanges(of: topic, for: request, to: &page, on: &shard)
         }
-        guard hasRoom else {
+        guard hasMemory else {
             // The stream waits for memory. The records may have changed by then.
-            return CatchUps.withMessage(ask, bytes, after, on: &shard) {
+            return CatchUps.withRequestMessage(request, key: bytes, after: after, on: &shard) {
                 $0.queueUntilMemoryIsFree($1, from: sender)
             }
         }
-        if let place = ask.place {
-            page.head.place = page.head.isLast ? place.finishingCurrent : place
-            page.head.isLast = page.head.isLast && place.left == place.current
+        if let listPosition = request.listPosition {
+            page.head.listPosition = page.head.isLast ? listPosition.finishingCurrent : listPosition
+            page.head.isLast = page.head.isLast && listPosition.left == listPosition.current
         }
-        // The answer about a stale key names the key, even if the page has no entry for it.
-        if ask.isKeyUnderPrefix { last = bytes }
+        // The page about a stale key names the key, even if it has no entry for it.
+        if request.isKeyUnderPrefix { last = bytes }
         page.finish(after: last, countedIn: shard.clientMemory)
         // The request may have waited for memory until after the last subscriber had left.
         shard.store.events.hasSubscribers = true
-        shard[.live].publisher.answers.append(
+        shard[.live].publisher.pendingPages.append(
             Publisher.PendingPage(
                 target: sender, seq: shard.store.events.recent.lastSeq,
                 position: isAllSynced(on: &shard) ? 0 : shard.store.keyspace.position, page: page))
     }
 
-    static func head(answering ask: Message.Ask, on shard: borrowing Shard) -> EventPage.Head {
+    static func pageHead(for request: Message.CatchUpRequest, on shard: borrowing Shard)
+        -> EventPage.Head
+    {
         EventPage.Head(
-            connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
-            serial: ask.serial, from: UInt16(truncatingIfNeeded: shard.shardIndex),
-            missing: ask.missing,
-            isKeyUnderPrefix: ask.isKeyUnderPrefix, seq: shard.store.events.recent.lastSeq)
+            connection: request.connection, stream: request.stream,
+            subscription: request.subscription,
+            serial: request.serial, from: UInt16(truncatingIfNeeded: shard.shardIndex),
+            missing: request.missing,
+            isKeyUnderPrefix: request.isKeyUnderPrefix, seq: shard.store.events.recent.lastSeq)
     }
 
     /// Whether every change of this shard is synced to disk.
@@ -306,38 +330,39 @@ enum Publishing {
 
     /// Adds the record of a single-key topic to the page. False: there is no memory for it now.
     private static func addRecord(
-        _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage, on shard: inout Shard
+        of topic: Topic, for request: Message.CatchUpRequest, to page: inout EventPage,
+        on shard: inout Shard
     ) -> Bool {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs) else {
-            if ask.missing == .stale { addAbsence(of: topic, &page, on: &shard) }
+            if request.missing == .stale { addDeletedEvent(of: topic, to: &page, on: &shard) }
             return true
         }
-        let access = shard.store.readAccess(to: topic.table, for: ask.caller)
+        let access = shard.store.readAccess(to: topic.table, for: request.caller)
         guard unsafe access.permits(record) else {
             // If the client may see other users' records, a hidden record without an owner looks
             // absent.
             page.head.isRefused = !access.reach.contains(.others)
             return true
         }
-        guard ask.missing != .fromNow else { return true }
-        return unsafe add(
-            record, of: topic.table, isInitial: ask.missing == .records, &page, on: &shard)
+        guard request.missing != .fromNow else { return true }
+        return unsafe addRecordEvent(
+            record, of: topic.table, isInitial: request.missing == .records, to: &page, on: &shard)
     }
 
-    static func addAbsence(of topic: Topic, _ page: inout EventPage, on shard: inout Shard) {
+    static func addDeletedEvent(of topic: Topic, to page: inout EventPage, on shard: inout Shard) {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         let name = unsafe shard.store.tableName(topic.table)
         let version = unsafe shard.store.keyspace.tombstoneVersion(of: key) ?? 0
         let text = unsafe EventText(
             gone: topic.key.bytes.unsafeBuffer, table: name, version: version)
-        unsafe page.add(topic.key, seq: page.head.seq, textCount: text.byteCount) {
+        unsafe page.addEvent(for: topic.key, seq: page.head.seq, textCount: text.byteCount) {
             unsafe text.write(into: &$0)
         }
     }
 
-    private static func add(
-        _ record: Record, of table: TableNumber, isInitial: Bool, _ page: inout EventPage,
+    private static func addRecordEvent(
+        _ record: Record, of table: TableNumber, isInitial: Bool, to page: inout EventPage,
         on shard: inout Shard
     ) -> Bool {
         var text = unsafe EventText(
@@ -350,14 +375,14 @@ enum Publishing {
         {
         case .later: return false
         case .text(let event):
-            unsafe page.add(Array(record.key), seq: page.head.seq, event)
+            unsafe page.addLongEvent(for: Array(record.key), seq: page.head.seq, bytes: event)
             return true
         case .length(let length): count = length - LongEvent.byteCount(textBytes: 0)
         case .tooLong:
             text.isTooLong = true
             count = unsafe text.byteCount
         }
-        unsafe page.add(Array(record.key), seq: page.head.seq, textCount: count) {
+        unsafe page.addEvent(for: Array(record.key), seq: page.head.seq, textCount: count) {
             unsafe text.write(into: &$0)
         }
         return true
@@ -366,10 +391,11 @@ enum Publishing {
     /// Adds a page of the records with a prefix. Returns the key at which the page ends; nil if
     /// there is no memory now.
     private static func addRecords(
-        _ topic: Topic, _ ask: Message.Ask, after: [UInt8], _ page: inout EventPage,
+        of topic: Topic, for request: Message.CatchUpRequest, after: [UInt8],
+        to page: inout EventPage,
         on shard: inout Shard
     ) -> [UInt8]? {
-        let access = shard.store.readAccess(to: topic.table, for: ask.caller)
+        let access = shard.store.readAccess(to: topic.table, for: request.caller)
         var scan = shard.store.keyspace.beginListing(
             topic.table, prefix: topic.key.bytes, after: after.bytes,
             steps: ShardSettings.walkStepsMax)
@@ -378,10 +404,11 @@ enum Publishing {
             let record = unsafe shard.store.keyspace.nextRecord(&scan, at: shard.turn.wallMs)
         {
             if unsafe access.permits(record),
-                unsafe ask.place?.current.has(
+                unsafe request.listPosition?.current.has(
                     shard.store.group(of: record.key.bytes, in: topic.table))
                     ?? true,
-                unsafe !add(record, of: topic.table, isInitial: true, &page, on: &shard)
+                unsafe !addRecordEvent(
+                    record, of: topic.table, isInitial: true, to: &page, on: &shard)
             {
                 // These records are sent now. The next page brings the rest.
                 guard !page.entries.isEmpty else { return nil }
@@ -397,17 +424,18 @@ enum Publishing {
 
     /// Adds the changes of a topic that a client has missed. False: there is no memory for them
     /// now.
-    private static func addMissed(
-        _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage, on shard: inout Shard
+    private static func addMissedChanges(
+        of topic: Topic, for request: Message.CatchUpRequest, to page: inout EventPage,
+        on shard: inout Shard
     ) -> Bool {
         guard let since = shard.store.events.interest.recordedAfterSeq(for: topic),
-            since <= ask.seq,
-            var cursor = shard.store.events.recent.cursor(after: ask.seq)
+            since <= request.seq,
+            var cursor = shard.store.events.recent.cursor(after: request.seq)
         else {
-            page.head.isForgotten = true
+            page.head.isHistoryGone = true
             return true
         }
-        let access = shard.store.readAccess(to: topic.table, for: ask.caller)
+        let access = shard.store.readAccess(to: topic.table, for: request.caller)
         while let change = shard.store.events.recent.peek(at: &cursor) {
             if page.isFull {
                 page.head.isLast = false
@@ -416,7 +444,7 @@ enum Publishing {
             if unsafe topic.matches(
                 table: change.entry.table, hash: change.entry.hash, key: change.key.bytes),
                 unsafe access.permits(change.key.bytes, ownedBy: change.entry.owner),
-                !change.entry.isMessage, unsafe !add(change, &page, on: &shard)
+                !change.entry.isMessage, unsafe !addChange(change, to: &page, on: &shard)
             {
                 guard !page.entries.isEmpty else { return false }
                 page.head.isLast = false
@@ -429,12 +457,14 @@ enum Publishing {
         return true
     }
 
-    @unsafe private static func add(
-        _ change: RecentChanges.EntryView, _ page: inout EventPage, on shard: inout Shard
+    @unsafe private static func addChange(
+        _ change: RecentChanges.EntryView, to page: inout EventPage, on shard: inout Shard
     ) -> Bool {
         let text = unsafe change.text
         guard text.count > ReplyMemory.inlineBytesMax else {
-            unsafe page.add(Array(change.key), seq: change.entry.seq, textCount: text.count) {
+            unsafe page.addEvent(
+                for: Array(change.key), seq: change.entry.seq, textCount: text.count
+            ) {
                 unsafe $0.write(text)
             }
             return true
@@ -448,7 +478,7 @@ enum Publishing {
             LongEvent.write(into: &writer) { unsafe $0.write(text) }
         }
         guard let event else { return false }
-        unsafe page.add(Array(change.key), seq: change.entry.seq, event)
+        unsafe page.addLongEvent(for: Array(change.key), seq: change.entry.seq, bytes: event)
         return true
     }
 }

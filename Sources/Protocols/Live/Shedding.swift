@@ -13,8 +13,8 @@ public struct Shedding {
 
 /// A long drain ends streams at an even pace, so that their clients do not reconnect all at once.
 extension Shedding {
-    /// The node drains or is not fit to serve: it is not ready, and sends new streams elsewhere.
-    public static func takesNoStreams(on shard: inout Shard) -> Bool {
+    /// The node is draining or not ready, so it sends new streams elsewhere.
+    public static func refusesNewStreams(on shard: inout Shard) -> Bool {
         shard.nodeState.stage.load(ordering: .relaxed) != .serving
             || (shard.seemsNotReady && shard.notReadyReason != nil)
     }
@@ -33,7 +33,7 @@ extension Shedding {
         shedding.lastMs = shard.turn.nowMs
         shedding.due += part * Double(shard[.subscribers].count)
         while let number = shedding.connections.first {
-            if isListening(shard.transport.connection(number)) {
+            if hasOpenStream(shard.transport.connection(number)) {
                 guard shedding.due >= 1 else { return }
                 shedding.due -= 1
                 shard.drainSession(shard.transport.connection(number))
@@ -44,7 +44,7 @@ extension Shedding {
         shard.nodeState.shardsShed.add(1, ordering: .relaxed)
     }
 
-    private static func isListening(_ connection: Connection) -> Bool {
+    private static func hasOpenStream(_ connection: Connection) -> Bool {
         guard connection.state == .open, !connection.flags.contains(.closeAfterReply) else {
             return false
         }

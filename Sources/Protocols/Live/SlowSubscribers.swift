@@ -8,7 +8,7 @@ import ShardRuntime
 /// Subscribers that read more slowly than events come: they skip events and get the newest state later.
 /// The same happens to the streams of a tenant that has too many for a late topic.
 enum SlowSubscribers {
-    /// How many of a late topic's events are looked at, to learn who writes and who reads them.
+    /// How many of a late topic's events are sampled, to learn who writes and who reads them.
     static var sampledEventsMax: Int { 256 }
 
     private static var tooManyStreams: StaticString {
@@ -23,8 +23,8 @@ enum SlowSubscribers {
 
     /// The stream's buffer is full, or the event is withheld. The stream does not get it, but the
     /// newest state later.
-    static func markStale(
-        _ event: TopicQueue.Event, to subscription: SubscriptionID, _ stream: SubscriberID,
+    static func recordMissedEvent(
+        _ event: TopicQueue.Event, for subscription: SubscriptionID, stream: SubscriberID,
         isWithheld: Bool, on shard: inout Shard
     ) {
         if let translator = Translation.translator(of: stream, on: &shard) {
@@ -35,7 +35,7 @@ enum SlowSubscribers {
         shard.metrics.counters.eventsConflated &+= 1
         if isWithheld {
             recordLag(of: stream, subscription: subscription, because: tooManyStreams, on: &shard)
-        } else if !StreamOutput.hasExpired(stream, on: shard) {
+        } else if !StreamOutput.hasTokenExpired(of: stream, on: shard) {
             let isSlow =
                 shard[.subscribers][stream].heldBytes > 0 && !event.isLost
                 && !event.frame.json.isEmpty
@@ -43,24 +43,26 @@ enum SlowSubscribers {
                 of: stream, subscription: subscription,
                 because: isSlow ? clientFellBehind : nodeFellBehind, on: &shard)
         }
-        requestLater(event.frame, to: subscription, stream, isWithheld: isWithheld, on: &shard)
+        markKeyStale(
+            of: event.frame, for: subscription, stream: stream, isWithheld: isWithheld, on: &shard)
     }
 
     /// Tells a stream how many events it has missed since the last report.
     @inline(never)
-    static func reportLag(_ stream: SubscriberID, on shard: inout Shard) {
-        StreamOutput.sendLagged(stream, UInt64(shard[.subscribers][stream].skipped), on: &shard)
+    static func reportLag(to stream: SubscriberID, on shard: inout Shard) {
+        StreamOutput.sendLaggedEvent(
+            to: stream, skipped: UInt64(shard[.subscribers][stream].skipped), on: &shard)
         shard[.subscribers][stream].skipped = 0
         shard[.subscribers][stream].flags.remove(.lagging)
     }
 
-    /// Makes the event's key stale: the stream asks for it when it has room.
-    static func requestLater(
-        _ frame: EventFrame, to subscription: SubscriptionID, _ stream: SubscriberID,
+    /// Makes the event's key stale: the stream requests it when its buffer has space.
+    static func markKeyStale(
+        of frame: EventFrame, for subscription: SubscriptionID, stream: SubscriberID,
         isWithheld: Bool = false, on shard: inout Shard
     ) {
         // Stale keys are requested when a send completes. An empty stream has no send in flight,
-        // so schedule a flush. For a withheld event, `wakeLater` does that.
+        // so schedule a flush. For a withheld event, `scheduleWithheldStreamWake` does that.
         if shard[.subscribers][stream].heldBytes == 0, !isWithheld {
             shard.scheduleFlush(shard.transport.connection(shard[.subscribers][stream].connection))
         }
@@ -69,39 +71,40 @@ enum SlowSubscribers {
         shard[.subscribers][stream].flags.remove(.isCurrent)
         if shard[.subscribers].topics.isSingleKey(subscription) {
             let state = shard[.subscribers].topics[subscription].state
-            if state.isAsked { shard[.subscribers][stream].asked -= 1 }
-            if state.isLive { shard[.subscribers][stream].pending += 1 }
+            if state.isRequested { shard[.subscribers][stream].requestsInFlight -= 1 }
+            if state.isLive { shard[.subscribers][stream].catchUpCount += 1 }
             shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: .stale)
             return
         }
         var catchUp: CatchUp
-        if let note = shard[.subscribers].catchUps[subscription] {
+        if let existing = shard[.subscribers].catchUps[subscription] {
             // The subscription was in a listing or a replay, which has to restart as well.
-            guard note.missing == .stale else { return restart(stream, on: &shard) }
-            catchUp = note
+            guard existing.missing == .stale else { return restartStream(stream, on: &shard) }
+            catchUp = existing
         } else {
             catchUp = CatchUp(.stale, shards: 0)
             shard[.subscribers].catchUps[subscription] = catchUp
             shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: .stale)
-            shard[.subscribers][stream].pending += 1
+            shard[.subscribers][stream].catchUpCount += 1
         }
         let key = frame.topic.key
         guard catchUp.stale.updateValue(0, forKey: key) == nil else { return }
-        let held = catchUp.held ?? StreamMemory.memory(for: stream, on: &shard)
+        let held = catchUp.held ?? StreamMemory.makeReservation(for: stream, on: &shard)
         catchUp.held = held
         guard held.tryGrow(by: CatchUp.staleKeyBytes + key.count, isNeeded: true),
             catchUp.stale.count <= CatchUp.staleKeysMax, held.count <= CatchUp.staleBytesMax
-        else { return restart(stream, on: &shard) }
+        else { return restartStream(stream, on: &shard) }
     }
 
     /// Restarts a stream from the present state, and notifies its client. `keepsMessages`: only the
     /// source of records has changed. Messages reach every node by themselves.
-    static func restart(_ stream: SubscriberID, keepsMessages: Bool = false, on shard: inout Shard)
-    {
+    static func restartStream(
+        _ stream: SubscriberID, keepsMessages: Bool = false, on shard: inout Shard
+    ) {
         let translator = Translation.translator(of: stream, on: &shard)
         if let translator, !keepsMessages { return translator.didMissEvent(in: &shard) }
         translator?.beginResync()
-        shard[.subscribers][stream].logs?.places.removeAll { !$0.isNamed }
+        shard[.subscribers][stream].logs?.positions.removeAll { !$0.isNamed }
         var count: UInt16 = 0
         for subscription in shard[.subscribers].subscriptions(of: stream) {
             shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: .records)
@@ -116,16 +119,16 @@ enum SlowSubscribers {
             count += 1
         }
         // The present state does not replace the messages among the skipped events.
-        if shard[.subscribers][stream].skipped > 0 { reportLag(stream, on: &shard) }
-        shard[.subscribers][stream].pending = count
-        shard[.subscribers][stream].asked = 0
+        if shard[.subscribers][stream].skipped > 0 { reportLag(to: stream, on: &shard) }
+        shard[.subscribers][stream].catchUpCount = count
+        shard[.subscribers][stream].requestsInFlight = 0
         shard[.subscribers][stream].flags.subtract([.lagging, .isCurrent])
         // Logs that are named by key go on from their offsets.
-        guard shard[.subscribers][stream].logs?.places.count != Int(count),
+        guard shard[.subscribers][stream].logs?.positions.count != Int(count),
             !shard[.subscribers][stream].flags.contains(.headWaits)
         else { return }
         shard.metrics.counters.streamsReset &+= 1
-        StreamOutput.sendControl(stream, "reset", on: &shard)
+        StreamOutput.sendControlEvent(to: stream, named: "reset", on: &shard)
     }
 
     // MARK: Tenants with too many streams
@@ -135,30 +138,30 @@ enum SlowSubscribers {
     static func mustWithhold(in queue: TopicQueue, on shard: inout Shard) -> Bool {
         let waitedMs = shard.turn.nowMs &- queue.oldestMs
         return StreamShares.isLate(waitedMs: waitedMs, slowsPublisher: queue.name != nil)
-            && judgeNextSubscriber(of: queue, on: &shard) == .withhold
+            && verdictForNextSubscriber(of: queue, on: &shard) == .withhold
     }
 
     @inline(never)
-    private static func judgeNextSubscriber(of queue: TopicQueue, on shard: inout Shard)
+    private static func verdictForNextSubscriber(of queue: TopicQueue, on shard: inout Shard)
         -> StreamShares.Verdict
     {
         let nowMs = shard.turn.nowMs
-        let payer = Self.payer(ofSubscription: queue.nextSubscription, on: &shard)
+        let tenant = Self.tenant(ofSubscription: queue.nextSubscription, on: &shard)
         var shares = queue.streamShares.take() ?? StreamShares()
-        if shard.transport.isPaced, shares.needsBacklog(atMs: nowMs) {
-            shares.noteBacklog(
+        if shard.transport.isPaced, shares.isBacklogReviewDue(atMs: nowMs) {
+            shares.recordBacklog(
                 bytesByWriter: PacedTopics.bytesByWriter(in: queue, on: &shard), atMs: nowMs)
         }
-        let verdict = shares.visit(streamOf: payer, queuedMs: queue.oldestMs, nowMs: nowMs) {
+        let verdict = shares.verdict(forStreamOf: tenant, queuedMs: queue.oldestMs, nowMs: nowMs) {
             let sockets = shard.withConnectionLimit(.connections) {
-                $0.subscribers.amountHeld(by: payer)
+                $0.subscribers.amountHeld(by: tenant)
             }
             return sockets
-                + shard.withConnectionLimit(.http2Streams) { $0.subscribers.amountHeld(by: payer) }
+                + shard.withConnectionLimit(.http2Streams) { $0.subscribers.amountHeld(by: tenant) }
         }
-        let mustSearch = payer != .backend && shares.beginSearch(atMs: nowMs)
+        let mustSearch = tenant != .backend && shares.beginTenantSearchIfDue(atMs: nowMs)
         queue.streamShares = shares
-        if mustSearch { searchAudience(of: queue, besides: payer, on: &shard) }
+        if mustSearch { searchForOtherTenant(in: queue, besides: tenant, on: &shard) }
         if shard.transport.isPaced, verdict != .deliver {
             PoolName.bandwidth.counters.countRefusal(isUnfair: verdict == .deliverOverdue)
         }
@@ -166,7 +169,7 @@ enum SlowSubscribers {
     }
 
     /// A client may have signed in since its stream was opened, so the connection's tenant counts.
-    private static func payer(ofSubscription subscription: SubscriptionID, on shard: inout Shard)
+    private static func tenant(ofSubscription subscription: SubscriptionID, on shard: inout Shard)
         -> Tenant
     {
         let stream = shard[.subscribers].topics[subscription].stream
@@ -175,26 +178,26 @@ enum SlowSubscribers {
 
     /// Looks on all shards for another tenant who subscribes to the keys of a queue's events. Such
     /// a tenant suffers too, because a full queue on one shard makes the publisher wait.
-    private static func searchAudience(
-        of queue: TopicQueue, besides payer: Tenant, on shard: inout Shard
+    private static func searchForOtherTenant(
+        in queue: TopicQueue, besides tenant: Tenant, on shard: inout Shard
     ) {
         var byHash: [UInt64: Topic] = [:]
         for event in queue.waitingEvents.prefix(queue.isOfKey ? 1 : sampledEventsMax) {
             byHash[event.frame.change.hash] = event.frame.topic
         }
         let keys = Array(byHash.values)
-        if hasSubscriber(to: keys, besides: payer, on: &shard) {
-            queue.streamShares?.noteOtherPayer(atMs: shard.turn.nowMs)
+        if hasSubscriber(to: keys, besides: tenant, on: &shard) {
+            queue.streamShares?.recordOtherTenant(atMs: shard.turn.nowMs)
             return
         }
         let home = shard.shardIndex
         let topic = queue.topic
         for other in 0..<shard.shardCount where other != home {
             shard.run(onShard: other) { shard in
-                guard hasSubscriber(to: keys, besides: payer, on: &shard) else { return }
+                guard hasSubscriber(to: keys, besides: tenant, on: &shard) else { return }
                 shard.run(onShard: home) { shard in
                     let queue = shard[.subscribers].queues[topic]
-                    queue?.streamShares?.noteOtherPayer(atMs: shard.turn.nowMs)
+                    queue?.streamShares?.recordOtherTenant(atMs: shard.turn.nowMs)
                 }
             }
         }
@@ -202,7 +205,7 @@ enum SlowSubscribers {
 
     /// Backends don't count. Otherwise an open console would make a crowd with one token lose events.
     private static func hasSubscriber(
-        to keys: [Topic], besides payer: Tenant, on shard: inout Shard
+        to keys: [Topic], besides tenant: Tenant, on shard: inout Shard
     )
         -> Bool
     {
@@ -216,8 +219,8 @@ enum SlowSubscribers {
         for topic in topics {
             var subscription = shard[.subscribers].topics.firstSubscription(ofTopic: topic)
             while subscription != .null {
-                let other = Self.payer(ofSubscription: subscription, on: &shard)
-                if other != payer, other != .backend { return true }
+                let other = Self.tenant(ofSubscription: subscription, on: &shard)
+                if other != tenant, other != .backend { return true }
                 subscription = shard[.subscribers].topics[subscription].next
             }
         }
@@ -225,8 +228,11 @@ enum SlowSubscribers {
     }
 
     /// Makes sure that a stream gets its `lagged` and its stale keys, even if no event follows.
-    static func wakeLater(_ stream: SubscriberID, on shard: inout Shard) {
-        guard shard[.live].withheldStreams.add(shard[.subscribers][stream].connection) else {
+    static func scheduleWithheldStreamWake(_ stream: SubscriberID, on shard: inout Shard) {
+        guard
+            shard[.live].withheldStreams.addAndCheckIfTimerIsNeeded(
+                shard[.subscribers][stream].connection)
+        else {
             return
         }
         shard.after(ms: WithheldStreams.pauseMs) { wakeWithheldStreams(on: &$0) }

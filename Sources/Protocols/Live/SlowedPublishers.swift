@@ -14,34 +14,35 @@ enum SlowedPublishers {
 
     /// Makes a topic full for a publisher, whose `bytes` wait for the link.
     @inline(never)
-    static func slowPublisher(
+    static func throttle(
         _ publisher: Principal, of topic: TopicScope, forBytes bytes: Int,
         on shard: inout Shard
     ) {
         let slowed = SlowedPublisher(publisher: publisher, topic: topic)
         let known = shard[.live].slowedUntilNs[slowed]
-        let weighedBytes = linkShareDivisor * bytes
+        let weightedBytes = linkShareDivisor * bytes
         // Without `--bandwidth`, the shard itself is the link: it sends about a byte a nanosecond.
         let pauseNs =
             shard.transport.isPaced
-            ? shard.transport.pacer.bandwidth.transmitNs(bytes: weighedBytes) : UInt64(weighedBytes)
+            ? shard.transport.pacer.bandwidth.transmitNs(bytes: weightedBytes)
+            : UInt64(weightedBytes)
         shard[.live].slowedUntilNs[slowed] = min(
             (known ?? shard.turn.startNs) + pauseNs,
             shard.turn.startNs + ShardSettings.publisherPauseNsMax)
         guard known == nil else { return }
-        FanOut.announce(.init(publisher: publisher, isFull: true), to: topic, on: &shard)
-        resumeInTime(slowed, on: &shard)
+        FanOut.announceShareChange(.init(publisher: publisher, isFull: true), in: topic, on: &shard)
+        unthrottleWhenDue(slowed, on: &shard)
     }
 
-    private static func resumeInTime(_ slowed: SlowedPublisher, on shard: inout Shard) {
+    private static func unthrottleWhenDue(_ slowed: SlowedPublisher, on shard: inout Shard) {
         if let untilNs = shard[.live].slowedUntilNs[slowed], untilNs > shard.turn.startNs {
             return shard.after(ms: 1 + (untilNs - shard.turn.startNs) / 1_000_000) {
-                resumeInTime(slowed, on: &$0)
+                unthrottleWhenDue(slowed, on: &$0)
             }
         }
         shard[.live].slowedUntilNs[slowed] = nil
-        FanOut.announce(
-            .init(publisher: slowed.publisher, isFull: false), to: slowed.topic, on: &shard)
+        FanOut.announceShareChange(
+            .init(publisher: slowed.publisher, isFull: false), in: slowed.topic, on: &shard)
     }
 
 }

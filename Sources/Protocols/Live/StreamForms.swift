@@ -12,7 +12,7 @@ struct StreamForms {
     /// The data of the last event, as JSON and raw. All of its subscribers share it.
     var last: [(shard: Int, seq: UInt64, data: SharedBytes)?] = [nil, nil]
     /// The raw data of long events that streams still read, by the event that it keeps alive.
-    var longs: [ObjectIdentifier: RawData] = [:]
+    var rawDataOfLongEvents: [ObjectIdentifier: RawData] = [:]
 
     struct RawData { weak var bytes: SharedBytes? }
 }
@@ -30,8 +30,8 @@ extension StreamForms {
     /// Sends an event's JSON in the stream's form. Many streams may get the event: then it lies in
     /// `frame` or in `long`.
     @inline(never)
-    static func sendInForm(
-        _ stream: SubscriberID, _ event: RawSpan, withID: Bool, skipped: UInt32 = 0,
+    static func sendEventInForm(
+        to stream: SubscriberID, text event: RawSpan, withID: Bool, skipped: UInt32 = 0,
         of frame: EventFrame? = nil, long: SharedBytes? = nil, on shard: inout Shard
     ) {
         guard let form = shard[.live].forms.forms[stream] else { return }
@@ -40,39 +40,47 @@ extension StreamForms {
         if let long {
             data = form.isRaw ? rawData(of: event, in: long, on: &shard) : long
         } else {
-            data = Self.data(of: event, isRaw: form.isRaw, frame, on: &shard)
+            data = Self.dataLines(of: event, isRaw: form.isRaw, frame: frame, on: &shard)
         }
-        // The name must stay with its data, so it follows `writeLagged` and the end of the last
+        // The name must stay with its data, so it follows the lag notice and the end of the last
         // message.
-        StreamOutput.sendEvent(
-            stream, capacity: name.count + EventStream.laggedBytesMax, on: &shard
+        StreamOutput.sendBytes(
+            to: stream, capacity: name.count + EventStream.laggedBytesMax, on: &shard
         ) { _, writer in
             if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }
             writer.write(name.bytes)
         }
-        StreamOutput.sendData(stream, data, withID: withID, on: &shard)
+        StreamOutput.sendDataLines(to: stream, bytes: data, withID: withID, on: &shard)
     }
 
     /// One copy serves all streams of this shard that read the same long event.
     private static func rawData(of event: RawSpan, in long: SharedBytes, on shard: inout Shard)
         -> SharedBytes
     {
-        if let known = shard[.live].forms.longs[ObjectIdentifier(long)]?.bytes { return known }
+        if let known = shard[.live].forms.rawDataOfLongEvents[ObjectIdentifier(long)]?.bytes {
+            return known
+        }
         let raw = rawLines(of: event, on: &shard)
         raw?.source = long
         let made = raw ?? long
-        // Only a full dictionary is swept, and it then gets room for as many again.
-        if shard[.live].forms.longs.count == shard[.live].forms.longs.capacity {
-            shard[.live].forms.longs = shard[.live].forms.longs.filter { $0.value.bytes != nil }
-            shard[.live].forms.longs.reserveCapacity(2 * shard[.live].forms.longs.count)
+        // Only a full dictionary is swept, and it then gets capacity for as many again.
+        if shard[.live].forms.rawDataOfLongEvents.count
+            == shard[.live].forms.rawDataOfLongEvents.capacity
+        {
+            shard[.live].forms.rawDataOfLongEvents = shard[.live].forms.rawDataOfLongEvents.filter {
+                $0.value.bytes != nil
+            }
+            shard[.live].forms.rawDataOfLongEvents.reserveCapacity(
+                2 * shard[.live].forms.rawDataOfLongEvents.count)
         }
-        shard[.live].forms.longs[ObjectIdentifier(long)] = StreamForms.RawData(bytes: made)
+        shard[.live].forms.rawDataOfLongEvents[ObjectIdentifier(long)] = StreamForms.RawData(
+            bytes: made)
         return made
     }
 
     /// The data lines of an event, laid out as a `LongEvent`.
-    private static func data(
-        of event: RawSpan, isRaw: Bool, _ frame: EventFrame?, on shard: inout Shard
+    private static func dataLines(
+        of event: RawSpan, isRaw: Bool, frame: EventFrame?, on shard: inout Shard
     ) -> SharedBytes {
         let id = frame.map { (shard: $0.shard, seq: $0.change.seq) }
         let slot = isRaw ? 1 : 0

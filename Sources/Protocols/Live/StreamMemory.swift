@@ -21,7 +21,8 @@ public enum StreamMemory {
     }
 
     /// An empty reservation in the share of a stream's client.
-    public static func memory(for stream: SubscriberID, on shard: inout Shard) -> HeldBytes {
+    public static func makeReservation(for stream: SubscriberID, on shard: inout Shard) -> HeldBytes
+    {
         let subscriber = shard[.subscribers][stream]
         return HeldBytes(
             countedIn: shard.clientMemory,
@@ -29,20 +30,20 @@ public enum StreamMemory {
     }
 
     /// Whether a tenant pays for the topics of a stream.
-    static func isStreamCharged(_ stream: SubscriberID, to payer: Tenant, on shard: inout Shard)
+    static func isStreamCharged(_ stream: SubscriberID, to tenant: Tenant, on shard: inout Shard)
         -> Bool
     {
-        shard[.subscribers][stream].payer == payer
-            || shard[.live].topicMemory[stream]?.tenant == payer
+        shard[.subscribers][stream].tenant == tenant
+            || shard[.live].topicMemory[stream]?.tenant == tenant
     }
 
     /// Call before a topic is added. False: client memory, or the client's share, is used up.
-    static func reserve(
-        _ topic: Topic, for stream: SubscriberID, isFirst: Bool, on shard: inout Shard
+    static func reserveMemory(
+        forTopic topic: Topic, of stream: SubscriberID, isFirst: Bool, on shard: inout Shard
     ) -> Bool {
-        let count = bytes(of: topic, isOnly: isFirst, on: &shard)
+        let count = memoryBytes(of: topic, isOnly: isFirst, on: &shard)
         guard count > 0 else { return true }
-        let held = shard[.live].topicMemory[stream] ?? memory(for: stream, on: &shard)
+        let held = shard[.live].topicMemory[stream] ?? makeReservation(for: stream, on: &shard)
         shard.replyMemory.dropUnusedTexts(for: count)
         guard held.tryGrow(by: count) else {
             if !held.isOverShare { shard.replyMemory.signalMemoryPressure() }
@@ -52,34 +53,35 @@ public enum StreamMemory {
         return true
     }
 
-    /// Charges a stream's topics to its new tenant, if that one has room for them.
-    public static func moveTopicMemory(of stream: SubscriberID, on shard: inout Shard) {
+    /// Charges a stream's topics to its new tenant, if that one has capacity for them.
+    public static func chargeTopicsToNewTenant(of stream: SubscriberID, on shard: inout Shard) {
         guard let old = shard[.live].topicMemory[stream] else { return }
-        let held = memory(for: stream, on: &shard)
+        let held = makeReservation(for: stream, on: &shard)
         if held.tryGrow(by: old.count) { shard[.live].topicMemory[stream] = held }
     }
 
-    static func release(
-        _ topic: Topic, of stream: SubscriberID, isLast: Bool, on shard: inout Shard
+    static func releaseMemory(
+        forTopic topic: Topic, of stream: SubscriberID, isLast: Bool, on shard: inout Shard
     ) {
         guard let held = shard[.live].topicMemory[stream] else { return }
-        held.shrink(by: bytes(of: topic, isOnly: isLast, on: &shard))
+        held.shrink(by: memoryBytes(of: topic, isOnly: isLast, on: &shard))
         if isLast { shard[.live].topicMemory[stream] = nil }
     }
 
-    private static func bytes(of topic: Topic, isOnly: Bool, on shard: inout Shard) -> Int {
+    private static func memoryBytes(of topic: Topic, isOnly: Bool, on shard: inout Shard) -> Int {
         let length = topic.key.count
         let text = length > shortTopicBytesMax ? length : 0
         if isOnly { return text }
         return text + subscriptionBytes
-            + (topic.isKey ? FollowedLogs.placeBytes + length : prefixBytes * shard.shardCount)
+            + (topic.isKey ? FollowedLogs.positionBytes + length : prefixBytes * shard.shardCount)
     }
 
     /// The logs that a stream follows. The first call makes them.
-    static func logs(of stream: SubscriberID, on shard: inout Shard) -> FollowedLogs {
+    static func ensureFollowedLogs(of stream: SubscriberID, on shard: inout Shard) -> FollowedLogs {
         if let logs = shard[.subscribers][stream].logs { return logs }
         let logs = FollowedLogs(
-            heldBy: HeldBytes(countedIn: shard.clientMemory, for: shard[.subscribers][stream].payer)
+            heldBy: HeldBytes(
+                countedIn: shard.clientMemory, for: shard[.subscribers][stream].tenant)
         )
         shard[.subscribers][stream].logs = logs
         shard[.subscribers][stream].flags.insert(.followsLogs)

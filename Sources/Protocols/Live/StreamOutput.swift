@@ -15,8 +15,8 @@ import Wire
 /// Small parts that wait are combined before they are sent: copying 32 KiB costs less than a second
 /// system call.
 public enum StreamOutput {
-    /// Parts up to `gatheredPieceMax` are combined until they reach `batchBytesMax`.
-    static let gatheredPieceMax = 4 * 1024
+    /// Parts up to `coalescedPieceBytesMax` are combined until they reach `batchBytesMax`.
+    static let coalescedPieceBytesMax = 4 * 1024
     /// With its head, such a frame takes 32 KiB.
     static let batchBytesMax = 32 * 1024 - 256
     /// The most bytes of a long frame in one send, so that a slow client's progress is visible.
@@ -44,20 +44,20 @@ public enum StreamOutput {
         !shard.clientMemory.hasCapacity(for: shard.clientMemory.bytesMax / 4)
     }
 
-    private static func isCopied(_ count: Int, on shard: borrowing Shard) -> Bool {
+    private static func shouldCopy(bytes count: Int, on shard: borrowing Shard) -> Bool {
         count <= copiedWhenShortMax || count <= copiedDataMax && !isMemoryShort(on: shard)
     }
 
     /// The timer of a stream that is behind watches its sends, not its token.
-    static func hasExpired(_ stream: SubscriberID, on shard: borrowing Shard) -> Bool {
+    static func hasTokenExpired(of stream: SubscriberID, on shard: borrowing Shard) -> Bool {
         shard[.subscribers][stream].flags.contains(.needsToken)
             && shard[.subscribers][stream].credential.endsAtMs <= shard.turn.wallMs
     }
 
     /// Whether a stream may buffer `count` more bytes. An empty stream may buffer an event of any
     /// length, unless client memory is used up. A stream whose token has expired may buffer none.
-    static func canHold(_ stream: SubscriberID, _ count: Int, on shard: inout Shard) -> Bool {
-        if hasExpired(stream, on: shard) { return false }
+    static func canBuffer(_ stream: SubscriberID, bytes count: Int, on shard: inout Shard) -> Bool {
+        if hasTokenExpired(of: stream, on: shard) { return false }
         let heldBytes = shard[.subscribers][stream].heldBytes
         if heldBytes <= emptyBytesMax {
             return count <= copiedDataMax || shard.clientMemory.hasCapacity(for: 0)
@@ -68,32 +68,35 @@ public enum StreamOutput {
         {
             return true
         }
-        return mayUseReserve(stream, count, on: &shard)
+        return mayUseReserve(stream, bytes: count, on: &shard)
     }
 
     /// The last quarter of client memory is not for backlogs, but for the streams that keep up.
     @inline(never)
-    private static func mayUseReserve(_ stream: SubscriberID, _ count: Int, on shard: inout Shard)
+    private static func mayUseReserve(
+        _ stream: SubscriberID, bytes count: Int, on shard: inout Shard
+    )
         -> Bool
     {
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         let bytes = Int(shard[.subscribers][stream].heldBytes) + count
-        return !hasStopped(connection, on: &shard) && bytes <= 2 * batchBytesMax
+        return !hasStoppedReading(connection, on: &shard) && bytes <= 2 * batchBytesMax
             && shard.clientMemory.hasCapacity(for: reservePart * bytes)
             && shard[.subscribers].pieces.count < shard.settings.capacities.eventPieces / 4 * 3
     }
 
     /// Whether messages may go beyond a stream's buffer: unlike records, they can't be asked for later.
     @inline(never)
-    static func canHoldMessages(_ stream: SubscriberID, _ count: Int, on shard: inout Shard) -> Bool
+    static func canBufferMessages(_ stream: SubscriberID, bytes count: Int, on shard: inout Shard)
+        -> Bool
     {
-        if hasExpired(stream, on: shard) { return false }
+        if hasTokenExpired(of: stream, on: shard) { return false }
         // To keep their order, a stream gets the waiting messages of all its topics at once, and at
         // a drain all that are left. One batch of Pusher's can be 2 MB. No client reads that fast.
         let isBurst =
             shard[.subscribers][stream].subscriptionCount > 1
             || shard[.subscribers][stream].isTranslated
-            || Shedding.takesNoStreams(on: &shard)
+            || Shedding.refusesNewStreams(on: &shard)
         let buffers = isBurst ? burstBuffers : messageBuffers
         let bytesMax = min(
             buffers * shard.settings.streamBufferBytes + shard[.live].advancedBytes, 1 << 30)
@@ -102,11 +105,11 @@ public enum StreamOutput {
         else { return false }
         if shard.clientMemory.hasCapacity(for: shard.clientMemory.bytesMax / 2) { return true }
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
-        return !hasStopped(connection, on: &shard)
+        return !hasStoppedReading(connection, on: &shard)
             && shard.clientMemory.admitsBacklog(count, for: shard.tenant(of: connection))
     }
 
-    private static func hasStopped(_ connection: Connection, on shard: inout Shard) -> Bool {
+    private static func hasStoppedReading(_ connection: Connection, on shard: inout Shard) -> Bool {
         connection.flags.contains(.sendInFlight)
             && connection.deadlineMs < shard.turn.nowMs + ShardSettings.sendStallMs - stoppedMs
     }
@@ -114,18 +117,19 @@ public enum StreamOutput {
     // MARK: Adding
 
     /// Queues a frame, or a part of it.
-    static func add(
-        _ frame: Frame, _ part: Range<Int>? = nil, to stream: SubscriberID, joinsNext: Bool = false,
+    static func enqueue(
+        _ frame: Frame, range part: Range<Int>? = nil, to stream: SubscriberID,
+        joinsNext: Bool = false,
         on shard: inout Shard
     ) {
-        if shard[.subscribers][stream].flags.contains(.isUnended) {
-            shard[.subscribers][stream].flags.remove(.isUnended)
-            add(shard[.subscribers].messageEnd, to: stream, on: &shard)
+        if shard[.subscribers][stream].flags.contains(.isUnterminated) {
+            shard[.subscribers][stream].flags.remove(.isUnterminated)
+            enqueue(shard[.subscribers].messageEnd, to: stream, on: &shard)
         }
         let range = part ?? 0..<frame.count
         guard
             let piece = shard[.subscribers].pieces.insert(Piece(frame, range, joinsNext: joinsNext))
-        else { return closeWithoutRoom(stream, on: &shard) }
+        else { return closeForFullQueue(stream, on: &shard) }
         if let last = lastPiece(of: stream, on: shard) {
             shard[.subscribers].pieces[last].next = piece
         } else {
@@ -139,7 +143,7 @@ public enum StreamOutput {
     }
 
     @inline(never)
-    private static func closeWithoutRoom(_ stream: SubscriberID, on shard: inout Shard) {
+    private static func closeForFullQueue(_ stream: SubscriberID, on shard: inout Shard) {
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         shard.recordForcedClose(
             of: connection, because: "The node has no room for more unsent events")
@@ -160,52 +164,56 @@ public enum StreamOutput {
     }
 
     /// Sends a stream an event that it has not received.
-    static func push(_ frame: EventFrame, to stream: SubscriberID, on shard: inout Shard) {
+    static func pushEvent(_ frame: EventFrame, to stream: SubscriberID, on shard: inout Shard) {
         shard.metrics.counters.eventsPushed &+= 1
         shard[.subscribers][stream].lastEventMs = shard.turn.wallMs
         if shard[.subscribers][stream].format == .webSocket {
             if shard[.subscribers][stream].isTranslated {
-                return Translation.pushTranslated(frame, to: stream, on: &shard)
+                return Translation.pushTranslatedEvent(frame, to: stream, on: &shard)
             }
-            return pushMessage(frame, to: stream, on: &shard)
+            return pushWebSocketEvent(frame, to: stream, on: &shard)
         }
-        if shard[.subscribers][stream].sharesIDs { return add(frame.chunk, to: stream, on: &shard) }
+        if shard[.subscribers][stream].sharesIDs {
+            return enqueue(frame.chunk, to: stream, on: &shard)
+        }
         let output = frame.chunk.frame
         let data = frame.data
         let withID = shard[.subscribers][stream].flags.contains(.isCurrent)
         let skipped = frame.change.skipped
         if shard[.subscribers][stream].flags.contains(.hasForm) {
-            return StreamForms.sendInForm(
-                stream, frame.text, withID: withID, skipped: skipped, of: frame, on: &shard)
+            return StreamForms.sendEventInForm(
+                to: stream, text: frame.text, withID: withID, skipped: skipped, of: frame,
+                on: &shard)
         }
-        if isCopied(data.count, on: shard) {
-            return sendEvent(
-                stream,
-                capacity: data.count + idRoom(stream, on: &shard) + EventStream.laggedBytesMax,
+        if shouldCopy(bytes: data.count, on: shard) {
+            return sendBytes(
+                to: stream,
+                capacity: data.count + idBytesMax(for: stream, on: &shard)
+                    + EventStream.laggedBytesMax,
                 on: &shard
             ) {
                 shard, writer in
                 if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }
-                if withID { writeIDLine(stream, into: &writer, on: &shard) }
+                if withID { writeIDLine(of: stream, into: &writer, on: &shard) }
                 writer.write(output.bytes.extracting(data))
             }
         }
         // The id line is written for this stream alone. The data is shared with other streams.
-        sendEvent(
-            stream, capacity: idRoom(stream, on: &shard) + EventStream.laggedBytesMax,
+        sendBytes(
+            to: stream, capacity: idBytesMax(for: stream, on: &shard) + EventStream.laggedBytesMax,
             chunkBeyond: data.count, on: &shard
         ) { shard, writer in
             if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }
-            if withID { writeIDLine(stream, into: &writer, on: &shard) }
+            if withID { writeIDLine(of: stream, into: &writer, on: &shard) }
         }
         let end = shard[.subscribers][stream].format == .chunked ? output.count : data.upperBound
-        add(output, data.lowerBound..<end, to: stream, on: &shard)
+        enqueue(output, range: data.lowerBound..<end, to: stream, on: &shard)
     }
 
     /// Sends bytes to one stream only, as one HTTP chunk if its reply is chunked. `chunkBeyond` is
     /// the length of further data in the same chunk. That data must bring the chunk's end.
-    static func sendEvent(
-        _ stream: SubscriberID, capacity: Int, chunkBeyond: Int = 0, on shard: inout Shard,
+    static func sendBytes(
+        to stream: SubscriberID, capacity: Int, chunkBeyond: Int = 0, on shard: inout Shard,
         _ write: (inout Shard, inout ByteWriter) -> Void
     ) {
         let isChunk = shard[.subscribers][stream].format == .chunked
@@ -221,154 +229,159 @@ public enum StreamOutput {
             let length = count - tailBytes + chunkBeyond
             if isChunk, length > 0 { HTTPChunkWriter.writeChunkHead(length, into: &head) }
         }
-        if frame.count > 0 { add(frame, to: stream, on: &shard) }
+        if frame.count > 0 { enqueue(frame, to: stream, on: &shard) }
     }
 
     /// Sends an event's JSON to one stream.
     static func sendEvent(
-        _ stream: SubscriberID, _ text: RawSpan, withID: Bool, skipped: UInt32 = 0,
+        to stream: SubscriberID, text: RawSpan, withID: Bool, skipped: UInt32 = 0,
         on shard: inout Shard
     ) {
         if shard[.subscribers][stream].flags.contains(.hasForm) {
-            return StreamForms.sendInForm(
-                stream, text, withID: withID, skipped: skipped, on: &shard)
+            return StreamForms.sendEventInForm(
+                to: stream, text: text, withID: withID, skipped: skipped, on: &shard)
         }
         let capacity =
-            text.count + idRoom(stream, on: &shard) + EventStream.dataOverhead
+            text.count + idBytesMax(for: stream, on: &shard) + EventStream.dataOverhead
             + EventStream.laggedBytesMax
         if shard[.subscribers][stream].format == .webSocket {
-            if skipped > 0 { sendLagged(stream, UInt64(skipped), on: &shard) }
-            return sendMessage(stream, text, withID: withID, on: &shard)
+            if skipped > 0 { sendLaggedEvent(to: stream, skipped: UInt64(skipped), on: &shard) }
+            return sendWebSocketEvent(to: stream, text: text, withID: withID, on: &shard)
         }
-        sendEvent(stream, capacity: capacity, on: &shard) { shard, writer in
+        sendBytes(to: stream, capacity: capacity, on: &shard) { shard, writer in
             if skipped > 0 { EventStream.writeLagged(skipped: UInt64(skipped), into: &writer) }
-            if withID { writeIDLine(stream, into: &writer, on: &shard) }
+            if withID { writeIDLine(of: stream, into: &writer, on: &shard) }
             EventStream.writeData(text, into: &writer)
         }
     }
 
     /// Sends a long event to one stream. The id is written for this stream; the data is shared.
-    static func sendEvent(
-        _ stream: SubscriberID, _ event: SharedBytes, withID: Bool, on shard: inout Shard
+    static func sendLongEvent(
+        to stream: SubscriberID, bytes event: SharedBytes, withID: Bool, on shard: inout Shard
     ) {
         guard shard[.subscribers][stream].flags.contains(.hasForm) else {
-            return sendData(stream, event, withID: withID, on: &shard)
+            return sendDataLines(to: stream, bytes: event, withID: withID, on: &shard)
         }
         let text = event.span.extracting(LongEvent.jsonRange(count: event.count))
-        StreamForms.sendInForm(stream, text, withID: withID, long: event, on: &shard)
+        StreamForms.sendEventInForm(to: stream, text: text, withID: withID, long: event, on: &shard)
     }
 
     /// Sends data that is laid out as a `LongEvent`, whatever form the stream has.
-    static func sendData(
-        _ stream: SubscriberID, _ event: SharedBytes, withID: Bool, on shard: inout Shard
+    static func sendDataLines(
+        to stream: SubscriberID, bytes event: SharedBytes, withID: Bool, on shard: inout Shard
     ) {
         let frame = Frame(in: shard[.subscribers].frames, sharing: event)
         let count = event.count
         let format = shard[.subscribers][stream].format
         if format == .webSocket {
-            sendMessage(
-                stream, frame, LongEvent.jsonRange(count: count), withID: withID, on: &shard)
+            sendLongWebSocketEvent(
+                to: stream, frame: frame, json: LongEvent.jsonRange(count: count), withID: withID,
+                on: &shard)
         } else {
             let data = LongEvent.dataRange(count: count, isChunk: false)
-            sendEvent(
-                stream, capacity: idRoom(stream, on: &shard), chunkBeyond: data.count, on: &shard
+            sendBytes(
+                to: stream, capacity: idBytesMax(for: stream, on: &shard), chunkBeyond: data.count,
+                on: &shard
             ) { shard, writer in
-                if withID { writeIDLine(stream, into: &writer, on: &shard) }
+                if withID { writeIDLine(of: stream, into: &writer, on: &shard) }
             }
             let sent = LongEvent.dataRange(count: count, isChunk: format == .chunked)
-            add(frame, sent, to: stream, on: &shard)
+            enqueue(frame, range: sent, to: stream, on: &shard)
         }
     }
 
     /// Sends a message that is not an event: `reset`, `bye`.
-    public static func sendControl(
-        _ stream: SubscriberID, _ name: StaticString, on shard: inout Shard
+    public static func sendControlEvent(
+        to stream: SubscriberID, named name: StaticString, on shard: inout Shard
     ) {
         if shard[.subscribers][stream].isTranslated { return }
         if shard[.subscribers][stream].format == .webSocket {
-            return sendMessage(stream, capacity: 64, on: &shard) { writer in
+            return sendWebSocketMessage(to: stream, capacity: 64, on: &shard) { writer in
                 writer.write("{\"event\":\"")
                 writer.write(name)
                 writer.write("\"}")
             }
         }
-        sendEvent(stream, capacity: 64, on: &shard) {
+        sendBytes(to: stream, capacity: 64, on: &shard) {
             EventStream.writeControlEvent(name, data: "{}", into: &$1)
         }
     }
 
-    static func sendLagged(_ stream: SubscriberID, _ skipped: UInt64, on shard: inout Shard) {
+    static func sendLaggedEvent(to stream: SubscriberID, skipped: UInt64, on shard: inout Shard) {
         if let translator = Translation.translator(of: stream, on: &shard) {
             return translator.didMissEvent(in: &shard)
         }
         if shard[.subscribers][stream].format == .webSocket {
-            return sendMessage(stream, capacity: 64, on: &shard) { writer in
+            return sendWebSocketMessage(to: stream, capacity: 64, on: &shard) { writer in
                 writer.write("{\"event\":\"lagged\",\"skipped\":")
                 writer.write(decimal: skipped)
                 writer.write("}")
             }
         }
-        sendEvent(stream, capacity: EventStream.laggedBytesMax, on: &shard) {
+        sendBytes(to: stream, capacity: EventStream.laggedBytesMax, on: &shard) {
             EventStream.writeLagged(skipped: skipped, into: &$1)
         }
     }
 
     /// Sends an event's JSON but leaves the SSE message open, because the stream's id may still
     /// follow. The next output ends the message.
-    static func sendEvent(unended text: RawSpan, _ stream: SubscriberID, on shard: inout Shard) {
+    static func sendUnterminatedEvent(
+        _ text: RawSpan, to stream: SubscriberID, on shard: inout Shard
+    ) {
         if shard[.subscribers][stream].format == .webSocket
             || shard[.subscribers][stream].flags.contains(.hasForm)
         {
-            return sendEvent(stream, text, withID: false, on: &shard)
+            return sendEvent(to: stream, text: text, withID: false, on: &shard)
         }
-        sendEvent(stream, capacity: text.count + EventStream.dataOverhead, on: &shard) {
+        sendBytes(to: stream, capacity: text.count + EventStream.dataOverhead, on: &shard) {
             shard, writer in
             EventStream.writeData(text, into: &writer)
             writer.rewind(to: writer.count - 1)
         }
-        shard[.subscribers][stream].flags.insert(.isUnended)
+        shard[.subscribers][stream].flags.insert(.isUnterminated)
     }
 
     /// Sends the stream's position as an SSE `id` line. If no data precedes it, a browser stores
     /// the id and fires no event.
-    static func sendID(_ stream: SubscriberID, on shard: inout Shard) {
+    static func sendID(to stream: SubscriberID, on shard: inout Shard) {
         if shard[.subscribers][stream].format == .webSocket { return }
-        shard[.subscribers][stream].flags.remove(.isUnended)
-        sendEvent(stream, capacity: idRoom(stream, on: &shard) + 1, on: &shard) { shard, writer in
-            writeIDLine(stream, into: &writer, on: &shard)
+        shard[.subscribers][stream].flags.remove(.isUnterminated)
+        sendBytes(to: stream, capacity: idBytesMax(for: stream, on: &shard) + 1, on: &shard) {
+            shard, writer in
+            writeIDLine(of: stream, into: &writer, on: &shard)
             writer.write(byte: 0x0A)
         }
     }
 
-    static func sendHeartbeat(_ stream: SubscriberID, on shard: inout Shard) {
-        add(shard[.subscribers].heartbeat, to: stream, on: &shard)
+    static func sendHeartbeat(to stream: SubscriberID, on shard: inout Shard) {
+        enqueue(shard[.subscribers].heartbeat, to: stream, on: &shard)
     }
 
-    private static func add(_ chunk: Chunk, to stream: SubscriberID, on shard: inout Shard) {
+    private static func enqueue(_ chunk: Chunk, to stream: SubscriberID, on shard: inout Shard) {
         switch shard[.subscribers][stream].format {
-        case .chunked: add(chunk.frame, to: stream, on: &shard)
-        case .bare: add(chunk.frame, chunk.content, to: stream, on: &shard)
+        case .chunked: enqueue(chunk.frame, to: stream, on: &shard)
+        case .bare: enqueue(chunk.frame, range: chunk.content, to: stream, on: &shard)
         case .webSocket: break
         }
     }
 
     // MARK: Ids
 
-    static func idRoom(_ stream: SubscriberID, on shard: inout Shard) -> Int {
+    static func idBytesMax(for stream: SubscriberID, on shard: inout Shard) -> Int {
         EventStream.idOverhead + EventID.bytesMax(positions: shard.shardCount)
             + shard[.subscribers][stream].logsInID * LogPositions.bytesPerLog
     }
 
     static func writeIDLine(
-        _ stream: SubscriberID, into writer: inout ByteWriter, on shard: inout Shard
+        of stream: SubscriberID, into writer: inout ByteWriter, on shard: inout Shard
     ) {
         writer.write("id: ")
-        writeID(stream, into: &writer, on: &shard)
+        writeID(of: stream, into: &writer, on: &shard)
         writer.write(byte: 0x0A)
     }
 
     static func writeID(
-        _ stream: SubscriberID, into writer: inout ByteWriter, on shard: inout Shard
+        of stream: SubscriberID, into writer: inout ByteWriter, on shard: inout Shard
     ) {
         let logs = shard[.subscribers][stream].logsInID
         defer { if logs > 0 { shard[.subscribers][stream].logs?.writeID(into: &writer) } }
@@ -391,76 +404,84 @@ public enum StreamOutput {
 
     /// Sends a WebSocket an event that it has not received. Streams with topics on one shard that
     /// have received the same events share the bytes.
-    private static func pushMessage(
+    private static func pushWebSocketEvent(
         _ frame: EventFrame, to stream: SubscriberID, on shard: inout Shard
     ) {
-        if frame.change.skipped > 0 { sendLagged(stream, UInt64(frame.change.skipped), on: &shard) }
+        if frame.change.skipped > 0 {
+            sendLaggedEvent(to: stream, skipped: UInt64(frame.change.skipped), on: &shard)
+        }
         let withID = shard[.subscribers][stream].flags.contains(.isCurrent)
         if shard[.subscribers][stream].sharesIDs {
-            if let message = frame.message { return add(message, to: stream, on: &shard) }
-            let message = makeMessage(frame.text, withIDOf: stream, on: &shard)
+            if let message = frame.message { return enqueue(message, to: stream, on: &shard) }
+            let message = makeWebSocketEvent(frame.text, withIDOf: stream, on: &shard)
             frame.message = message
-            add(message, to: stream, on: &shard)
-        } else if isCopied(frame.json.count, on: shard) {
-            sendMessage(stream, frame.text, withID: withID, on: &shard)
+            enqueue(message, to: stream, on: &shard)
+        } else if shouldCopy(bytes: frame.json.count, on: shard) {
+            sendWebSocketEvent(to: stream, text: frame.text, withID: withID, on: &shard)
         } else {
-            sendMessage(stream, frame.chunk.frame, frame.json, withID: withID, on: &shard)
+            sendLongWebSocketEvent(
+                to: stream, frame: frame.chunk.frame, json: frame.json, withID: withID, on: &shard)
         }
     }
 
     /// Sends an event as a text message, with its id as the first member.
-    private static func sendMessage(
-        _ stream: SubscriberID, _ text: RawSpan, withID: Bool, on shard: inout Shard
+    private static func sendWebSocketEvent(
+        to stream: SubscriberID, text: RawSpan, withID: Bool, on shard: inout Shard
     ) {
         guard withID else {
-            return sendMessage(stream, capacity: text.count, on: &shard) { $0.write(text) }
+            return sendWebSocketMessage(to: stream, capacity: text.count, on: &shard) {
+                $0.write(text)
+            }
         }
-        let message = makeMessage(text, withIDOf: stream, on: &shard)
-        add(message, to: stream, on: &shard)
+        let message = makeWebSocketEvent(text, withIDOf: stream, on: &shard)
+        enqueue(message, to: stream, on: &shard)
     }
 
     /// Sends a long event as a text message, from shared memory.
-    private static func sendMessage(
-        _ stream: SubscriberID, _ frame: Frame, _ json: Range<Int>, withID: Bool,
+    private static func sendLongWebSocketEvent(
+        to stream: SubscriberID, frame: Frame, json: Range<Int>, withID: Bool,
         on shard: inout Shard
     ) {
         // The id comes after the brace at the beginning of the text.
         let start = withID ? json.lowerBound + 1 : json.lowerBound
-        let head = makeMessage(
-            capacity: idRoom(stream, on: &shard) + 16, beyond: json.upperBound - start, on: &shard
+        let head = makeWebSocketMessage(
+            capacity: idBytesMax(for: stream, on: &shard) + 16, beyond: json.upperBound - start,
+            on: &shard
         ) {
             shard, writer in
             guard withID else { return }
             writer.write("{\"id\":\"")
-            writeID(stream, into: &writer, on: &shard)
+            writeID(of: stream, into: &writer, on: &shard)
             writer.write("\",")
         }
-        add(head, to: stream, joinsNext: true, on: &shard)
-        add(frame, start..<json.upperBound, to: stream, on: &shard)
+        enqueue(head, to: stream, joinsNext: true, on: &shard)
+        enqueue(frame, range: start..<json.upperBound, to: stream, on: &shard)
     }
 
-    private static func makeMessage(
+    private static func makeWebSocketEvent(
         _ text: RawSpan, withIDOf stream: SubscriberID, on shard: inout Shard
     ) -> Frame {
-        makeMessage(capacity: text.count + idRoom(stream, on: &shard) + 16, on: &shard) {
+        makeWebSocketMessage(
+            capacity: text.count + idBytesMax(for: stream, on: &shard) + 16, on: &shard
+        ) {
             shard, writer in
             writer.write("{\"id\":\"")
-            writeID(stream, into: &writer, on: &shard)
+            writeID(of: stream, into: &writer, on: &shard)
             writer.write("\",")
             writer.write(text.extracting(1...))
         }
     }
 
-    static func sendMessage(
-        _ stream: SubscriberID, capacity: Int, on shard: inout Shard,
+    static func sendWebSocketMessage(
+        to stream: SubscriberID, capacity: Int, on shard: inout Shard,
         _ write: (inout ByteWriter) -> Void
     ) {
-        let message = makeMessage(capacity: capacity, on: &shard) { write(&$1) }
-        add(message, to: stream, on: &shard)
+        let message = makeWebSocketMessage(capacity: capacity, on: &shard) { write(&$1) }
+        enqueue(message, to: stream, on: &shard)
     }
 
     /// A text message in one frame, or the beginning of a message that has `beyond` more bytes.
-    static func makeMessage(
+    static func makeWebSocketMessage(
         capacity: Int, beyond: Int = 0, on shard: inout Shard,
         _ write: (inout Shard, inout ByteWriter) -> Void
     ) -> Frame {
@@ -477,44 +498,44 @@ public enum StreamOutput {
     // MARK: Sending
 
     /// Starts the next send of a stream's connection, unless one is in flight.
-    static func flushStream(_ connection: Connection, _ stream: SubscriberID, on shard: inout Shard)
-    {
+    static func flush(_ connection: Connection, stream: SubscriberID, on shard: inout Shard) {
         var share = shard.settings.turnBytesMax
         while connection.state == .open, !connection.flags.contains(.sendInFlight) {
-            let hasLeft: Bool
+            let isSent: Bool
             if connection.firstBlock != ConnectionSlot.noBlock,
                 !shard[.subscribers][stream].flags.contains(.midPiece)
             {
                 if shard.turn.isPaused, shard.isNextSendBulkOutput(of: connection) {
                     return shard.postponeConnection(connection, as: .bulk)
                 }
-                hasLeft = shard.sendFirstBlock(connection)
+                isSent = shard.sendFirstBlock(connection)
             } else if shard[.subscribers][stream].firstPiece != .null,
                 !shard[.subscribers][stream].flags.contains(.headWaits)
             {
-                hasLeft = sendPiece(connection, stream, on: &shard)
+                isSent = sendFirstPiece(connection, stream: stream, on: &shard)
             } else {
-                return streamDrained(connection, stream, on: &shard)
+                return didDrainOutput(connection, stream: stream, on: &shard)
             }
             share &-= Int32(truncatingIfNeeded: connection.sendCount)
-            guard hasLeft else { return }
+            guard isSent else { return }
             if share <= 0 { return shard.scheduleFlush(connection) }
         }
     }
 
     /// Sends the first queued part of a frame. True: the send completed at once.
-    private static func sendPiece(
-        _ connection: Connection, _ stream: SubscriberID, on shard: inout Shard
+    private static func sendFirstPiece(
+        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
     ) -> Bool {
-        gatherPieces(stream, after: nil, on: &shard)
+        coalescePieces(of: stream, after: nil, on: &shard)
         let piece = shard[.subscribers].pieces[shard[.subscribers][stream].firstPiece]
         let count = min(piece.end - piece.start, sendBytesMax)
         guard shard.admitSend(connection, count: count) else { return false }
         shard[.subscribers][stream].flags.insert(.sendingPiece)
-        // The piece keeps its frame until `pieceSent`, or until the driver has closed the socket.
+        // The piece keeps its frame until `didSendPiece`, or until the driver has closed the
+        // socket.
         let start = unsafe piece.frame.address(at: Int(piece.start))
         if unsafe shard.transport.sendBytes(connection, start, count: Int(connection.sendCount)) {
-            pieceSent(connection, stream, on: &shard)
+            didSendPiece(connection, stream: stream, on: &shard)
             return true
         }
         connection.flags.insert(.sendInFlight)
@@ -525,8 +546,8 @@ public enum StreamOutput {
     }
 
     /// Removes the sent bytes from the first queued part.
-    private static func pieceSent(
-        _ connection: Connection, _ stream: SubscriberID, on shard: inout Shard
+    private static func didSendPiece(
+        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
     ) {
         let count = connection.sendCount
         invariant(
@@ -546,10 +567,10 @@ public enum StreamOutput {
         } else {
             shard[.subscribers][stream].flags.remove(.midPiece)
         }
-        dropPiece(stream, on: &shard)
+        dropFirstPiece(of: stream, on: &shard)
     }
 
-    private static func dropPiece(_ stream: SubscriberID, on shard: inout Shard) {
+    private static func dropFirstPiece(of stream: SubscriberID, on shard: inout Shard) {
         let piece = shard[.subscribers].pieces.remove(shard[.subscribers][stream].firstPiece)
         shard[.subscribers][stream].firstPiece = piece.next
         if piece.next != .null {
@@ -558,15 +579,16 @@ public enum StreamOutput {
     }
 
     /// Combines the small parts that follow `before`, or those at the front, into one.
-    static func gatherPieces(_ stream: SubscriberID, after before: PieceID?, on shard: inout Shard)
-    {
+    static func coalescePieces(
+        of stream: SubscriberID, after before: PieceID?, on shard: inout Shard
+    ) {
         let first = Self.piece(of: stream, after: before, on: shard)
         var count = 0
         var total = 0
         var rest = first
         while rest != .null {
             let size = shard[.subscribers].pieces[rest].range.count
-            guard size <= gatheredPieceMax, total + size <= batchBytesMax else { break }
+            guard size <= coalescedPieceBytesMax, total + size <= batchBytesMax else { break }
             count += 1
             total += size
             rest = shard[.subscribers].pieces[rest].next
@@ -592,34 +614,39 @@ public enum StreamOutput {
     }
 
     /// Called when the driver has completed a send of the stream.
-    static func streamSent(_ connection: Connection, _ stream: SubscriberID, on shard: inout Shard)
-    {
+    static func didCompleteSend(
+        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
+    ) {
         if shard[.subscribers][stream].flags.contains(.sendingPiece) {
-            pieceSent(connection, stream, on: &shard)
+            didSendPiece(connection, stream: stream, on: &shard)
         } else {
             shard.releaseSentOutput(connection)
         }
-        if hasExpired(stream, on: shard), !shard[.subscribers][stream].flags.contains(.ended) {
-            StreamTokens.expireStream(connection, stream, on: &shard)
+        if hasTokenExpired(of: stream, on: shard),
+            !shard[.subscribers][stream].flags.contains(.ended)
+        {
+            StreamTokens.expireStream(connection, stream: stream, on: &shard)
             // A long poll is over now.
             guard case .events(stream) = connection.stream else { return }
         }
-        flushStream(connection, stream, on: &shard)
+        flush(connection, stream: stream, on: &shard)
     }
 
-    static func releasePieces(_ stream: SubscriberID, on shard: inout Shard) {
-        while shard[.subscribers][stream].firstPiece != .null { dropPiece(stream, on: &shard) }
+    static func releasePieces(of stream: SubscriberID, on shard: inout Shard) {
+        while shard[.subscribers][stream].firstPiece != .null {
+            dropFirstPiece(of: stream, on: &shard)
+        }
         shard[.subscribers][stream].heldBytes = 0
     }
 
     /// Called when all output of the stream has been sent.
-    private static func streamDrained(
-        _ connection: Connection, _ stream: SubscriberID, on shard: inout Shard
+    private static func didDrainOutput(
+        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
     ) {
         if shard[.subscribers][stream].flags.contains(.ended) {
             return Streams.finishStream(connection, on: &shard)
         }
-        if shard[.subscribers][stream].pending > 0 || shard[.subscribers][stream].skipped > 0 {
+        if shard[.subscribers][stream].catchUpCount > 0 || shard[.subscribers][stream].skipped > 0 {
             CatchUps.continueCatchUp(of: stream, on: &shard)
         }
         // The client of a WebSocket may send further requests.
@@ -627,7 +654,7 @@ public enum StreamOutput {
             return shard.resumeAfterOutputDrained(connection)
         }
         if connection.deadlineMeaning != .heartbeat {
-            Streams.setStreamDeadline(connection, stream, on: &shard)
+            Streams.setStreamDeadline(connection, stream: stream, on: &shard)
         }
     }
 }

@@ -25,7 +25,7 @@ struct StreamShares {
     /// On each shard, a late round serves this many streams of every tenant.
     static let servedStreams = 4
 
-    /// This is more than one event needs for 5,000 listeners on 100 Mbit/s.
+    /// This is more than one event needs for 5,000 subscribers on 100 Mbit/s.
     private static let lateMs: UInt64 = 250
     /// The limit instead of `lateMs` once a publisher has to wait for the topic.
     private static let lateForPublisherMs: UInt64 = 50
@@ -52,25 +52,26 @@ struct StreamShares {
 
     // MARK: Rounds
 
-    /// Judges the next stream of a late round, whose oldest event has waited since `queuedMs`.
-    mutating func visit(
-        streamOf payer: Tenant, queuedMs: UInt64, nowMs: UInt64, countStreams: () -> Int
+    /// Decides about the next stream of a late round, whose oldest event has waited since
+    /// `queuedMs`.
+    mutating func verdict(
+        forStreamOf tenant: Tenant, queuedMs: UInt64, nowMs: UInt64, countStreams: () -> Int
     ) -> Verdict {
-        var tally = tallies[payer, default: Tally()]
-        defer { tallies[payer] = tally }
+        var tally = tallies[tenant, default: Tally()]
+        defer { tallies[tenant] = tally }
         tally.visitCount += 1
-        let mayLose = tally.visitCount > Self.servedStreams && payer != .backend
+        let mayLose = tally.visitCount > Self.servedStreams && tenant != .backend
         let isOverdue = !isFlooded && nowMs > max(queuedMs, floodEndedMs) + Self.overdueMs
         guard mayLose || isOverdue else { return .deliver }
 
         let streamCount = tally.streamCount ?? countStreams()
         tally.streamCount = streamCount
         if streamCount > Self.streamsMax {
-            return mayLose && hasOthers(atMs: nowMs) ? .withhold : .deliver
+            return mayLose && hasOtherTenants(atMs: nowMs) ? .withhold : .deliver
         }
         guard isOverdue else { return .deliver }
         // A tenant that is alone may be waiting for its own streams.
-        let isBlameless = streamCount <= Self.servedStreams || hasOthers(atMs: nowMs)
+        let isBlameless = streamCount <= Self.servedStreams || hasOtherTenants(atMs: nowMs)
         return isBlameless ? .deliverOverdue : .deliver
     }
 
@@ -78,25 +79,25 @@ struct StreamShares {
 
     // MARK: The audience
 
-    /// True: the caller looks for a second tenant of the events, and calls `noteOtherPayer` if it
-    /// finds one.
-    mutating func beginSearch(atMs nowMs: UInt64) -> Bool {
+    /// True: the caller looks for a second tenant of the events, and calls `recordOtherTenant` if
+    /// it finds one.
+    mutating func beginTenantSearchIfDue(atMs nowMs: UInt64) -> Bool {
         guard needsSearch, nowMs >= nextSearchMs else { return false }
         needsSearch = false
         nextSearchMs = nowMs + Self.reviewPauseMs
         return true
     }
 
-    mutating func noteOtherPayer(atMs nowMs: UInt64) {
+    mutating func recordOtherTenant(atMs nowMs: UInt64) {
         hasOthersUntilMs = nowMs + Self.othersValidMs
     }
 
     // MARK: The backlog
 
-    func needsBacklog(atMs nowMs: UInt64) -> Bool { nowMs >= nextBacklogReviewMs }
+    func isBacklogReviewDue(atMs nowMs: UInt64) -> Bool { nowMs >= nextBacklogReviewMs }
 
     /// Time behind one user's flood makes no event overdue, or any user could cause a problem.
-    mutating func noteBacklog(bytesByWriter: [Tenant: Int], atMs nowMs: UInt64) {
+    mutating func recordBacklog(bytesByWriter: [Tenant: Int], atMs nowMs: UInt64) {
         nextBacklogReviewMs = nowMs + Self.reviewPauseMs
         if isFlooded { floodEndedMs = nowMs }
         let totalBytes = bytesByWriter.values.reduce(0, +)
@@ -105,7 +106,7 @@ struct StreamShares {
         }
     }
 
-    private mutating func hasOthers(atMs nowMs: UInt64) -> Bool {
+    private mutating func hasOtherTenants(atMs nowMs: UInt64) -> Bool {
         needsSearch = true
         return nowMs < hasOthersUntilMs
     }

@@ -11,7 +11,7 @@ public import Wire
 
 /// The life of a stream: opened on a connection, kept alive, ended.
 public enum Streams {
-    /// The reconnect delay and jitter when the node has no room for the stream.
+    /// The reconnect delay and jitter when the node has no capacity for the stream.
     private static let retryFullMs: UInt64 = 1_000
     private static let retryFullSpreadMs: UInt64 = 9_000
     /// The reconnect delay and jitter at shutdown. They are short, because another node, or this
@@ -20,7 +20,7 @@ public enum Streams {
     private static let retryByeSpreadMs: UInt64 = 1_800
 
     /// A topic that a client wants to subscribe to.
-    public struct Wanted {
+    public struct RequestedTopic {
         /// The table, which need not exist yet.
         public let table: TableNumber
         /// False for a prefix.
@@ -40,7 +40,7 @@ public enum Streams {
     }
 
     /// The credential and options of a subscribing client.
-    public struct Listener {
+    public struct SubscriberOptions {
         /// Decides which events the client gets.
         public package(set) var credential = Credential()
         /// The stream ends when its token does.
@@ -48,13 +48,13 @@ public enum Streams {
         package var form = EventStreamFormat()
         package var presences: [StreamPresence] = []
         /// The reply's head waits for the keys' shards, which know the owners of the records.
-        public var mustAsk = false
+        public var needsOwnerCheck = false
         /// The client wants no records that exist already, only changes.
         public var skipsInitial = false
         /// The last event id that the client has received.
         public var lastID: EventID.Parsed? = nil
         /// The client sent a last id that is not valid.
-        public var hasForeignID = false
+        public var hasInvalidID = false
         /// The client's network, whose share of the shard's subscriptions is charged: see
         /// `IPAddress.network`.
         package var network: UInt64 = 0
@@ -74,85 +74,88 @@ public enum Streams {
 
     /// Opens a stream on a connection. False: there are too many.
     public static func openStream(
-        _ connection: Connection, format: Subscriber.Format, _ wanted: [Wanted],
-        _ listener: Listener, mayGrow: Bool = false, on shard: inout Shard
+        _ connection: Connection, format: Subscriber.Format, topics: [RequestedTopic],
+        options: SubscriberOptions, mayGrow: Bool = false, on shard: inout Shard
     ) -> Bool {
-        let caller = listener.credential.caller(atMs: shard.turn.wallMs)
-        guard shard.admitSubscriber(connection, as: Tenant(caller, network: listener.network))
-        else {
+        let caller = options.credential.caller(atMs: shard.turn.wallMs)
+        guard shard.admitSubscriber(connection, as: Tenant(caller, network: options.network)) else {
             return false
         }
         var flags: Subscriber.Flags = []
-        if listener.needsToken { flags.insert(.needsToken) }
-        if listener.mustAsk { flags.insert(.headWaits) }
-        if listener.skipsInitial { flags.insert(.skipsInitial) }
+        if options.needsToken { flags.insert(.needsToken) }
+        if options.needsOwnerCheck { flags.insert(.headWaits) }
+        if options.skipsInitial { flags.insert(.skipsInitial) }
         if mayGrow { flags.insert(.mayGrow) }
         let isOne = !mayGrow || shard.shardCount == 1
-        let target = isOne ? shardOfAll(wanted, on: &shard) : Subscriber.spansShards
+        let target = isOne ? commonShard(of: topics, on: &shard) : Subscriber.spansShards
         var subscriber = Subscriber(
             connection: connection.number, serial: shard[.subscribers].nextStreamSerial(),
             format: format,
-            flags: flags, shard: target, credential: listener.credential,
-            payer: shard.tenant(of: connection))
-        subscriber.served = shard[.subscribers].order
-        subscriber.network = listener.network
+            flags: flags, shard: target, credential: options.credential,
+            tenant: shard.tenant(of: connection))
+        subscriber.lastDelivered = shard[.subscribers].order
+        subscriber.network = options.network
         subscriber.openedS = UInt32(truncatingIfNeeded: shard.turn.nowMs / 1000)
         guard let stream = shard[.subscribers].insert(subscriber) else { return false }
         if format != .webSocket { connection.phase = .streaming }
         connection.stream = .events(stream)
         shard.metrics.counters.streamsOpened &+= 1
         shard.metrics.counters.streamsOpen &+= 1
-        if listener.dialect != .poll { limitSendBuffer(connection, on: &shard) }
-        if listener.dialect != .events {
-            StreamMemory.logs(of: stream, on: &shard).dialect = listener.dialect
-            shard[.subscribers][stream].logs?.cursor = listener.cursor
+        if options.dialect != .poll { limitSendBuffer(connection, on: &shard) }
+        if options.dialect != .events {
+            StreamMemory.ensureFollowedLogs(of: stream, on: &shard).dialect = options.dialect
+            shard[.subscribers][stream].logs?.cursor = options.cursor
         }
-        if !listener.form.isDefault { StreamForms.setForm(listener.form, of: stream, on: &shard) }
+        if !options.form.isDefault { StreamForms.setForm(options.form, of: stream, on: &shard) }
 
-        let resume = resumption(stream, listener, on: &shard)
+        let resume = replayPositions(for: stream, options: options, on: &shard)
         // If missed changes can't be replayed, the client gets the present state, even if it asked
         // for no initial records.
-        let skipsInitial = listener.skipsInitial && listener.lastID == nil && !listener.hasForeignID
-        for topic in wanted {
-            guard listen(stream, topic, resume, skipsInitial: skipsInitial, on: &shard) else {
-                dropStream(connection, on: &shard)
+        let skipsInitial = options.skipsInitial && options.lastID == nil && !options.hasInvalidID
+        for topic in topics {
+            guard
+                subscribe(
+                    stream, to: topic, resumingAt: resume, skipsInitial: skipsInitial, on: &shard)
+            else {
+                releaseStream(connection, on: &shard)
                 return false
             }
         }
-        let beatMs = shard.turn.nowMs + shard[.subscribers].roll(shard.settings.heartbeatMs) + 1
-        if format != .webSocket, listener.dialect != .poll,
-            let carrier = shard.transport.parentConnection(of: connection),
-            case .http2(let session) = carrier.session
+        let heartbeatMs =
+            shard.turn.nowMs + shard[.subscribers].jitter(below: shard.settings.heartbeatMs) + 1
+        if format != .webSocket, options.dialect != .poll,
+            let parentConnection = shard.transport.parentConnection(of: connection),
+            case .http2(let session) = parentConnection.session
         {
-            if unsafe session.heartbeatDueMs == .max { unsafe session.heartbeatDueMs = beatMs }
-            shard[.subscribers][stream].flags.insert(.sharesBeat)
+            if unsafe session.heartbeatDueMs == .max { unsafe session.heartbeatDueMs = heartbeatMs }
+            shard[.subscribers][stream].flags.insert(.sharesHeartbeat)
         }
-        shard[.subscribers][stream].scheduleBeat(atMs: beatMs)
+        shard[.subscribers][stream].scheduleHeartbeat(atMs: heartbeatMs)
         return true
     }
 
     /// Starts a stream once its head is written, or while the head waits for the keys' shards.
     public static func startStream(
-        _ connection: Connection, _ listener: Listener, on shard: inout Shard
+        _ connection: Connection, options: SubscriberOptions, on shard: inout Shard
     ) {
         guard case .events(let stream) = connection.stream else {
             return
         }
-        let isResumed = resumption(stream, listener, on: &shard) != nil
-        if !isResumed, listener.lastID != nil || listener.hasForeignID {
-            StreamOutput.sendControl(stream, "reset", on: &shard)
+        let isResumed = replayPositions(for: stream, options: options, on: &shard) != nil
+        if !isResumed, options.lastID != nil || options.hasInvalidID {
+            StreamOutput.sendControlEvent(to: stream, named: "reset", on: &shard)
             shard.metrics.counters.streamsReset &+= 1
         }
-        PresentClients.beginPresences(stream, listener.presences, on: &shard)
-        setStreamDeadline(connection, stream, on: &shard)
-        CatchUps.askNext(stream, on: &shard)
+        PresentClients.beginPresences(of: stream, options.presences, on: &shard)
+        setStreamDeadline(connection, stream: stream, on: &shard)
+        CatchUps.sendRequests(for: stream, on: &shard)
     }
 
     /// The one shard that all topics are on, or `spansShards`.
-    private static func shardOfAll(_ wanted: [Wanted], on shard: inout Shard) -> UInt16 {
+    private static func commonShard(of topics: [RequestedTopic], on shard: inout Shard) -> UInt16 {
         if shard.shardCount == 1 { return UInt16(shard.shardIndex) }
         var found: Int? = nil
-        for topic in wanted {
+        for topic in topics {
             guard topic.isKey else { return Subscriber.spansShards }
             let target = shard.store.shard(of: topic.key.bytes, in: topic.table)
             if let found, found != target { return Subscriber.spansShards }
@@ -162,10 +165,12 @@ public enum Streams {
     }
 
     /// Where the replay of each shard's changes begins; nil if not all of them can be replayed.
-    static func resumption(_ stream: SubscriberID, _ listener: Listener, on shard: inout Shard)
+    static func replayPositions(
+        for stream: SubscriberID, options: SubscriberOptions, on shard: inout Shard
+    )
         -> [EventID.Position]?
     {
-        guard let id = listener.lastID, id.origin == shard[.subscribers].origin else { return nil }
+        guard let id = options.lastID, id.origin == shard[.subscribers].origin else { return nil }
         let shards = shard.shardCount
         for position in id.positions where position.shard >= shards { return nil }
         if shard[.subscribers][stream].spansShards {
@@ -180,30 +185,35 @@ public enum Streams {
     }
 
     /// Adds a topic to a stream. No event of the topic is sent before its shards have answered.
-    static func listen(
-        _ stream: SubscriberID, _ wanted: Wanted, _ resume: [EventID.Position]?, skipsInitial: Bool,
+    static func subscribe(
+        _ stream: SubscriberID, to requested: RequestedTopic,
+        resumingAt resume: [EventID.Position]?, skipsInitial: Bool,
         on shard: inout Shard
     ) -> Bool {
-        let resume = wanted.from == nil ? resume : nil
+        let resume = requested.from == nil ? resume : nil
         let topic = Topic(
-            wanted.table, isKey: wanted.isKey, wanted.key, hasher: shard.store.keyspace.hasher)
-        let payer = shard[.subscribers][stream].payer
+            requested.table, isKey: requested.isKey, requested.key,
+            hasher: shard.store.keyspace.hasher)
+        let tenant = shard[.subscribers][stream].tenant
         // Behind a proxy, all clients have one address. So a short first topic needs no share.
         let isFirst = shard[.subscribers][stream].subscriptionCount == 0
-        guard isFirst || shard[.subscribers].furtherTopics.tryAcquire(1, for: payer) else {
+        guard isFirst || shard[.subscribers].extraTopics.tryAcquire(1, for: tenant) else {
             return false
         }
-        let hasMemory = StreamMemory.reserve(topic, for: stream, isFirst: isFirst, on: &shard)
+        let hasMemory = StreamMemory.reserveMemory(
+            forTopic: topic, of: stream, isFirst: isFirst, on: &shard)
         guard hasMemory,
             let subscription = shard[.subscribers].topics.subscribe(
                 to: topic, streamNumber: stream.rawValue)
         else {
-            if hasMemory { StreamMemory.release(topic, of: stream, isLast: isFirst, on: &shard) }
-            if !isFirst { shard[.subscribers].furtherTopics.release(1, from: payer) }
+            if hasMemory {
+                StreamMemory.releaseMemory(forTopic: topic, of: stream, isLast: isFirst, on: &shard)
+            }
+            if !isFirst { shard[.subscribers].extraTopics.release(1, from: tenant) }
             return false
         }
-        if shard.store.tables[wanted.table].isAwaited {
-            shard.store.registry.countSubscriber(of: wanted.table, begins: true)
+        if shard.store.tables[requested.table].isAwaited {
+            shard.store.registry.countSubscriber(of: requested.table, begins: true)
         }
         if let last = shard[.subscribers].subscriptions(of: stream).last {
             shard[.subscribers].topics[last].nextOfStream = subscription
@@ -211,15 +221,15 @@ public enum Streams {
             shard[.subscribers][stream].firstSubscription = subscription
         }
         shard[.subscribers][stream].subscriptionCount += 1
-        shard[.subscribers][stream].pending += 1
+        shard[.subscribers][stream].catchUpCount += 1
         shard[.subscribers][stream].flags.remove(.isCurrent)
         var missing: SubscriptionState.Missing = skipsInitial ? .fromNow : .records
         if resume != nil { missing = .replay }
         shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: missing)
         let shards = shard.shardCount
-        if !wanted.isKey || resume != nil {
+        if !requested.isKey || resume != nil {
             let catchUp = CatchUp(missing, shards: shards)
-            if wanted.isKey {
+            if requested.isKey {
                 let own = shard.store.shard(of: topic.key.bytes, in: topic.table)
                 for other in 0..<shards where other != own {
                     catchUp.parts[other].state = .live
@@ -230,38 +240,41 @@ public enum Streams {
             }
             shard[.subscribers].catchUps[subscription] = catchUp
         }
-        if let from = wanted.from { LogFollowing.follow(topic, from: from, stream, on: &shard) }
-        informOwners(of: subscription, topic, begins: true, isLast: false, on: &shard)
+        if let from = requested.from {
+            LogFollowing.followLog(topic, from: from, for: stream, on: &shard)
+        }
+        notifyOwningShards(of: subscription, topic: topic, begins: true, isLast: false, on: &shard)
         return true
     }
 
     /// Notifies a topic's shards that this shard has gained or lost a subscription.
-    private static func informOwners(
-        of subscription: SubscriptionID, _ topic: Topic, begins: Bool, isLast: Bool,
+    private static func notifyOwningShards(
+        of subscription: SubscriptionID, topic: Topic, begins: Bool, isLast: Bool,
         on shard: inout Shard
     ) {
         if topic.isKey {
             let owner = shard.store.shard(of: topic.key.bytes, in: topic.table)
-            return informOwner(
-                owner, of: subscription, topic, begins: begins, isLast: isLast, on: &shard)
+            return notifyOwningShard(
+                owner, of: subscription, topic: topic, begins: begins, isLast: isLast, on: &shard)
         }
         for owner in 0..<shard.shardCount {
-            informOwner(owner, of: subscription, topic, begins: begins, isLast: isLast, on: &shard)
+            notifyOwningShard(
+                owner, of: subscription, topic: topic, begins: begins, isLast: isLast, on: &shard)
         }
     }
 
-    private static func informOwner(
-        _ owner: Int, of subscription: SubscriptionID, _ topic: Topic, begins: Bool, isLast: Bool,
+    private static func notifyOwningShard(
+        _ owner: Int, of subscription: SubscriptionID, topic: Topic, begins: Bool, isLast: Bool,
         on shard: inout Shard
     ) {
         guard owner != shard.shardIndex else {
-            return Publishing.listen(
-                topic, subscription, from: shard.shardIndex, begins: begins, isLast: isLast,
-                on: &shard)
+            return Publishing.updateInterest(
+                in: topic, subscription: subscription, from: shard.shardIndex, begins: begins,
+                isLast: isLast, on: &shard)
         }
         if begins { shard[.live].shared.subscriptionsInFlight.countSent(to: owner) }
         let count = topic.key.count
-        let head = Message.Listen(
+        let head = Message.SubscriptionChange(
             subscription: subscription, begins: begins, isLast: isLast, isKey: topic.isKey,
             table: topic.table,
             byteCount: UInt32(count), hash: topic.hash)
@@ -273,17 +286,18 @@ public enum Streams {
         if shard.transport.hasSocket(connection) {
             KernelBuffers.limitSendBuffer(
                 of: shard.transport.fd(of: connection), to: Subscribers.sendBufferBytes)
-        } else if let carrier = shard.transport.parentConnection(of: connection),
-            case .http2(let session) = carrier.session, unsafe session.heartbeatDueMs == .max
+        } else if let parentConnection = shard.transport.parentConnection(of: connection),
+            case .http2(let session) = parentConnection.session,
+            unsafe session.heartbeatDueMs == .max
         {
-            // This is the first listener on a socket that may carry downloads too.
+            // This is the first subscriber on a socket that may carry downloads too.
             KernelBuffers.limitUnsentBytes(
                 of: shard.transport.fd(of: connection), to: Subscribers.unsentBytesMax)
         }
     }
 
     /// The node has loaded: serves the requests for streams that waited for that.
-    static func resumeAwaitingStreams(on shard: inout Shard) {
+    static func resumeStreamsAfterLoad(on shard: inout Shard) {
         for number in shard.transport.connectionNumbers {
             let connection = shard.transport.connection(number)
             guard connection.flags.contains(.awaitsLoading) else { continue }
@@ -293,7 +307,9 @@ public enum Streams {
     }
 
     /// The number of a table that need not exist yet: a subscription can wait for it.
-    public static func awaitedTable(_ name: RawSpan, for payer: Tenant, on shard: inout Shard)
+    public static func findOrAwaitTable(
+        named name: RawSpan, for tenant: Tenant, on shard: inout Shard
+    )
         -> TableNumber?
     {
         if let known = shard.store.tables.number(of: name, in: .shared),
@@ -302,7 +318,7 @@ public enum Streams {
             return known
         }
         let number = shard.store.registry.findOrAwaitNumber(
-            of: name, for: payer, updating: &shard.store.tables)
+            of: name, for: tenant, updating: &shard.store.tables)
         if let number, shard.store.tables[number].isAwaited {
             shard.store.heldTables.append(number)
         }
@@ -320,14 +336,14 @@ public enum Streams {
 
     // MARK: Heads
 
-    package static func retryOfAll(on shard: inout Shard) -> UInt64 {
-        Shedding.takesNoStreams(on: &shard)
-            ? retryByeMs + shard[.subscribers].roll(retryByeSpreadMs)
-            : retryFullMs + shard[.subscribers].roll(retryFullSpreadMs)
+    package static func reconnectDelayMs(on shard: inout Shard) -> UInt64 {
+        Shedding.refusesNewStreams(on: &shard)
+            ? retryByeMs + shard[.subscribers].jitter(below: retryByeSpreadMs)
+            : retryFullMs + shard[.subscribers].jitter(below: retryFullSpreadMs)
     }
 
     /// Sends the reply's head once the read access to all keys is confirmed.
-    static func sendHeadIfChecked(_ stream: SubscriberID, on shard: inout Shard) {
+    static func sendHeadIfAuthorized(to stream: SubscriberID, on shard: inout Shard) {
         guard shard[.subscribers][stream].flags.contains(.headWaits),
             shard[.subscribers][stream].logs?.dialect != .poll
         else { return }
@@ -343,24 +359,24 @@ public enum Streams {
             let state = shard[.subscribers].topics[subscription].state
             if state.isChecked { shard[.subscribers].topics[subscription].state = state.waiting }
         }
-        sendWaitingHead(stream, on: &shard)
+        sendWaitingHead(to: stream, on: &shard)
     }
 
-    private static func sendWaitingHead(_ stream: SubscriberID, on shard: inout Shard) {
+    private static func sendWaitingHead(to stream: SubscriberID, on shard: inout Shard) {
         shard[.subscribers][stream].flags.remove(.headWaits)
         let connection = shard.transport.connection(shard[.subscribers][stream].connection)
         shard.requestServer.writeStreamHead(
-            to: connection, format: shard[.subscribers][stream].shape, on: &shard)
+            to: connection, format: shard[.subscribers][stream].replyFormat, on: &shard)
     }
 
     // MARK: Time
 
     static func setStreamDeadline(
-        _ connection: Connection, _ stream: SubscriberID, on shard: inout Shard
+        _ connection: Connection, stream: SubscriberID, on shard: inout Shard
     ) {
         guard case .http = connection.session else { return shard.updateState(of: connection) }
-        var dueMs = shard[.subscribers][stream].beatDueMs(nowMs: shard.turn.nowMs)
-        if let tokenDueMs = StreamTokens.tokenIsDueMs(connection, on: &shard) {
+        var dueMs = shard[.subscribers][stream].heartbeatDueMs(nowMs: shard.turn.nowMs)
+        if let tokenDueMs = StreamTokens.tokenDeadlineMs(of: connection, on: &shard) {
             dueMs = min(dueMs, shard.turn.nowMs &+ UInt64(max(0, tokenDueMs - shard.turn.wallMs)))
         }
         guard dueMs != .max else { return shard.clearDeadline(connection, .heartbeat) }
@@ -370,52 +386,53 @@ public enum Streams {
 
     /// Handles the stream's deadline: sends a heartbeat, or ends the stream if its token has
     /// expired.
-    package static func beat(_ connection: Connection, on shard: inout Shard) {
+    package static func handleDeadline(of connection: Connection, on shard: inout Shard) {
         guard case .events(let stream) = connection.stream else {
             return shard.close(connection)
         }
         if shard[.subscribers][stream].flags.contains(.ended) { return shard.close(connection) }
         let isDue =
-            shard[.subscribers][stream].beatDueMs(nowMs: shard.turn.nowMs) == shard.turn.nowMs
-        if isDue, LogFollowing.endPoll(connection, stream, on: &shard) { return }
+            shard[.subscribers][stream].heartbeatDueMs(nowMs: shard.turn.nowMs) == shard.turn.nowMs
+        if isDue, LogFollowing.endPoll(connection, stream: stream, on: &shard) { return }
         if StreamTokens.endIfTokenHasExpired(connection, on: &shard) { return }
         if isDue {
-            shard[.subscribers][stream].scheduleBeat(
+            shard[.subscribers][stream].scheduleHeartbeat(
                 atMs: shard.turn.nowMs + shard.settings.heartbeatMs)
             // A heartbeat tells the client that the present state is complete. The client then
             // deletes every record that it has not received.
-            if shard[.subscribers][stream].heldBytes == 0, shard[.subscribers][stream].pending == 0
+            if shard[.subscribers][stream].heldBytes == 0,
+                shard[.subscribers][stream].catchUpCount == 0
             {
-                StreamOutput.sendHeartbeat(stream, on: &shard)
+                StreamOutput.sendHeartbeat(to: stream, on: &shard)
             }
         }
-        setStreamDeadline(connection, stream, on: &shard)
+        setStreamDeadline(connection, stream: stream, on: &shard)
     }
 
     /// The streams of an HTTP/2 connection get their heartbeats together. So they need no timers,
     /// and share one send.
-    static func beatStreams(of session: HTTP2Session, on shard: inout Shard) {
+    static func sendHeartbeats(in session: HTTP2Session, on shard: inout Shard) {
         guard unsafe session.heartbeatDueMs <= shard.turn.nowMs else { return }
-        var hasListeners = false
-        unsafe session.forEachStream { carried, index in
+        var hasSubscribers = false
+        unsafe session.forEachStream { http2Stream, index in
             let connection = shard.transport.connection(index)
             guard connection.state == .open, case .events(let stream) = connection.stream else {
                 return
             }
             let subscriber = shard[.subscribers][stream]
-            guard subscriber.flags.contains(.sharesBeat) else { return }
-            hasListeners = true
-            guard subscriber.heldBytes == 0, subscriber.pending == 0,
+            guard subscriber.flags.contains(.sharesHeartbeat) else { return }
+            hasSubscribers = true
+            guard subscriber.heldBytes == 0, subscriber.catchUpCount == 0,
                 connection.firstBlock == ConnectionSlot.noBlock,
                 subscriber.flags.isDisjoint(with: [.ended, .headWaits])
             else { return }
-            if subscriber.flags.contains(.isUnended) {
-                return StreamOutput.sendHeartbeat(stream, on: &shard)
+            if subscriber.flags.contains(.isUnterminated) {
+                return StreamOutput.sendHeartbeat(to: stream, on: &shard)
             }
-            unsafe carried.sendHeartbeat()
+            unsafe http2Stream.sendHeartbeat()
         }
         unsafe session.heartbeatDueMs =
-            hasListeners ? shard.turn.nowMs + shard.settings.heartbeatMs : .max
+            hasSubscribers ? shard.turn.nowMs + shard.settings.heartbeatMs : .max
     }
 
     // MARK: Ending
@@ -428,7 +445,7 @@ public enum Streams {
         guard case .events(let stream) = connection.stream else {
             return
         }
-        if LogFollowing.endPoll(connection, stream, on: &shard) { return }
+        if LogFollowing.endPoll(connection, stream: stream, on: &shard) { return }
         if let handler = shard.streamHandler(of: connection) {
             if goesAway { return handler.drain(connection, on: &shard) }
             let reason: StaticString = "A valid token is needed to continue reading"
@@ -436,44 +453,45 @@ public enum Streams {
         }
         guard !shard[.subscribers][stream].flags.contains(.ended) else { return }
         if shard[.subscribers][stream].flags.contains(.headWaits) {
-            sendWaitingHead(stream, on: &shard)
+            sendWaitingHead(to: stream, on: &shard)
         }
         guard connection.state == .open else { return }
         if goesAway {
-            let milliseconds = retryOfAll(on: &shard)
-            StreamOutput.sendEvent(stream, capacity: 32, on: &shard) {
+            let milliseconds = reconnectDelayMs(on: &shard)
+            StreamOutput.sendBytes(to: stream, capacity: 32, on: &shard) {
                 EventStream.writeRetry(ms: milliseconds, into: &$1)
             }
-            StreamOutput.sendControl(stream, "bye", on: &shard)
+            StreamOutput.sendControlEvent(to: stream, named: "bye", on: &shard)
         }
         if shard[.subscribers][stream].format == .chunked {
             shard[.subscribers][stream].format = .bare
-            StreamOutput.sendEvent(stream, capacity: 8, on: &shard) {
+            StreamOutput.sendBytes(to: stream, capacity: 8, on: &shard) {
                 HTTPChunkWriter.writeLastChunk(into: &$1)
             }
         }
         shard[.subscribers][stream].flags.insert(.ended)
-        stopListening(stream, on: &shard)
+        unsubscribeAll(of: stream, on: &shard)
         shard.scheduleFlush(connection)
         // A client that does not even read the goodbye must not hold up a drain.
         shard.setDeadline(connection, .send, after: ShardSettings.lingerMs)
     }
 
     /// Sends a stream its last bytes, behind all events that are on their way.
-    public static func sendLast(
+    public static func sendFinalBytes(
         to stream: SubscriberID, capacity: Int, on shard: inout Shard,
         _ write: (inout ByteWriter) -> Void
     ) {
-        StreamOutput.sendEvent(stream, capacity: capacity, on: &shard) { _, writer in write(&writer)
+        StreamOutput.sendBytes(to: stream, capacity: capacity, on: &shard) { _, writer in
+            write(&writer)
         }
         shard[.subscribers][stream].flags.insert(.ended)
-        stopListening(stream, on: &shard)
+        unsubscribeAll(of: stream, on: &shard)
         shard.scheduleFlush(shard.transport.connection(shard[.subscribers][stream].connection))
     }
 
     /// All output of an ended stream is sent.
     static func finishStream(_ connection: Connection, on shard: inout Shard) {
-        dropStream(connection, on: &shard)
+        releaseStream(connection, on: &shard)
         // A WebSocket ends with Close frames from both sides.
         if case .http = connection.session {
             connection.flags.insert(.closeAfterReply)
@@ -482,14 +500,14 @@ public enum Streams {
     }
 
     /// Releases what a stream holds. The driver must be done with the stream's bytes.
-    package static func dropStream(_ connection: Connection, on shard: inout Shard) {
+    package static func releaseStream(_ connection: Connection, on shard: inout Shard) {
         guard case .events(let stream) = connection.stream else { return }
         invariant(
             shard[.subscribers][stream].connection == connection.number,
             "a stream is of another connection"
         )
-        stopListening(stream, on: &shard)
-        StreamOutput.releasePieces(stream, on: &shard)
+        unsubscribeAll(of: stream, on: &shard)
+        StreamOutput.releasePieces(of: stream, on: &shard)
         if shard[.subscribers][stream].flags.contains(.hasForm) {
             StreamForms.setForm(nil, of: stream, on: &shard)
         }
@@ -500,20 +518,20 @@ public enum Streams {
         shard.metrics.counters.streamsClosed &+= 1
     }
 
-    static func stopListening(_ stream: SubscriberID, on shard: inout Shard) {
+    static func unsubscribeAll(of stream: SubscriberID, on shard: inout Shard) {
         if shard[.subscribers][stream].flags.contains(.hasPresence) {
             PresentClients.releasePresences(of: stream, on: &shard) { _ in true }
         }
-        shard[.subscribers][stream].logs?.places = []
+        shard[.subscribers][stream].logs?.positions = []
         for subscription in shard[.subscribers].subscriptions(of: stream) {
-            endListening(subscription, on: &shard)
+            endSubscription(subscription, on: &shard)
         }
         shard[.subscribers][stream].firstSubscription = .null
-        shard[.subscribers][stream].pending = 0
+        shard[.subscribers][stream].catchUpCount = 0
     }
 
     /// Ends a subscription that its stream does not refer to any more.
-    static func endListening(_ subscription: SubscriptionID, on shard: inout Shard) {
+    static func endSubscription(_ subscription: SubscriptionID, on shard: inout Shard) {
         shard[.subscribers].catchUps[subscription] = nil
         let stream = shard[.subscribers].topics[subscription].stream
         invariant(
@@ -521,22 +539,22 @@ public enum Streams {
         shard[.subscribers][stream].subscriptionCount -= 1
         let isLast = shard[.subscribers][stream].subscriptionCount == 0
         if !isLast {
-            shard[.subscribers].furtherTopics.release(1, from: shard[.subscribers][stream].payer)
+            shard[.subscribers].extraTopics.release(1, from: shard[.subscribers][stream].tenant)
         }
         let topic = shard[.subscribers].topics.topic(of: subscription)
-        StreamMemory.release(topic, of: stream, isLast: isLast, on: &shard)
+        StreamMemory.releaseMemory(forTopic: topic, of: stream, isLast: isLast, on: &shard)
         if shard.store.tables[topic.table].isAwaited {
             shard.store.registry.countSubscriber(of: topic.table, begins: false)
         }
-        informOwners(
-            of: subscription, topic, begins: false,
+        notifyOwningShards(
+            of: subscription, topic: topic, begins: false,
             isLast: shard[.subscribers].topics.isOnlySubscription(subscription), on: &shard)
         FanOut.skipInRound(subscription, on: &shard)
         shard[.subscribers].topics.unsubscribe(subscription)
     }
 
     /// Called when something has happened to a stream's connection.
-    static func settleStream(_ connection: Connection, on shard: inout Shard) {
+    static func closeIfPeerEnded(_ connection: Connection, on shard: inout Shard) {
         if connection.flags.contains(.peerEnded) { shard.close(connection) }
     }
 
@@ -548,7 +566,9 @@ public enum Streams {
             guard case .events(let stream) = connection.stream, connection.state == .open else {
                 continue
             }
-            if PresentClients.endIfPresenceIsLost(connection, stream, on: &shard) { continue }
+            if PresentClients.endIfPresenceIsLost(connection, stream: stream, on: &shard) {
+                continue
+            }
             recheckTopics(of: stream, for: connection, forRulesAfter: generation, on: &shard)
         }
     }
@@ -569,7 +589,7 @@ public enum Streams {
                     to: topic.key.bytes, isKey: topic.isKey, in: table, as: caller)
             else {
                 if credential.endsAtMs <= shard.turn.wallMs {
-                    return StreamTokens.expireStream(connection, stream, on: &shard)
+                    return StreamTokens.expireStream(connection, stream: stream, on: &shard)
                 }
                 return endDeniedStream(connection, on: &shard)
             }
@@ -583,7 +603,7 @@ public enum Streams {
         }
         guard needsToken else { return }
         shard[.subscribers][stream].flags.insert(.needsToken)
-        setStreamDeadline(connection, stream, on: &shard)
+        setStreamDeadline(connection, stream: stream, on: &shard)
     }
 
     static func endDeniedStream(_ connection: Connection, on shard: inout Shard) {
@@ -593,8 +613,8 @@ public enum Streams {
         if case .events(let stream) = connection.stream,
             shard[.subscribers][stream].format != .webSocket
         {
-            let milliseconds = retryByeMs + shard[.subscribers].roll(retryByeSpreadMs)
-            StreamOutput.sendEvent(stream, capacity: 32, on: &shard) {
+            let milliseconds = retryByeMs + shard[.subscribers].jitter(below: retryByeSpreadMs)
+            StreamOutput.sendBytes(to: stream, capacity: 32, on: &shard) {
                 EventStream.writeRetry(ms: milliseconds, into: &$1)
             }
         }

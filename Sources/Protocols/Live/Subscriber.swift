@@ -12,7 +12,7 @@ import ShardRuntime
 public struct Subscriber {
     /// How the events of a stream are framed.
     public enum Format: UInt8, Sendable, BitwiseCopyable {
-        /// Server-Sent Events in the chunks of an HTTP/1.1 answer.
+        /// Server-Sent Events in the chunks of an HTTP/1.1 reply.
         case chunked
         /// The same without chunks, until the connection ends, for HTTP/1.0.
         case bare
@@ -43,7 +43,7 @@ public struct Subscriber {
         /// It has had an entry in `Live.presences`.
         static let hasPresence = Flags(rawValue: 1 << 15)
         /// The last message has no end yet, because its id may still follow.
-        static let isUnended = Flags(rawValue: 1 << 9)
+        static let isUnterminated = Flags(rawValue: 1 << 9)
         /// The first queued part is partly sent, so its rest must follow directly.
         static let midPiece = Flags(rawValue: 1 << 8)
         /// The client was asked to renew its token.
@@ -56,7 +56,7 @@ public struct Subscriber {
         /// The client adds and removes topics, so it keeps the offsets of its logs itself.
         static let mayGrow = Flags(rawValue: 1 << 12)
         /// The stream's HTTP/2 connection keeps the time of its heartbeats.
-        static let sharesBeat = Flags(rawValue: 1 << 13)
+        static let sharesHeartbeat = Flags(rawValue: 1 << 13)
     }
 
     static let spansShards = UInt16.max
@@ -72,25 +72,25 @@ public struct Subscriber {
     /// The one shard that all of its topics are on, or `spansShards`.
     let shard: UInt16
     var subscriptionCount: UInt16 = 0
-    /// Subscriptions that are not live: they wait for an answer, or still have to send a request.
-    var pending: UInt16 = 0
+    /// Subscriptions that are not live: they wait for a page, or still have to send a request.
+    var catchUpCount: UInt16 = 0
     /// Catch-up requests in flight.
-    var asked: UInt16 = 0
+    var requestsInFlight: UInt16 = 0
     var firstSubscription = SubscriptionID.null
     var firstPiece = PieceID.null
     /// Of the events that wait for its topics, the stream has had those up to this one.
-    var served = EventOrder()
+    var lastDelivered = EventOrder()
     /// Bytes that are queued for sending.
     var heldBytes: UInt32 = 0
     var skipped: UInt32 = 0
     /// The lower half of the time of the next heartbeat.
-    private var beatMs: UInt32 = 0
+    private var heartbeatMs: UInt32 = 0
     /// The parts of `credential`, which as a whole would leave gaps.
     private var caller = Caller.nobody
     private var endsAtMs = Int64.max
     private var login: UInt64 = 0
     /// Whose share of the subscriptions is charged.
-    let payer: Tenant
+    let tenant: Tenant
     /// The last change that the stream has received, if all its topics are on one shard. Otherwise
     /// where its numbers begin in `Subscribers.positions`.
     var seq: UInt64 = 0
@@ -109,26 +109,28 @@ public struct Subscriber {
 
     init(
         connection: UInt32, serial: UInt32, format: Format, flags: Flags, shard: UInt16,
-        credential: Credential, payer: Tenant
+        credential: Credential, tenant: Tenant
     ) {
         self.connection = connection
         self.serial = serial
         self.format = format
         self.flags = flags
         self.shard = shard
-        self.payer = payer
+        self.tenant = tenant
         self.credential = credential
     }
 
     var mayGrow: Bool { flags.contains(.mayGrow) }
 
-    mutating func scheduleBeat(atMs dueMs: UInt64) { beatMs = UInt32(truncatingIfNeeded: dueMs) }
+    mutating func scheduleHeartbeat(atMs dueMs: UInt64) {
+        heartbeatMs = UInt32(truncatingIfNeeded: dueMs)
+    }
 
-    /// When the next heartbeat is due, but not before now; `.max` with `sharesBeat`.
-    func beatDueMs(nowMs: UInt64) -> UInt64 {
-        if flags.contains(.sharesBeat) { return .max }
+    /// When the next heartbeat is due, but not before now; `.max` with `sharesHeartbeat`.
+    func heartbeatDueMs(nowMs: UInt64) -> UInt64 {
+        if flags.contains(.sharesHeartbeat) { return .max }
         return nowMs
-            + UInt64(max(0, Int32(bitPattern: beatMs &- UInt32(truncatingIfNeeded: nowMs))))
+            + UInt64(max(0, Int32(bitPattern: heartbeatMs &- UInt32(truncatingIfNeeded: nowMs))))
     }
 
     var credential: Credential {
@@ -152,11 +154,12 @@ public struct Subscriber {
 }
 
 extension Subscriber {
-    /// The shape of a reply whose head has waited.
-    package var shape: ReplyFormat {
-        var shape: ReplyFormat = flags.contains(.crossOrigin) ? ReplyFormat(origin: origin) : []
-        if format == .bare { shape.insert(.version10) }
-        return shape
+    /// The format of a reply whose head has waited.
+    package var replyFormat: ReplyFormat {
+        var replyFormat: ReplyFormat =
+            flags.contains(.crossOrigin) ? ReplyFormat(origin: origin) : []
+        if format == .bare { replyFormat.insert(.version10) }
+        return replyFormat
     }
 }
 
@@ -194,15 +197,15 @@ struct SubscriptionState {
 
     var isLive: Bool { rawValue & 3 == 0 }
     var isWaiting: Bool { rawValue & 3 == 1 }
-    var isAsked: Bool { rawValue & 3 == 2 }
+    var isRequested: Bool { rawValue & 3 == 2 }
     /// The client may read the key. Its record is requested once this is known for all keys of the
     /// stream.
     var isChecked: Bool { rawValue & 3 == 3 }
     var missing: Missing { Missing(rawValue: UInt8(rawValue >> 4 & 3)) ?? .records }
-    /// The serial of the pending request. It distinguishes the expected answer from earlier ones.
+    /// The serial of the pending request. It distinguishes the expected page from earlier ones.
     var serial: UInt32 { rawValue >> 8 }
 
-    func asked(_ serial: UInt32) -> SubscriptionState {
+    func requested(serial: UInt32) -> SubscriptionState {
         SubscriptionState(rawValue: 2 | rawValue & 0x30 | serial << 8)
     }
 
@@ -213,14 +216,14 @@ struct SubscriptionState {
 /// The progress of a subscription that becomes live in several steps: the records of a table or
 /// prefix are listed, missed changes are replayed, or the state of stale keys is sent.
 final class CatchUp {
-    enum PartState { case waiting, asked, live }
+    enum PartState { case waiting, requested, live }
 
     struct Part {
         var state = PartState.waiting
         /// Records up to this key were listed. Later changes to them are delivered at once.
         var after: [UInt8] = []
         /// In a spread table, `after` holds only for some groups.
-        var place: ListPosition? = nil
+        var listPosition: ListPosition? = nil
         /// Changes up to this one were replayed.
         var seq: UInt64 = 0
         var serial: UInt32 = 0
@@ -246,9 +249,9 @@ final class CatchUp {
     }
 
     /// Catch-up requests in flight.
-    var askedCount: UInt16 {
+    var requestsInFlight: UInt16 {
         if missing == .stale { return UInt16(stale.values.count { $0 != 0 }) }
-        return UInt16(parts.count { $0.state == .asked })
+        return UInt16(parts.count { $0.state == .requested })
     }
 }
 

@@ -10,7 +10,7 @@ package struct Subscribers: ~Copyable {
     /// The `SO_SNDBUF` of a stream's socket. The kernel doubles this value, and charges the
     /// buffered bytes to the node.
     static let sendBufferBytes: Int32 = 32 * 1024
-    /// The `TCP_NOTSENT_LOWAT` of an HTTP/2 socket with listeners: one record of TLS.
+    /// The `TCP_NOTSENT_LOWAT` of an HTTP/2 socket with subscribers: one record of TLS.
     static let unsentBytesMax: Int32 = 16 * 1024
 
     var topics: TopicIndex
@@ -21,7 +21,7 @@ package struct Subscribers: ~Copyable {
     private var positions: [UInt64] = []
     private var freeRows: [Int] = []
     private let shardCount: Int
-    var furtherTopics: Pool
+    var extraTopics: Pool
     var pieces: Slab<Piece>
     let frames = Immortal(FramePool())
     /// How much memory of the frames is counted in `ClientMemory`.
@@ -33,13 +33,13 @@ package struct Subscribers: ~Copyable {
     var spareQueues: [TopicQueue] = []
     var paused = PausedTopics()
     /// The queues that wait for their turn.
-    private var firstInTurn: TopicQueue?
-    private var lastInTurn: TopicQueue?
-    private(set) var turnCount = 0
+    private var firstScheduled: TopicQueue?
+    private var lastScheduled: TopicQueue?
+    private(set) var scheduledCount = 0
     /// The node and its epoch, as event ids contain them.
     let origin: UInt64
     private var streamSerial: UInt32 = 0
-    private var askSerial: UInt32 = 0
+    private var requestSerial: UInt32 = 0
     private var random: UInt64
 
     /// The SSE comment that serves as a heartbeat. All streams share it.
@@ -50,7 +50,7 @@ package struct Subscribers: ~Copyable {
     init(origin: UInt64, for shard: borrowing Shard) {
         let capacities = shard.settings.capacities
         let slotCount = shard.transport.slotCount
-        furtherTopics = Pool(.subscriptions, capacity: capacities.subscriptions)
+        extraTopics = Pool(.subscriptions, capacity: capacities.subscriptions)
         pieces = Slab(countMax: capacities.eventPieces)
         topics = TopicIndex(
             hasher: shard.store.keyspace.hasher,
@@ -103,7 +103,7 @@ package struct Subscribers: ~Copyable {
 
     /// Records that a stream has received a shard's changes up to `seq`. False: it had them already.
     @discardableResult
-    mutating func advance(_ stream: SubscriberID, to seq: UInt64, on shard: Int) -> Bool {
+    mutating func advancePosition(of stream: SubscriberID, to seq: UInt64, on shard: Int) -> Bool {
         guard seq > position(of: stream, on: shard) else { return false }
         if self[stream].spansShards {
             positions[Int(self[stream].seq) + shard] = seq
@@ -129,13 +129,13 @@ package struct Subscribers: ~Copyable {
     // MARK: Queues of topics
 
     /// A topic's queue. A new one waits for its turn.
-    mutating func topicQueue(of topic: TopicID) -> TopicQueue {
+    mutating func findOrAddQueue(of topic: TopicID) -> TopicQueue {
         if let queue = queues[topic] { return queue }
         let queue = spareQueues.popLast() ?? TopicQueue()
         (queue.topic, queue.seen) = (topic, order)
         queue.isOfKey = topics.isSingleKey(topics.firstSubscription(ofTopic: topic))
         queues[topic] = queue
-        giveTurn(to: queue)
+        schedule(queue)
         return queue
     }
 
@@ -150,17 +150,17 @@ package struct Subscribers: ~Copyable {
         queues[queue.topic] = nil
     }
 
-    mutating func giveTurn(to queue: TopicQueue) {
-        if let lastInTurn { lastInTurn.nextInTurn = queue } else { firstInTurn = queue }
-        lastInTurn = queue
-        turnCount += 1
+    mutating func schedule(_ queue: TopicQueue) {
+        if let lastScheduled { lastScheduled.nextScheduled = queue } else { firstScheduled = queue }
+        lastScheduled = queue
+        scheduledCount += 1
     }
 
-    mutating func takeTurn() -> TopicQueue? {
-        guard let queue = firstInTurn else { return nil }
-        firstInTurn = queue.nextInTurn.take()
-        turnCount -= 1
-        if turnCount == 0 { lastInTurn = nil }
+    mutating func popScheduledQueue() -> TopicQueue? {
+        guard let queue = firstScheduled else { return nil }
+        firstScheduled = queue.nextScheduled.take()
+        scheduledCount -= 1
+        if scheduledCount == 0 { lastScheduled = nil }
         return queue
     }
 
@@ -170,20 +170,20 @@ package struct Subscribers: ~Copyable {
     }
 
     /// The serial number of the next catch-up request: 24 bits, never 0.
-    mutating func nextAskSerial() -> UInt32 {
-        askSerial = askSerial >= 0xFF_FFFF ? 1 : askSerial + 1
-        return askSerial
+    mutating func nextRequestSerial() -> UInt32 {
+        requestSerial = requestSerial >= 0xFF_FFFF ? 1 : requestSerial + 1
+        return requestSerial
     }
 
-    /// Visits the first `most` topics of a stream.
-    func forEachTopic(of stream: SubscriberID, most: Int = .max, _ visit: (Topic) -> Void) {
-        for subscription in subscriptions(of: stream).prefix(most) {
+    /// Visits the first `limit` topics of a stream.
+    func forEachTopic(of stream: SubscriberID, limit: Int = .max, _ visit: (Topic) -> Void) {
+        for subscription in subscriptions(of: stream).prefix(limit) {
             visit(topics.topic(of: subscription))
         }
     }
 
     /// A random number below `bound`, for jitter.
-    package mutating func roll(_ bound: UInt64) -> UInt64 {
+    package mutating func jitter(below bound: UInt64) -> UInt64 {
         random ^= random << 13
         random ^= random >> 7
         random ^= random << 17

@@ -20,7 +20,7 @@ struct SubscriptionsInFlight: @unchecked Sendable {
     func countReceived(by shard: Int) { counts[shard].subtract(1, ordering: .relaxed) }
 
     /// The shards that may have subscribers of which `shard` does not know yet.
-    func possibleSenders(to shard: Int) -> ShardSet {
+    func shardsWithUnknownSubscribers(for shard: Int) -> ShardSet {
         counts[shard].load(ordering: .acquiring) > 0 ? allShards : ShardSet()
     }
 }

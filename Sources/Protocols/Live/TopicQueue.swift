@@ -10,7 +10,7 @@ import Storage
 ///
 /// ```
 /// events   … │ every subscriber gets these │ joined during the round │ for later rounds
-///            ▲ first                       ▲ done                    ▲ taken
+///            ▲ first                       ▲ done                    ▲ roundEnd
 /// ```
 final class TopicQueue {
     struct Event {
@@ -38,7 +38,7 @@ final class TopicQueue {
         }
     }
 
-    /// Some events as one stream got them, in one frame. Streams at the same place share it.
+    /// Some events as one stream got them, in one frame. Streams at the same position share it.
     struct Batch {
         let events: Range<Int>
         let layout: BatchReader.Layout
@@ -55,7 +55,7 @@ final class TopicQueue {
     /// The topic's use of the link since it was last idle, with `--bandwidth`.
     struct Pacing {
         var sentBytes = 0
-        var listenerCount = 0
+        var subscriberCount = 0
         /// The last visit has left bytes that have no credit yet.
         var unpaid: (connection: UInt32, bytes: Int)? = nil
         var isFirstRound = true
@@ -74,7 +74,7 @@ final class TopicQueue {
     var isOfKey = false
     /// The topic has no subscribers left, or they have all restarted.
     var isAbandoned = false
-    var nextInTurn: TopicQueue?
+    var nextScheduled: TopicQueue?
     var pacing = Pacing()
     /// What is left of its present turn on the link.
     var turnBytes = 0
@@ -87,8 +87,8 @@ final class TopicQueue {
     private(set) var events: [Event] = []
     private var first = 0
     private var done = 0
-    private(set) var taken = 0
-    private var takenBytes = 0
+    private(set) var roundEnd = 0
+    private var bytesInRound = 0
     private var laterBytes = 0
     private var waitingMessageBytes = 0
     private var unconflatedCount = 0
@@ -105,7 +105,7 @@ final class TopicQueue {
     private var uniformMessages: (events: Range<Int>, count: UInt32?)?
 
     var count: Int { events.count - first }
-    var roundBytes: Int { takenBytes }
+    var roundBytes: Int { bytesInRound }
     var messageBytes: Int { waitingMessageBytes }
     var firstOwner: RecordOwner? { count == 0 ? nil : events[first].frame.change.owner }
 
@@ -124,7 +124,7 @@ final class TopicQueue {
         events.append(event)
     }
 
-    func spend(_ wireBytes: Int) {
+    func chargeWireBytes(_ wireBytes: Int) {
         turnBytes -= wireBytes
         pacing.sentBytes += wireBytes
     }
@@ -141,7 +141,7 @@ final class TopicQueue {
     }
 
     /// For each index of `events`, and for its end: how many messages wait from there on.
-    func messageCounts() -> [UInt32] {
+    func remainingMessageCounts() -> [UInt32] {
         var counts = [UInt32](repeating: 0, count: events.count + 1)
         for index in (first..<events.count).reversed() {
             let event = events[index]
@@ -169,20 +169,20 @@ final class TopicQueue {
     /// Begins or continues a round, with as many events as fit `bytesMax`, and at least one.
     func fillRound(bytesMax: Int, nowMs: UInt64) {
         let begins = visitedCount == 0
-        defer { if begins { done = taken } }
-        guard begins || first < taken && nowMs &- events[first].queuedMs < Self.behindMs else {
+        defer { if begins { done = roundEnd } }
+        guard begins || first < roundEnd && nowMs &- events[first].queuedMs < Self.behindMs else {
             return
         }
-        while taken < events.count {
-            let bytes = events[taken].bytes
+        while roundEnd < events.count {
+            let bytes = events[roundEnd].bytes
             // A long message needs a send of its own, and so a round.
             let fits =
-                takenBytes + bytes <= bytesMax
-                && events[taken].messageBytes <= StreamOutput.gatheredPieceMax
-            guard taken == first || fits else { return }
-            takenBytes += bytes
+                bytesInRound + bytes <= bytesMax
+                && events[roundEnd].messageBytes <= StreamOutput.coalescedPieceBytesMax
+            guard roundEnd == first || fits else { return }
+            bytesInRound += bytes
             laterBytes -= bytes
-            taken += 1
+            roundEnd += 1
         }
     }
 
@@ -193,9 +193,9 @@ final class TopicQueue {
     func endRound(delivered: (Event) -> Void) {
         let end = isAbandoned ? events.count : done
         let ended = first..<end
-        for place in ended {
-            let event = events[place]
-            takenBytes -= event.bytes
+        for index in ended {
+            let event = events[index]
+            bytesInRound -= event.bytes
             waitingMessageBytes -= event.messageBytes
             if !isAbandoned { delivered(event) }
         }
@@ -205,11 +205,11 @@ final class TopicQueue {
         if streamShares != nil { endLateRound() }
         if 2 * first >= events.count {
             events.removeFirst(first)
-            taken = max(0, taken - first)
+            roundEnd = max(0, roundEnd - first)
             first = 0
         } else {
             // Removing moves all later events, so it is put off. But the frames are released now.
-            for place in ended { events[place].frame = nil }
+            for index in ended { events[index].frame = nil }
         }
     }
 
@@ -225,23 +225,23 @@ final class TopicQueue {
 
     /// Whether the events for later rounds wait too long, and are more than one round can take.
     func isBehind(roundBytes: Int, nowMs: UInt64) -> Bool {
-        guard taken < events.count else { return false }
-        return nowMs &- events[taken].queuedMs >= Self.behindMs
-            && (laterBytes > roundBytes || events[taken].skipped > 0)
+        guard roundEnd < events.count else { return false }
+        return nowMs &- events[roundEnd].queuedMs >= Self.behindMs
+            && (laterBytes > roundBytes || events[roundEnd].skipped > 0)
     }
 
     /// Among the events for later rounds, the last of each key replaces the others. A pass runs only
     /// if half of these events are new, so its cost for each event is constant.
     func conflate(beyond bytes: Int = 0) {
-        guard laterBytes > bytes, 2 * unconflatedCount >= events.count - taken else { return }
+        guard laterBytes > bytes, 2 * unconflatedCount >= events.count - roundEnd else { return }
         unconflatedCount = 0
         var newest: [UInt64: Int] = [:]
         var kept = events.count
-        for place in (taken..<events.count).reversed() {
-            let event = events[place]
+        for index in (roundEnd..<events.count).reversed() {
+            let event = events[index]
             if event.messageBytes == 0 {
                 let key = event.frame.change.hash ^ (event.isLost ? 1 : 0)
-                if let later = newest[key], replace(event, by: later) {
+                if let later = newest[key], tryConflating(event, intoEventAt: later) {
                     laterBytes -= event.bytes
                     continue
                 }
@@ -250,10 +250,10 @@ final class TopicQueue {
             kept -= 1
             events[kept] = event
         }
-        events.removeSubrange(taken..<kept)
+        events.removeSubrange(roundEnd..<kept)
     }
 
-    private func replace(_ event: Event, by later: Int) -> Bool {
+    private func tryConflating(_ event: Event, intoEventAt later: Int) -> Bool {
         let old: EventFrame = event.frame
         let new: EventFrame = events[later].frame
         let logHead = old.logHead
@@ -274,7 +274,7 @@ final class TopicQueue {
     }
 }
 
-/// The place of an event among all that have reached this shard. The number wraps around.
+/// The position of an event among all that have reached this shard. The number wraps around.
 struct EventOrder: BitwiseCopyable {
     var number: UInt32 = 0
 

@@ -12,11 +12,12 @@ public enum Translation {
     /// Opens a stream without topics on a connection that has a handler. False: there are too many.
     public static func openStream(
         _ connection: Connection, translatedBy translator: any StreamTranslator,
-        _ listener: Streams.Listener, on shard: inout Shard
+        options: Streams.SubscriberOptions, on shard: inout Shard
     ) -> Bool {
         guard let id = connection.handlerID,
             Streams.openStream(
-                connection, format: .webSocket, [], listener, mayGrow: true, on: &shard),
+                connection, format: .webSocket, topics: [], options: options, mayGrow: true,
+                on: &shard),
             let stream = connection.subscriber
         else { return false }
         shard.handlers[id].translator = translator
@@ -37,15 +38,15 @@ public enum Translation {
 
     /// Sends a translator's own message, and returns the memory of its frame. nil: the client has
     /// not read the earlier ones.
-    public static func sendTranslated(
+    public static func sendTranslatorMessage(
         _ text: [UInt8], to stream: SubscriberID, on shard: inout Shard
     ) -> Int? {
         guard
-            StreamOutput.canHold(stream, 0, on: &shard)
-                || StreamOutput.canHoldMessages(stream, text.count, on: &shard)
+            StreamOutput.canBuffer(stream, bytes: 0, on: &shard)
+                || StreamOutput.canBufferMessages(stream, bytes: text.count, on: &shard)
         else { return nil }
         let before = shard[.subscribers].frames.value.bytesInUse
-        StreamOutput.sendMessage(stream, capacity: text.count, on: &shard) { writer in
+        StreamOutput.sendWebSocketMessage(to: stream, capacity: text.count, on: &shard) { writer in
             writer.write(text.bytes)
         }
         return shard[.subscribers].frames.value.bytesInUse - before
@@ -53,15 +54,18 @@ public enum Translation {
 
     /// A message is translated once for all clients of the shard.
     @inline(never)
-    static func pushTranslated(_ frame: EventFrame, to stream: SubscriberID, on shard: inout Shard)
-    {
+    static func pushTranslatedEvent(
+        _ frame: EventFrame, to stream: SubscriberID, on shard: inout Shard
+    ) {
         guard let translator = Self.translator(of: stream, on: &shard) else { return }
         if frame.change.isMessage {
             guard frame.change.skipped == 0 else { return translator.didMissEvent(in: &shard) }
             if let id = translator.sharingID,
                 let shared = translation(of: frame, by: translator, on: &shard)
             {
-                if shared.except != id { StreamOutput.add(shared.message, to: stream, on: &shard) }
+                if shared.except != id {
+                    StreamOutput.enqueue(shared.message, to: stream, on: &shard)
+                }
                 return
             }
         }
@@ -74,7 +78,8 @@ public enum Translation {
         if let known = frame.translation { return known }
         guard let (text, except) = translator.translateEvent(Array(frame.text), of: frame.topic.key)
         else { return nil }
-        let message = StreamOutput.makeMessage(capacity: text.count, on: &shard) { _, writer in
+        let message = StreamOutput.makeWebSocketMessage(capacity: text.count, on: &shard) {
+            _, writer in
             writer.write(text.bytes)
         }
         frame.translation = (message, except)
@@ -84,7 +89,7 @@ public enum Translation {
     /// Hands a catch-up page to a translator.
     @inline(never)
     static func translatePage(
-        _ page: EventPage, for translator: any StreamTranslator, _ stream: SubscriberID,
+        _ page: EventPage, for translator: any StreamTranslator, stream: SubscriberID,
         on shard: inout Shard
     ) {
         let subscription = page.head.subscription
@@ -96,6 +101,6 @@ public enum Translation {
         if state.isLive {
             translator.didSubscribe(to: topic.key, isKey: topic.isKey, in: &shard)
         }
-        CatchUps.askNext(stream, on: &shard)
+        CatchUps.sendRequests(for: stream, on: &shard)
     }
 }

@@ -3,10 +3,10 @@ import Pools
 import ShardRuntime
 import Storage
 
-/// The messages that a shard has not accepted yet. Their publishers wait for the answer.
+/// The messages that a shard has not accepted yet. Their publishers wait for the reply.
 struct WaitingMessages {
     struct Name: Hashable {
-        let payer: Tenant
+        let tenant: Tenant
         let hash: UInt64
     }
 
@@ -20,7 +20,7 @@ struct WaitingMessages {
         init(_ name: Name) { self.name = name }
     }
 
-    /// A pool gives backends no share, but their flood must leave room for users.
+    /// A pool gives backends no share, but their flood must leave space for users.
     private static let backendsPart = 3
 
     var queues: [Name: Queue] = [:]
@@ -34,28 +34,30 @@ struct WaitingMessages {
 
     init(bytesMax: Int) { pool = Pool(.waitingMessages, capacity: bytesMax) }
 
-    static func payer(_ caller: Caller) -> Tenant {
+    static func tenant(of caller: Caller) -> Tenant {
         if caller == .pusherClient { return .user(caller.principal.rawValue) }
         // A publisher has signed in, or is on this machine.
         return Tenant(caller, network: 0)
     }
 
     /// False: the message is refused.
-    mutating func take(_ bytes: Int, for payer: Tenant) -> Bool {
-        if payer == .backend, case let own = pool.amountHeld(by: payer), own > 0 {
+    mutating func reserveBytes(_ bytes: Int, for tenant: Tenant) -> Bool {
+        if tenant == .backend, case let own = pool.amountHeld(by: tenant), own > 0 {
             guard own + bytes <= pool.capacity / Self.backendsPart,
-                pool.hasCapacity(bytes, for: payer)
+                pool.hasCapacity(bytes, for: tenant)
             else { return false }
         }
-        return pool.tryAcquire(bytes, for: payer, isIndivisible: true)
+        return pool.tryAcquire(bytes, for: tenant, isIndivisible: true)
     }
 
-    mutating func give(_ bytes: Int, from payer: Tenant) { pool.release(bytes, from: payer) }
+    mutating func releaseBytes(_ bytes: Int, from tenant: Tenant) {
+        pool.release(bytes, from: tenant)
+    }
 
     /// Counts a message that has waited in vain. A tenant's own flood is no problem of the node.
-    func countRefusal(for payer: Tenant, isFlood: Bool) {
-        if isFlood, payer == .backend { return }
-        pool.countRefusal(of: isFlood ? pool.capacity : 0, for: payer)
+    func countRefusal(for tenant: Tenant, isFlood: Bool) {
+        if isFlood, tenant == .backend { return }
+        pool.countRefusal(of: isFlood ? pool.capacity : 0, for: tenant)
     }
 }
 

@@ -5,7 +5,7 @@
 struct WithheldStreams {
     /// How long a connection waits for its wake-up.
     static let pauseMs: UInt64 = 500
-    /// Each wake-up is a send, and a turn must have room for others.
+    /// Each wake-up is a send, and a turn must have time for others.
     private static let batchCountMax = 32
 
     private var waiting = Set<UInt32>()
@@ -13,7 +13,7 @@ struct WithheldStreams {
     private var hasTimer = false
 
     /// True: the caller calls `takeBatch` after `pauseMs`.
-    mutating func add(_ connection: UInt32) -> Bool {
+    mutating func addAndCheckIfTimerIsNeeded(_ connection: UInt32) -> Bool {
         waiting.insert(connection)
         defer { hasTimer = true }
         return !hasTimer

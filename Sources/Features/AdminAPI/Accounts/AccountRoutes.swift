@@ -19,12 +19,12 @@ enum AccountRoutes {
 
     /// `POST /auth/{user}`
     static func logIn(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
+        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
         if shard.settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
-            return logInLocalAdmin(connection, request, shape, on: &shard)
+            return logInLocalAdmin(connection, request: request, format: format, on: &shard)
         }
         let name: UnsafeRawBufferPointer
         let secret: UnsafeRawBufferPointer
@@ -32,33 +32,33 @@ enum AccountRoutes {
             unsafe (name, secret) = try AccountBody.parseLogin(
                 request, scratch: shard.requestScratchMemory, capacity: Shard.requestScratchBytes)
         } catch {
-            return connection.replyError(shape, error.status, error.message, on: &shard)
+            return connection.replyError(format, error.status, message: error.message, on: &shard)
         }
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
-        warnOfProxy(request, peer, on: &shard)
+        warnOfUntrustedProxy(request, peer: peer, on: &shard)
         let address = shard.clientAddress(of: request, from: peer)
 
         let mayCreate = maySignUp(connection, request, on: &shard)
-        let isNear = address.isLoopback && !request.isForwarded
+        let isLocal = address.isLoopback && !request.isForwarded
         // From here on the login has its own copy of the secret.
         defer { unsafe explicit_bzero(shard.requestScratchMemory + name.count, secret.count) }
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
         if unsafe !shard.sendLogin(
             name: name.bytes, secret: secret.bytes, from: address, ticket: ticket,
             onlyKnown: !mayCreate,
-            isLocal: isNear)
+            isLocal: isLocal)
         {
-            deliverBusy(ticket, on: &shard)
+            replyTooManyLogins(ticket: ticket, on: &shard)
         }
     }
 
-    static func deliverBusy(_ ticket: UInt64, on shard: inout Shard) {
-        shard.deliverReplyInOrder(ticket) { shard, connection, shape in
+    static func replyTooManyLogins(ticket: UInt64, on shard: inout Shard) {
+        shard.deliverReplyInOrder(ticket) { shard, connection, format in
             connection.replyError(
-                shape, .serviceUnavailable,
-                "Too many logins are pending: try again in a few seconds", on: &shard)
+                format, .serviceUnavailable,
+                message: "Too many logins are pending: try again in a few seconds", on: &shard)
         }
     }
 
@@ -69,16 +69,17 @@ enum AccountRoutes {
     ) -> Bool {
         switch shard.signup {
         case .open: return true
-        case .local where Authorization.isLocal(connection, request, on: &shard): return true
+        case .local where Authorization.isLocalRequest(connection, request, on: &shard): return true
         case .local, .closed: break
         }
-        return KeyRoute.identify(request, on: &shard)?.mayAdminister == true
+        return KeyRoute.authenticatedCaller(of: request, on: &shard)?.mayAdminister == true
     }
 
     /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
     /// all clients behind it are then counted together.
-    static func warnOfProxy(_ request: borrowing Request, _ peer: IPAddress, on shard: inout Shard)
-    {
+    static func warnOfUntrustedProxy(
+        _ request: borrowing Request, peer: IPAddress, on shard: inout Shard
+    ) {
         guard peer.isLoopback, !shard.isTrustedProxy(peer),
             !hasWarnedOfProxy.load(ordering: .relaxed)
         else { return }
@@ -96,33 +97,35 @@ enum AccountRoutes {
     /// `POST /auth/admin` without a secret. The OS user who runs the node can read its signing key
     /// anyway. A web page in that user's browser cannot, so only the node's own pages get a token.
     static func logInLocalAdmin(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        guard Authorization.isLocal(connection, request, on: &shard),
+        guard Authorization.isLocalRequest(connection, request, on: &shard),
             let port = SocketAddress.local(of: shard.transport.fd(of: connection))?.port,
             request.hasNoForeignOrigin(port: port)
         else {
             return connection.replyError(
-                shape, .forbidden,
-                "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page",
+                format, .forbidden,
+                message:
+                    "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page",
                 on: &shard)
         }
-        shard.submitAccountOperation(.admitLocalAdmin, for: connection, format: shape)
+        shard.submitAccountOperation(.admitLocalAdmin, for: connection, format: format)
     }
 
-    // MARK: One's own
+    // MARK: The user's own account
 
     /// The user who sent the request, if they logged in here with their own secret. API keys and
     /// the application's tokens may neither end logins nor change secrets, so a leaked one cannot
     /// take over the account.
-    static func person(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    static func requireLoggedInUser(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Identity.Principal? {
         guard case .user(let principal) = Authorization.authenticate(of: request, on: &shard) else {
             connection.replyError(
-                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
+                on: &shard)
             return nil
         }
         // For an API key, the login's identifier is the key's own identifier.
@@ -130,8 +133,8 @@ enum AccountRoutes {
             principal.login == principal.credential && principal.login != principal.user
         guard !isKey, !principal.opensTopics, principal.topics == 0 else {
             connection.replyError(
-                shape, .forbidden,
-                isKey
+                format, .forbidden,
+                message: isKey
                     ? "An API key may not do this: log in with POST /login"
                     : "This needs a token from POST /auth/NAME: yours was signed by an application",
                 on: &shard)
@@ -142,11 +145,14 @@ enum AccountRoutes {
 
     /// `POST /logout`: this login ends, or with `{"all":true}` every login of the user.
     static func logOut(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        let endsSeen = shard.accounts.authenticator.revocationCount
-        guard let principal = person(connection, request, shape, on: &shard) else { return }
+        let revocationsSeen = shard.accounts.authenticator.revocationCount
+        guard
+            let principal = requireLoggedInUser(
+                connection, request: request, format: format, on: &shard)
+        else { return }
         var everywhere = false
         // Clients that always send JSON send an empty object.
         if request.bodySpan.count > 0, !request.bodySpan.equals("{}") {
@@ -154,7 +160,8 @@ enum AccountRoutes {
             case .some(let value): everywhere = value
             case .none:
                 return connection.replyError(
-                    shape, .badRequest, "The body must be empty, or an object with the field all",
+                    format, .badRequest,
+                    message: "The body must be empty, or an object with the field all",
                     on: &shard)
             }
         }
@@ -163,53 +170,58 @@ enum AccountRoutes {
                 LogOut(
                     login: principal.login, user: principal.user,
                     expiresAtS: principal.expiresAtS, everywhere: everywhere,
-                    revocationsSeen: endsSeen)),
-            for: connection, format: shape)
+                    revocationsSeen: revocationsSeen)),
+            for: connection, format: format)
     }
 
     /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all
     /// earlier ones.
     static func changePassword(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        guard let principal = person(connection, request, shape, on: &shard) else { return }
+        guard
+            let principal = requireLoggedInUser(
+                connection, request: request, format: format, on: &shard)
+        else { return }
         guard principal.user != .admin else {
             return connection.replyError(
-                shape, .forbidden,
-                "To change the admin's password, restart the node with another ADMIN_PASSWORD",
+                format, .forbidden,
+                message:
+                    "To change the admin's password, restart the node with another ADMIN_PASSWORD",
                 on: &shard)
         }
-        let room = unsafe UnsafeMutableRawBufferPointer(
+        let buffer = unsafe UnsafeMutableRawBufferPointer(
             start: shard.requestScratchMemory, count: Shard.requestScratchBytes)
         defer { unsafe wipe(shard.requestScratchMemory, count: Shard.requestScratchBytes) }
         guard
             let (secret, newSecret) = unsafe AccountBody.parseSecrets(
-                in: request.bodySpan, into: room)
+                in: request.bodySpan, into: buffer)
         else {
             return connection.replyError(
-                shape, .badRequest,
-                "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes",
+                format, .badRequest,
+                message:
+                    "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes",
                 on: &shard)
         }
         let peer = PeerAddress.read(ofSocket: shard.transport.fd(of: connection))
         let address = shard.clientAddress(of: request, from: peer)
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
-        let isAsked = unsafe shard.sendLogin(
+        let isSent = unsafe shard.sendLogin(
             name: shard.store.owners.name(of: principal.owner), secret: secret.bytes, from: address,
             ticket: ticket, onlyKnown: true, newSecret: newSecret.bytes)
-        if !isAsked { deliverBusy(ticket, on: &shard) }
+        if !isSent { replyTooManyLogins(ticket: ticket, on: &shard) }
     }
 
     /// `GET /usage` and `GET /usage/stats`
-    static func showUsage(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ asked: TableWork.Form, on shard: inout Shard
+    static func replyUsage(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        form requested: TableWork.Form, on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
-        var form = asked
+        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
+        var form = requested
         let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
@@ -218,33 +230,35 @@ enum AccountRoutes {
                 form = .usageByDay
             } else if !period.equals("hour") {
                 return connection.replyError(
-                    shape, .badRequest, "period must be hour or day", on: &shard)
+                    format, .badRequest, message: "period must be hour or day", on: &shard)
             }
         }
-        guard let (user, caller) = OwnRecordRoutes.tenant(connection, request, shape, on: &shard)
+        guard
+            let (user, caller) = PrivateSpaceRoutes.requireUser(
+                connection, request: request, format: format, on: &shard)
         else { return }
         if let database = shard.accounts.database {
             let owner = caller.principal.rawValue
             shard.trySubmitToDatabase(
                 database, work: .showUsage(Shard.usageView(for: form), owner: owner), user: user,
-                for: connection, format: shape)
+                for: connection, format: format)
             return
         }
         var id: [UInt8] = []
         user.append(to: &id)
         unsafe shard.withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) {
             shard, work in
-            unsafe KeyRoute.submit(work, replyingTo: connection, shape, on: &shard)
+            unsafe KeyRoute.submit(work, replyingTo: connection, format, on: &shard)
         }
     }
 
-    // MARK: The admin's
+    // MARK: Administration
 
     static func listUsers(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        var place = 0
+        var cursor = 0
         var limit = AccountService.usersPerPageMax
         let all = request.span
         var items = request.queryItems
@@ -252,16 +266,17 @@ enum AccountRoutes {
             let isLimit = QueryName.isNamed(all.slice(item.name), "limit")
             guard let number = WholeNumber.parse(all.slice(item.value)) else {
                 return connection.replyError(
-                    shape, .badRequest, "limit and cursor must be whole numbers", on: &shard)
+                    format, .badRequest, message: "limit and cursor must be whole numbers",
+                    on: &shard)
             }
-            if isLimit { limit = number } else { place = number }
+            if isLimit { limit = number } else { cursor = number }
         }
         shard.submitAccountOperation(
-            .list(from: place, limit: limit), for: connection, format: shape)
+            .list(from: cursor, limit: limit), for: connection, format: format)
     }
 
-    static func changeUser(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    static func updateOrDeleteUser(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         var state = Account.State.deleted
@@ -269,15 +284,16 @@ enum AccountRoutes {
             guard let isActive = AccountBody.parseFlag(named: "is_active", in: request.bodySpan)
             else {
                 return connection.replyError(
-                    shape, .badRequest, "The body must look like {\"is_active\":false}", on: &shard)
+                    format, .badRequest, message: "The body must look like {\"is_active\":false}",
+                    on: &shard)
             }
             state = isActive ? .active : .inactive
         }
         let prefix = "/admin/users/".utf8.count
         guard let name = UserName(request.path, prefix..<request.path.byteCount) else {
             return connection.replyError(
-                shape, .notFound, "There is no user with this name", on: &shard)
+                format, .notFound, message: "There is no user with this name", on: &shard)
         }
-        shard.submitAccountOperation(.change(name, state), for: connection, format: shape)
+        shard.submitAccountOperation(.change(name, state), for: connection, format: format)
     }
 }

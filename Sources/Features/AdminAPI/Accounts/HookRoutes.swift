@@ -12,48 +12,49 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// `/hooks`, `/admin/hooks` and `/push-key`. A request is read here, and carried out on shard 0.
+/// `/hooks`, `/admin/hooks` and `/push-key`. A request is read here, and executed on shard 0.
 enum HookRoutes {
-    private static let hooksListed = 100
-    private static let hooksListedMax = 1000
+    private static let listLimitDefault = 100
+    private static let listLimitMax = 1000
     private static let webhookSecretBytes = 32
 
     static func serve(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat,
+        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
-        let order: HookOperation
+        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
+        let operation: HookOperation
         do throws(RequestRefusal) {
-            guard let read = try hookOrder(route, connection, request, shape, on: &shard) else {
+            guard
+                let parsed = try parseOperation(
+                    route, for: connection, request: request, format: format, on: &shard)
+            else {
                 return
             }
-            order = read
+            operation = parsed
         } catch {
-            return connection.replyError(shape, error.status, error.message, on: &shard)
+            return connection.replyError(format, error.status, message: error.message, on: &shard)
         }
-        if order.writes, let refusal = shard.writeRefusal {
-            return unsafe connection.replyOutcome(shape, refusal, on: &shard)
+        if operation.writes, let refusal = shard.writeRefusal {
+            return unsafe connection.replyOutcome(format, refusal, on: &shard)
         }
         // Later requests of the connection must see the result.
         guard
-            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape, pauses: true)
+            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format, pauses: true)
         else {
             return
         }
         let home = shard.shardIndex
         shard.run(onShard: 0) { shard in
-            carryOut(order, on: &shard) { shard, answer in
-                shard.run(onShard: home) { replyHooks(answer, ticket: ticket, on: &$0) }
+            execute(operation, on: &shard) { shard, reply in
+                shard.run(onShard: home) { sendReply(reply, ticket: ticket, on: &$0) }
             }
         }
     }
 
     /// nil: the request has been answered.
-    private static func hookOrder(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat,
+    private static func parseOperation(
+        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) throws(RequestRefusal) -> HookOperation? {
         let pushIsOff = RequestRefusal(
@@ -74,7 +75,7 @@ enum HookRoutes {
         let name = Array(request.path.extracting(droppingFirst: start))
         let isList = route == .hooks || route == .allHooks
         let hookName = isList ? [] : name
-        var order = HookOperation(
+        var operation = HookOperation(
             verb: .get,
             id: isOfAll ? hookName : HookRecord.id(user: principal.user, name: hookName),
             caller: caller, isOfAll: isOfAll)
@@ -82,25 +83,26 @@ enum HookRoutes {
             throw RequestRefusal(
                 status: .badRequest, message: "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
         }
-        if isList { order.verb = try hookListing(request, on: &shard) }
-        if request.method == .delete { order.verb = .delete }
-        guard request.method == .put || request.method == .post else { return order }
+        if isList { operation.verb = try parseListQuery(request, on: &shard) }
+        if request.method == .delete { operation.verb = .delete }
+        guard request.method == .put || request.method == .post else { return operation }
         guard
-            let body = SignupRoutes.accountBody(
-                connection, request, shape, bytesMax: HookBody.bytesMax, on: &shard)
+            let body = SignupRoutes.requireJSONBody(
+                connection, request: request, format: format, bytesMax: HookBody.bytesMax,
+                on: &shard)
         else {
             return nil
         }
         // For an API key, the login's identifier is the key's own.
         let isKey = principal.login == principal.credential && principal.login != principal.user
         let session = principal.credential == principal.user ? principal.login : principal.user
-        var maker = Hook.Creator(
+        var creator = Hook.Creator(
             user: principal.user, apiKey: isKey ? principal.credential : nil,
             rights: caller.rights.rawValue, grants: shard.store.topicLists(of: caller),
             era: shard.hooks.credentials.revocations.currentEra(
                 of: principal.user, session: session, isPrivileged: caller.isPrivileged,
                 nowS: UInt64(shard.turn.wallMs / 1000)))
-        if session != principal.user { maker.session = session }
+        if session != principal.user { creator.session = session }
         // Another shard may have revoked the token since it was checked. The hook would then have
         // the era after that revocation, and outlive it.
         guard case .user = Authorization.authenticate(of: request, on: &shard) else {
@@ -110,15 +112,15 @@ enum HookRoutes {
         do throws(HookFault) {
             guard request.method == .put else {
                 let (log, offset) = try HookBody.parseSeenRequest(body)
-                order.verb = .markSeen(log, offset)
-                return order
+                operation.verb = .markSeen(log, offset)
+                return operation
             }
             let hook = try HookBody.parseHook(
-                body, by: maker, secret: Randomness.bytes(webhookSecretBytes))
-            order.verb = .put(hook)
+                body, by: creator, secret: Randomness.bytes(webhookSecretBytes))
+            operation.verb = .put(hook)
             if !hook.isPush || shard.hooks.pushContact != nil {
                 try shard.hooks.rules.validate(hook)
-                return order
+                return operation
             }
         } catch {
             throw RequestRefusal(status: .badRequest, message: ErrorText(error.message))
@@ -126,10 +128,10 @@ enum HookRoutes {
         throw pushIsOff
     }
 
-    private static func hookListing(_ request: borrowing Request, on shard: inout Shard)
+    private static func parseListQuery(_ request: borrowing Request, on shard: inout Shard)
         throws(RequestRefusal) -> HookOperation.Verb
     {
-        var (after, limit): ([UInt8], Int?) = ([], hooksListed)
+        var (after, limit): ([UInt8], Int?) = ([], listLimitDefault)
         var owner: [UInt8]?
         let all = request.span
         var items = request.queryItems
@@ -147,7 +149,7 @@ enum HookRoutes {
                 after = Array(request.slice(item.value))
             }
         }
-        guard let limit, (1...hooksListedMax).contains(limit), after.count < 128 else {
+        guard let limit, (1...listLimitMax).contains(limit), after.count < 128 else {
             throw RequestRefusal(
                 status: .badRequest,
                 message: "limit must be 1 to 1000, and cursor a page's next field")
@@ -155,15 +157,16 @@ enum HookRoutes {
         return .list(after: after, limit: limit, owner: owner)
     }
 
-    private static func replyHooks(
-        _ answer: HookOperation.HTTPReply, ticket: UInt64, on shard: inout Shard
+    private static func sendReply(
+        _ reply: HookOperation.HTTPReply, ticket: UInt64, on shard: inout Shard
     ) {
-        shard.deliverReplyInOrder(ticket) { shard, connection, shape in
-            guard answer.status == .noContent else {
+        shard.deliverReplyInOrder(ticket) { shard, connection, format in
+            guard reply.status == .noContent else {
                 let extras = ReplyExtras.uncached
-                return connection.replyBody(shape, answer.status, extras, answer.body, on: &shard)
+                return connection.replyBody(
+                    format, status: reply.status, extras: extras, body: reply.body, on: &shard)
             }
-            var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
+            var writer = unsafe connection.beginReply(format, .noContent, on: &shard)
             HTTPReplyHead.writeEnd(into: &writer)
             shard.commitOutput(connection, from: writer)
         }
@@ -171,37 +174,37 @@ enum HookRoutes {
 
     // MARK: On shard 0
 
-    /// Calls `then` once what the answer reveals is safe, and the other nodes have it.
-    private static func carryOut(
-        _ order: HookOperation, on shard: inout Shard,
-        _ then: @escaping (inout Shard, HookOperation.HTTPReply) -> Void
+    /// Calls `then` once what the reply reveals is safe, and the other nodes have it.
+    private static func execute(
+        _ operation: HookOperation, on shard: inout Shard,
+        then: @escaping (inout Shard, HookOperation.HTTPReply) -> Void
     ) {
         if shard.isLoading {
             return then(
                 &shard, HookOperation.errorReply(.serviceUnavailable, "The node is still loading"))
         }
-        if order.needsMissingPushKey(in: &shard.store) {
+        if operation.needsMissingPushKey(in: &shard.store) {
             return makePushKey(on: &shard) { shard, refusal in
-                guard let refusal else { return carryOut(order, on: &shard, then) }
+                guard let refusal else { return execute(operation, on: &shard, then: then) }
                 then(&shard, HookOperation.errorReply(.serviceUnavailable, refusal))
             }
         }
-        guard order.continuePreparing(with: shard.hooks.service, in: &shard.store) else {
-            return shard.runLater(onShard: 0) { carryOut(order, on: &$0, then) }
+        guard operation.continuePreparing(with: shard.hooks.service, in: &shard.store) else {
+            return shard.runLater(onShard: 0) { execute(operation, on: &$0, then: then) }
         }
-        let answer = order.run(with: shard.hooks.service, in: &shard.store)
-        if order.writes { shard.hooks.wakeService() }
+        let reply = operation.run(with: shard.hooks.service, in: &shard.store)
+        if operation.writes { shard.hooks.wakeService() }
         let wroteMs = shard.turn.wallMs
         func finish(_ shard: inout Shard) {
             // A new hook begins with the next millisecond, and the client's next write belongs to it.
-            if answer.status == .created, shard.turn.wallMs == wroteMs {
+            if reply.status == .created, shard.turn.wallMs == wroteMs {
                 return shard.runLater(onShard: 0, finish)
             }
-            guard order.writes, answer.status.rawValue < 300 else { return then(&shard, answer) }
-            shard.afterReplicaAcks { shard, _ in then(&shard, answer) }
+            guard operation.writes, reply.status.rawValue < 300 else { return then(&shard, reply) }
+            shard.afterReplicaAcks { shard, _ in then(&shard, reply) }
         }
         shard.whenCommitted { shard, isCommitted in
-            if isCommitted || !order.writes { return finish(&shard) }
+            if isCommitted || !operation.writes { return finish(&shard) }
             then(
                 &shard,
                 HookOperation.errorReply(.serviceUnavailable, "The disk has failed: see /ready"))
@@ -211,7 +214,7 @@ enum HookRoutes {
     /// Browsers are tied to the key. So only the leader makes it, with a majority, and it is
     /// synced.
     private static func makePushKey(
-        on shard: inout Shard, _ then: @escaping (inout Shard, StaticString?) -> Void
+        on shard: inout Shard, then: @escaping (inout Shard, StaticString?) -> Void
     ) {
         shard.acquireLeaseFromMajority { shard, hasMajority in
             guard hasMajority else { return then(&shard, Shard.noMajority) }

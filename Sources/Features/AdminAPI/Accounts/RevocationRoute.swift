@@ -13,37 +13,40 @@ import Wire
 /// `POST /token/revoke`. A revocation is stored and spread as a logout is.
 enum RevocationRoute {
     static func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
+        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
         let caller = shard.credential(of: Authorization.authenticate(of: request, on: &shard))
             .caller(
                 atMs: shard.turn.wallMs)
         guard caller.isSignedIn else {
             return connection.replyError(
-                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
+                on: &shard)
         }
         guard caller.isBackend || caller.mayAdminister else {
             return connection.replyError(
-                shape, .forbidden,
-                "Only a backend or the admin may revoke tokens: see needletail token --backend",
+                format, .forbidden,
+                message:
+                    "Only a backend or the admin may revoke tokens: see needletail token --backend",
                 on: &shard)
         }
         if !caller.mayAdminister, caller.rights.contains(.writesNothing) {
             return connection.replyError(
-                shape, .forbidden, "The API key has no scope write", on: &shard)
+                format, .forbidden, message: "The API key has no scope write", on: &shard)
         }
         if let lists = shard.store.topicLists(of: caller),
             !Grants(packed: lists).hasTopic(for: .write)
         {
             return connection.replyError(
-                shape, .forbidden, "A backend that may write nothing may not revoke tokens",
+                format, .forbidden,
+                message: "A backend that may write nothing may not revoke tokens",
                 on: &shard)
         }
         guard
-            let body = SignupRoutes.accountBody(
-                connection, request, shape, bytesMax: Token.bytesMax, on: &shard)
+            let body = SignupRoutes.requireJSONBody(
+                connection, request: request, format: format, bytesMax: Token.bytesMax, on: &shard)
         else {
             return
         }
@@ -58,19 +61,20 @@ enum RevocationRoute {
                 ("devices", revocation.session == revocation.user ? "all" : "one"),
                 ("by", owners.displayName(of: owners.identifier(of: caller.principal.rawValue))),
                 ("as", caller.mayAdminister ? "admin" : "backend"))
-            revoke(revocation, connection, shape, on: &shard)
+            revoke(revocation, for: connection, format: format, on: &shard)
         } catch {
-            connection.replyError(shape, error.status, error.message, on: &shard)
+            connection.replyError(format, error.status, message: error.message, on: &shard)
         }
     }
 
     private static func revoke(
-        _ asked: Revocation, _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+        _ requested: Revocation, for connection: Connection, format: ReplyFormat,
+        on shard: inout Shard
     ) {
-        let nowS = asked.issuedUpToS
-        let revocation = shard.accounts.authenticator.mergedWithExisting(asked)
+        let nowS = requested.issuedUpToS
+        let revocation = shard.accounts.authenticator.mergedWithExisting(requested)
         let end = EndedLogins.End.application(revocation)
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
         let home = shard.shardIndex
@@ -78,17 +82,18 @@ enum RevocationRoute {
         shard.putInternalRecord(
             key: Array(end.identifier.text.utf8), value: end.encoded, in: ReservedTable.logins,
             ttlMs: Int64(revocation.untilS - nowS) * 1000, usesReserve: true
-        ) { shard, answer in
-            if answer?.status == .insufficientStorage {
-                return shard.deliverReplyInOrder(ticket) {
-                    $1.replyError(
-                        $2, .insufficientStorage,
-                        "The node is full, so the revocation is not stored: free memory and repeat it",
-                        on: &$0)
+        ) { shard, result in
+            if result?.status == .insufficientStorage {
+                return shard.deliverReplyInOrder(ticket) { shard, connection, format in
+                    connection.replyError(
+                        format, .insufficientStorage,
+                        message:
+                            "The node is full, so the revocation is not stored: free memory and repeat it",
+                        on: &shard)
                 }
             }
-            guard answer?.status == .created else {
-                return TableRoutes.deliverStoreBusy(ticket, on: &shard)
+            guard result?.status == .created else {
+                return TableRoutes.replyStoreBusy(ticket: ticket, on: &shard)
             }
             shard.run(onShard: 0) { shard in
                 shard.hooks.service.deleteRevokedHooks(of: revocation.user, in: &shard.store)
@@ -97,7 +102,7 @@ enum RevocationRoute {
                         guard receipts.isMajority else {
                             return replyUnconfirmed(ticket, on: &shard)
                         }
-                        confirm(asked, ticket: ticket, on: &shard)
+                        replyRevoked(requested, ticket: ticket, on: &shard)
                     }
                 }
             }
@@ -113,18 +118,23 @@ enum RevocationRoute {
     }
 
     /// Answers in the next second, so that the `iat` of a token that is signed afterwards is greater.
-    private static func confirm(_ revocation: Revocation, ticket: UInt64, on shard: inout Shard) {
+    private static func replyRevoked(
+        _ revocation: Revocation, ticket: UInt64, on shard: inout Shard
+    ) {
         let waitMs = Int64(revocation.issuedUpToS + 1) * 1000 - Int64(Clock.wallMs())
         // More than a second means that the clock was set back.
         if (1...1000).contains(waitMs) {
-            return shard.after(ms: UInt64(waitMs)) { confirm(revocation, ticket: ticket, on: &$0) }
+            return shard.after(ms: UInt64(waitMs)) {
+                replyRevoked(revocation, ticket: ticket, on: &$0)
+            }
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
         let text = JSONText([
             "message": "Revoked", "known": shard.store.owners.contains(revocation.user),
         ])
-        shard.deliverReplyInOrder(ticket) {
-            $1.replyBody($2, .ok, .none, .json(text.bytes), on: &$0)
+        shard.deliverReplyInOrder(ticket) { shard, connection, format in
+            connection.replyBody(
+                format, status: .ok, extras: .none, body: .json(text.bytes), on: &shard)
         }
     }
 }

@@ -14,22 +14,22 @@ final class BackupResponse: ResponseProducer {
     /// Set under a map.
     let gathered: GatheredBackup?
     /// Set until the reply has begun.
-    private var owedHead: ReplyFormat?
+    private var pendingHead: ReplyFormat?
     private let didEnd: () -> Void
 
     init(
-        _ backup: LiveBackup, gathered: GatheredBackup?, shape: ReplyFormat,
+        _ backup: LiveBackup, gathered: GatheredBackup?, format: ReplyFormat,
         didEnd: @escaping () -> Void
     ) {
         self.backup = backup
         self.gathered = gathered
-        owedHead = shape
+        pendingHead = format
         self.didEnd = didEnd
     }
 
     func produceOutput(for connection: Connection, on shard: inout Shard) {
         guard connection.wantsOutput else { return }
-        guard owedHead == nil || shard.hasReplyCapacity(connection) else {
+        guard pendingHead == nil || shard.hasReplyCapacity(connection) else {
             return shard.makeRunnable(connection)
         }
         switch gathered?.nextBlock(on: &shard) ?? backup.takeNextBlock() {
@@ -37,14 +37,15 @@ final class BackupResponse: ResponseProducer {
         case .failed(let reason):
             shard.log.error("backup failed", ("error", reason))
             cancel(for: connection, on: &shard)
-            guard let owedHead else { return shard.close(connection) }
+            guard let pendingHead else { return shard.close(connection) }
             connection.replyError(
-                owedHead, .serviceUnavailable, ErrorText("The backup failed: " + reason), on: &shard
+                pendingHead, .serviceUnavailable,
+                message: ErrorText("The backup failed: " + reason), on: &shard
             )
         case .block(let bytes, let totalBytes, let isLast):
-            if let shape = owedHead.take() {
+            if let format = pendingHead.take() {
                 Self.writeHead(
-                    connection, shape, bytes: totalBytes, lost: backup.lostFiles, on: &shard)
+                    connection, format, bytes: totalBytes, lost: backup.lostFiles, on: &shard)
             }
             guard shard.appendOutput(connection, bytes.bytes, isNeeded: true) else {
                 return shard.close(connection)
@@ -72,8 +73,8 @@ final class BackupResponse: ResponseProducer {
     }
 
     /// Whether nobody on a network can read the reply. This grants no access: a TCP proxy on this
-    /// machine passes for a local client, so the route needs the admin's token in any case.
-    static func isPrivate(
+    /// machine looks like a local client, so the route needs the admin's token in any case.
+    static func isConnectionConfidential(
         _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
     ) -> Bool {
         if shard.transport.isSecure(connection) { return true }
@@ -83,10 +84,10 @@ final class BackupResponse: ResponseProducer {
     }
 
     static func writeHead(
-        _ connection: Connection, _ shape: ReplyFormat, bytes: Int?, lost: Int,
+        _ connection: Connection, _ format: ReplyFormat, bytes: Int?, lost: Int,
         on shard: inout Shard
     ) {
-        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
+        var writer = unsafe connection.beginReply(format, .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", "application/octet-stream", into: &writer)
         HTTPReplyHead.writeField("Cache-Control", "no-store", into: &writer)
         if lost > 0 {

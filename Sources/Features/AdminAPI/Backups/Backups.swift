@@ -19,49 +19,51 @@ final class Backups {
     /// `GET /admin/backup`. The reply begins when the backup's snapshot has ended, and is produced
     /// while the client reads it.
     func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        guard BackupResponse.isPrivate(connection, request, on: &shard) else {
+        guard BackupResponse.isConnectionConfidential(connection, request, on: &shard) else {
             return connection.replyError(
-                shape, .forbidden,
-                "A backup is served only over TLS, or to the node's own machine without a proxy",
+                format, .forbidden,
+                message:
+                    "A backup is served only over TLS, or to the node's own machine without a proxy",
                 on: &shard)
         }
         guard let snapshotter = shard.store.durability.snapshotter, shard.store.durability.isReady
         else {
-            return connection.replyLoading(shape, on: &shard)
+            return connection.replyLoading(format, on: &shard)
         }
         if let refusal = shard.clusterRefusal {
-            return connection.replyError(shape, .serviceUnavailable, refusal, on: &shard)
+            return connection.replyError(format, .serviceUnavailable, message: refusal, on: &shard)
         }
-        if shape.contains(.headOnly) {
-            return BackupResponse.writeHead(connection, shape, bytes: nil, lost: 0, on: &shard)
+        if format.contains(.headOnly) {
+            return BackupResponse.writeHead(connection, format, bytes: nil, lost: 0, on: &shard)
         }
         guard !connection.hasPendingReplies else {
             return connection.replyError(
-                shape, .conflict, "Wait for earlier replies before a backup", on: &shard)
+                format, .conflict, message: "Wait for earlier replies before a backup", on: &shard)
         }
         let rules = shard.configuration.sharedRules
         guard let backup = LiveBackup(snapshotter, rules: rules, waking: shard.waker) else {
             return connection.replyError(
-                shape, .conflict, "Another backup is in progress", on: &shard)
+                format, .conflict, message: "Another backup is in progress", on: &shard)
         }
         let mapView = shard.store.mapView
         let gathered = mapView.flatMap {
-            GatheredBackup.gather(backup, under: $0, for: connection, on: &shard)
+            GatheredBackup.begin(withOwn: backup, under: $0, for: connection, on: &shard)
         }
         guard gathered != nil || mapView == nil else {
             backup.end()
             return connection.replyError(
-                shape, .serviceUnavailable, ErrorText(GatherFailure.noReplica.message), on: &shard)
+                format, .serviceUnavailable, message: ErrorText(GatherFailure.noReplica.message),
+                on: &shard)
         }
-        let response = BackupResponse(backup, gathered: gathered, shape: shape) {
+        let response = BackupResponse(backup, gathered: gathered, format: format) {
             self.responses[connection.number] = nil
         }
         responses[connection.number] = response
         shard.beginResponse(response, on: connection)
-        watch(on: &shard)
+        resumeOnWakeUps(on: &shard)
         Self.start(backup, on: &shard)
     }
 
@@ -98,28 +100,28 @@ final class Backups {
         {
             response.backup.fail("the cluster began to spread its records: try again")
         }
-        resume(on: &shard)
+        resumeAll(on: &shard)
     }
 
     /// The worker wakes the shard when it has read a block.
-    private func watch(on shard: inout Shard) {
+    private func resumeOnWakeUps(on shard: inout Shard) {
         guard !isWatching else { return }
         isWatching = true
         shard.observeWakeUps { [self] shard in
-            resume(on: &shard)
+            resumeAll(on: &shard)
             isWatching = !responses.isEmpty || !servedParts.isEmpty
             return isWatching
         }
     }
 
-    private func resume(on shard: inout Shard) {
-        for part in servedParts { continuePart(part, on: &shard) }
+    private func resumeAll(on shard: inout Shard) {
+        for part in servedParts { sendNextBlock(of: part, on: &shard) }
         for number in responses.keys { shard.makeRunnable(shard.transport.connection(number)) }
     }
 
     // MARK: On a replica
 
-    func servePart(_ flow: Flow, _ request: [UInt8], on shard: inout Shard) {
+    func servePartToPeer(_ flow: Flow, request: [UInt8], on shard: inout Shard) {
         guard let label = PartLabel(encoded: request), let mapView = shard.store.mapView,
             label.groups.isSubset(of: mapView.served), label.exceptions == mapView.map.exceptions,
             let snapshotter = shard.store.durability.snapshotter, shard.store.durability.isReady,
@@ -136,7 +138,7 @@ final class Backups {
         let part = BackupPart(label, backup: backup)
         part.flow = flow
         servedParts.append(part)
-        watch(on: &shard)
+        resumeOnWakeUps(on: &shard)
         // The first part may name files that are deleted before this one begins.
         let held = shard.fileStore.holdAllVersions { _ in }
         flow.handler = { shard, _, event in
@@ -144,18 +146,18 @@ final class Backups {
             switch event {
             case .message(_, PartMessage.begin.rawValue): Self.start(backup, on: &shard)
             case .message:
-                part.isWanted = true
-                self.continuePart(part, on: &shard)
+                part.isBlockRequested = true
+                self.sendNextBlock(of: part, on: &shard)
             case .writable: break
             case .ended: self.drop(part)
             }
         }
     }
 
-    private func continuePart(_ part: BackupPart, on shard: inout Shard) {
-        guard part.isWanted, let flow = part.flow else { return }
-        part.poll()
-        switch part.take() {
+    private func sendNextBlock(of part: BackupPart, on shard: inout Shard) {
+        guard part.isBlockRequested, let flow = part.flow else { return }
+        part.pollNextBlock()
+        switch part.takeNextBlock() {
         case .waiting: return
         case .failed(let reason):
             shard.sendFlowMessage(Array(reason.utf8), tag: PartMessage.failure.rawValue, on: flow)
@@ -165,7 +167,7 @@ final class Backups {
             packer.put(bytes)
             shard.sendFlowMessage(
                 packer.bytes, tag: (isLast ? PartMessage.lastBlock : .block).rawValue, on: flow)
-            part.isWanted = false
+            part.isBlockRequested = false
             guard isLast else { return }
         }
         shard.closeFlow(flow)

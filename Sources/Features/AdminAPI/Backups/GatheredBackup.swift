@@ -14,7 +14,7 @@ final class BackupPart {
     var totalBytes: Int?
     var next = LiveBackup.ReadResult.waiting
     /// The other node has asked for the next block.
-    var isWanted = true
+    var isBlockRequested = true
 
     init(_ label: PartLabel, backup: LiveBackup? = nil) {
         self.label = label
@@ -22,18 +22,18 @@ final class BackupPart {
     }
 
     /// Takes what this node's backup has ready.
-    func poll() {
+    func pollNextBlock() {
         guard let backup, case .waiting = next else { return }
         next = backup.takeNextBlock()
         if case .block(_, let bytes, _) = next { totalBytes = bytes }
     }
 
-    func take() -> LiveBackup.ReadResult {
+    func takeNextBlock() -> LiveBackup.ReadResult {
         defer { next = .waiting }
         return next
     }
 
-    func receive(_ event: FlowEvent, _ flow: Flow, on shard: inout Shard) {
+    func receive(_ event: FlowEvent, from flow: Flow, on shard: inout Shard) {
         switch event {
         case .writable: break
         case .ended: next = .failed("a replica does not respond, or is not ready")
@@ -41,11 +41,11 @@ final class BackupPart {
             next = .failed("at a replica, " + String(decoding: text, as: UTF8.self))
             shard.closeFlow(flow)
         case .message(let bytes, let tag):
-            var read = Unpacker(bytes)
-            let total = read.read(Int.self)
+            var unpacker = Unpacker(bytes)
+            let total = unpacker.read(Int.self)
             let isLast = tag == PartMessage.lastBlock.rawValue
             totalBytes = total
-            next = .block(read.readBytes(), totalBytes: total, isLast: isLast)
+            next = .block(unpacker.readBytes(), totalBytes: total, isLast: isLast)
             if isLast { shard.closeFlow(flow) }
         }
     }
@@ -62,8 +62,9 @@ final class GatheredBackup {
     private var haveOthersBegun = false
 
     /// nil: a group has no living replica.
-    static func gather(
-        _ own: LiveBackup, under mapView: MapView, for connection: Connection, on shard: inout Shard
+    static func begin(
+        withOwn own: LiveBackup, under mapView: MapView, for connection: Connection,
+        on shard: inout Shard
     )
         -> GatheredBackup?
     {
@@ -91,7 +92,7 @@ final class GatheredBackup {
                 to: node, shard: shard.shardIndex, kind: .backup, first: part.label.encoded
             ) {
                 shard, flow, event in
-                part.receive(event, flow, on: &shard)
+                part.receive(event, from: flow, on: &shard)
                 shard.makeRunnable(shard.transport.connection(index))
             }
         }
@@ -100,7 +101,7 @@ final class GatheredBackup {
 
     func nextBlock(on shard: inout Shard) -> LiveBackup.ReadResult {
         let parts = self.parts
-        parts[0].poll()
+        parts[0].pollNextBlock()
         for part in parts { if case .failed = part.next { return part.next } }
         if parts[0].totalBytes != nil, !haveOthersBegun {
             haveOthersBegun = true
@@ -114,14 +115,16 @@ final class GatheredBackup {
             guard sized.count == parts.count else { return .waiting }
             (frames, totalBytes) = BackupWriter.framing(around: sized)
         }
-        let place = current
+        let index = current
         let part = parts[current]
-        guard case .block(let block, _, let endsPart) = part.take() else { return .waiting }
-        var bytes = frames[place] + block
-        frames[place] = []
-        let isLast = endsPart && place == parts.count - 1
+        guard case .block(let block, _, let endsPart) = part.takeNextBlock() else {
+            return .waiting
+        }
+        var bytes = frames[index] + block
+        frames[index] = []
+        let isLast = endsPart && index == parts.count - 1
         if isLast {
-            bytes += frames[place + 1]
+            bytes += frames[index + 1]
         } else if endsPart {
             current += 1
         } else if let flow = part.flow {

@@ -12,21 +12,23 @@ import Wire
 enum RestoreRoute {
     /// `POST /admin/restore`, which `needletail restore SRC URL` calls.
     static func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
+        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
         if let refusal = shard.clusterRefusal {
-            return connection.replyError(shape, .serviceUnavailable, refusal, on: &shard)
+            return connection.replyError(format, .serviceUnavailable, message: refusal, on: &shard)
         }
-        guard !request.bodySpan.isEmpty else { return admitRestore(connection, shape, on: &shard) }
+        guard !request.bodySpan.isEmpty else {
+            return replyRequiredOptions(connection, format, on: &shard)
+        }
         let restore: PendingRestore
         do throws(RequestRefusal) {
             restore = try shard.validateRestore(of: Array(request.bodySpan))
         } catch {
-            return connection.replyError(shape, error.status, error.message, on: &shard)
+            return connection.replyError(format, error.status, message: error.message, on: &shard)
         }
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
         shard.runRestore(restore) { shard, refusal in
@@ -37,14 +39,15 @@ enum RestoreRoute {
     }
 
     /// Answers with the options that the backup must have, if the cluster is empty.
-    private static func admitRestore(
-        _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+    private static func replyRequiredOptions(
+        _ connection: Connection, _ format: ReplyFormat, on shard: inout Shard
     ) {
         guard shard.clusterNodes.allSatisfy(\.isAlive) else {
             return connection.replyError(
-                shape, .conflict, "A restore needs all nodes: start the missing ones", on: &shard)
+                format, .conflict, message: "A restore needs all nodes: start the missing ones",
+                on: &shard)
         }
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
         let options = shard.configuration

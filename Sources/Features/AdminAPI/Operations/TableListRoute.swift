@@ -7,7 +7,7 @@ import Storage
 import Wire
 
 extension Store {
-    fileprivate mutating func tableList(_ sizes: TableSizes, _ listeners: [TableNumber: Int])
+    fileprivate mutating func tableListJSON(sizes: TableSizes, subscribers: [TableNumber: Int])
         -> JSONText
     {
         updateTables()
@@ -21,7 +21,7 @@ extension Store {
             let name = unsafe String(decoding: tableName(table), as: UTF8.self)
             let text = JSONText([
                 "name": name, "keys": keys, "bytes": size?.bytes ?? 0,
-                "listeners": listeners[table] ?? 0, "read": info.rules.shownRead.keyword,
+                "listeners": subscribers[table] ?? 0, "read": info.rules.shownRead.keyword,
                 "write": info.rules.write.keyword,
                 "consistency": TableSettingsBody.keyword(for: consistency(of: table)),
             ])
@@ -34,14 +34,14 @@ extension Store {
 
 /// `GET /admin/tables`: the tables of the shared space that have records or settings.
 enum TableListRoute {
-    static func serve(_ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard) {
-        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+    static func serve(_ connection: Connection, _ format: ReplyFormat, on shard: inout Shard) {
+        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
         shard.runOnAllShards(SingleStep { StreamTopics.countSubscribersByTable(on: &$0) }) {
             shard, parts in
-            let listeners = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
+            let subscribers = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
             shard.measureTables { shard, result in
                 switch result {
                 case .success(let sizes):
@@ -49,7 +49,8 @@ enum TableListRoute {
                     for name in sizes.tables.keys {
                         _ = shard.tableNumber(named: name, in: .shared, adding: true)
                     }
-                    let body = shard.store.tableList(sizes, listeners).bytes
+                    let body = shard.store.tableListJSON(sizes: sizes, subscribers: subscribers)
+                        .bytes
                     shard.sendReply(
                         status: .ok, extras: .uncached, body: .json(body), ticket: ticket)
                 case .failure(let failure):

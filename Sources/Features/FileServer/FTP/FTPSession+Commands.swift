@@ -6,12 +6,12 @@ import Wire
 
 /// What each command of FTP does. The calls to the files check all access.
 extension FTPSession {
-    func carryOut(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
-        let renamed = self.renamed.take()
+    func execute(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
+        let renameSource = self.renameSource.take()
         switch command.verb {
         case .user, .pass: logIn(command, connection, on: &shard)
-        case .auth: authorize(command, connection, on: &shard)
-        case .pbsz, .prot: protect(command, connection, on: &shard)
+        case .auth: handleAuthTLS(command, connection, on: &shard)
+        case .pbsz, .prot: setDataProtection(command, connection, on: &shard)
         case .quit: end(because: FTPReply(221, "Goodbye"), on: &shard)
         case .noop: reply(200, "OK", on: &shard)
         case .allo: reply(202, "No need to allocate", on: &shard)
@@ -25,17 +25,17 @@ extension FTPSession {
             reply(200, "Names are always UTF-8", on: &shard)
         case .opts: reply(501, "No such option", on: &shard)
         // Listings need type A. Files are never converted, so SIZE and REST mean the same in both.
-        case .type: accept(command, of: ["i", "a", "a n", "l 8"], on: &shard)
-        case .mode: accept(command, of: ["s"], on: &shard)
-        case .stru: accept(command, of: ["f"], on: &shard)
-        case .pasv, .epsv, .port, .eprt: prepareData(command, connection, on: &shard)
+        case .type: acceptParameter(of: command, oneOf: ["i", "a", "a n", "l 8"], on: &shard)
+        case .mode: acceptParameter(of: command, oneOf: ["s"], on: &shard)
+        case .stru: acceptParameter(of: command, oneOf: ["f"], on: &shard)
+        case .pasv, .epsv, .port, .eprt: prepareDataConnection(command, connection, on: &shard)
         case .rest:
             guard let offset = command.number else { return reply(501, "Not a number", on: &shard) }
             self.offset = offset
             reply(350, "The next transfer begins at \(offset)", on: &shard)
         case .abor:
             let wasRunning = transfer != nil
-            endTransfer(.brokenOff, on: &shard)
+            endTransfer(.interrupted, on: &shard)
             reply(wasRunning ? 226 : 225, "Aborted", on: &shard)
         case .stat where command.argument.isEmpty:
             reply(211, transfer == nil ? "Ready" : "A transfer is in progress", on: &shard)
@@ -43,107 +43,121 @@ extension FTPSession {
             guard let (timeMs, name) = command.timeAndPath else {
                 return reply(501, "Send MFMT YYYYMMDDHHMMSS PATH", on: &shard)
             }
-            guard let path = resolve(name, for: .mfmt, on: &shard) else { return }
+            guard let path = resolveOrRefuse(name, for: .mfmt, on: &shard) else { return }
             let text = String(
                 decoding: "Modify=".utf8 + FTPTime.format(timeMs) + "; ".utf8 + name, as: UTF8.self)
             FileTree.setFileTime(
-                path, toMs: timeMs, as: credential, on: &shard, then: answer(FTPReply(213, text)))
-        case .retr, .stor, .appe, .list, .nlst, .mlsd: beginTransfer(command, on: &shard)
-        case .cdup: carryOut(FTPCommand(.cwd, Array("..".utf8)), connection, on: &shard)
+                path, toMs: timeMs, as: credential, on: &shard,
+                then: replyOnSuccess(FTPReply(213, text)))
+        case .retr, .stor, .appe, .list, .nlst, .mlsd: handleTransferCommand(command, on: &shard)
+        case .cdup: execute(FTPCommand(.cwd, Array("..".utf8)), connection, on: &shard)
         case .cwd, .mkd, .rmd, .dele, .rnfr, .rnto, .size, .mdtm, .mlst, .stat:
             let name = command.verb == .stat ? command.listedPath : command.argument
-            guard let path = resolve(name, for: command.verb, on: &shard) else { return }
-            carryOut(command.verb, at: path, renamed: renamed, on: &shard)
+            guard let path = resolveOrRefuse(name, for: command.verb, on: &shard) else { return }
+            execute(command.verb, at: path, renameSource: renameSource, on: &shard)
         }
     }
 
-    private func carryOut(
-        _ verb: FTPCommand.Verb, at path: FilePath, renamed: FilePath?, on shard: inout Shard
+    private func execute(
+        _ verb: FTPCommand.Verb, at path: FilePath, renameSource: FilePath?, on shard: inout Shard
     ) {
-        let who = credential
+        let user = credential
         switch verb {
         case .mkd:
             FileTree.makeFolder(
-                path, as: who, on: &shard,
-                then: answer(.folder(path.absolute, message: "is created")))
+                path, as: user, on: &shard,
+                then: replyOnSuccess(.folder(path.absolute, message: "is created")))
         case .rmd:
-            FileTree.removeFolder(path, as: who, on: &shard, then: answer(FTPReply(250, "Removed")))
+            FileTree.removeFolder(
+                path, as: user, on: &shard, then: replyOnSuccess(FTPReply(250, "Removed")))
         case .dele:
-            FileTree.deleteFile(path, as: who, on: &shard, then: answer(FTPReply(250, "Deleted")))
+            FileTree.deleteFile(
+                path, as: user, on: &shard, then: replyOnSuccess(FTPReply(250, "Deleted")))
         case .rnto:
-            guard let renamed else { return reply(503, "Send RNFR first", on: &shard) }
+            guard let renameSource else { return reply(503, "Send RNFR first", on: &shard) }
             FileTree.renameFile(
-                renamed, to: path, as: who, on: &shard, then: answer(FTPReply(250, "Renamed")))
+                renameSource, to: path, as: user, on: &shard,
+                then: replyOnSuccess(FTPReply(250, "Renamed")))
         case .size:
-            // The length of an upload that broke off tells its client where to go on.
-            toldPartial = nil
-            Upload.partialSize(
-                path, as: who, on: &shard,
-                then: asking { shard, result in
+            // The length of an upload that broke off tells its client where to resume.
+            reportedPartial = nil
+            Upload.fetchPartialSize(
+                path, as: user, on: &shard,
+                then: pauseCommandsUntilResult { shard, result in
                     guard case .success(let size?) = result else {
-                        return self.describe(path, for: verb, on: &shard)
+                        return self.replyFileStatus(path, for: verb, on: &shard)
                     }
-                    self.toldPartial = (path, size)
+                    self.reportedPartial = (path, size)
                     self.reply(213, "\(size)", on: &shard)
                 })
-        default: describe(path, for: verb, on: &shard)
+        default: replyFileStatus(path, for: verb, on: &shard)
         }
     }
 
-    private func describe(_ path: FilePath, for verb: FTPCommand.Verb, on shard: inout Shard) {
+    private func replyFileStatus(_ path: FilePath, for verb: FTPCommand.Verb, on shard: inout Shard)
+    {
         FileTree.statFile(
             path, as: credential, on: &shard,
-            then: expecting { shard, entry in
+            then: pauseCommandsUntilSuccess { shard, entry in
                 self.reply(
-                    self.reply(to: verb, entry, at: path, nowMs: shard.turn.wallMs), on: &shard)
+                    self.applyStatCommand(verb, entry: entry, at: path, nowMs: shard.turn.wallMs),
+                    on: &shard)
             })
     }
 
-    /// nil: the name is refused, and the client has been told.
-    func resolve(_ name: [UInt8], for verb: FTPCommand.Verb, on shard: inout Shard) -> FilePath? {
-        let path = self.path(name, for: verb, on: &shard)
+    /// nil: the name is refused, and the error reply has been sent.
+    func resolveOrRefuse(_ name: [UInt8], for verb: FTPCommand.Verb, on shard: inout Shard)
+        -> FilePath?
+    {
+        let path = self.resolvePath(name, for: verb, on: &shard)
         if path == nil { reply(FTPReply(.badPath), on: &shard) }
         return path
     }
 
     /// Many cameras change to `/` first, which has only the users' folders. So any other name in `/`
     /// means that name in the client's own folder.
-    func path(_ name: [UInt8], for verb: FTPCommand.Verb, on shard: inout Shard) -> FilePath? {
+    func resolvePath(_ name: [UInt8], for verb: FTPCommand.Verb, on shard: inout Shard) -> FilePath?
+    {
         guard let path = folder.resolving(name) else { return nil }
         guard !path.isRoot, path == path.home,
             let home = FileTree.homeFolder(of: credential, on: &shard),
-            path != home, let table = FileTable.open(on: &shard)
+            path != home, let table = FileTable.openTable(on: &shard)
         else { return path }
         let takesFolder = [.cwd, .mkd, .rmd, .list, .nlst, .mlsd, .mlst, .stat].contains(verb)
         let caller = credential.caller(atMs: shard.turn.wallMs).adding(.writesFiles)
         let call = FileCall<Void>(table: table, caller: caller) { _ in }
-        return takesFolder && FileTree.seesFolder(path, call, on: &shard)
+        return takesFolder && FileTree.maySeeFolder(path, call: call, on: &shard)
             ? path : home.resolving(path.bytes)
     }
 
-    private func accept(_ command: FTPCommand, of words: [String], on shard: inout Shard) {
-        if words.contains(command.keyword) { return reply(200, "OK", on: &shard) }
+    private func acceptParameter(
+        of command: FTPCommand, oneOf allowed: [String], on shard: inout Shard
+    ) {
+        if allowed.contains(command.keyword) { return reply(200, "OK", on: &shard) }
         reply(504, "Not implemented for this parameter", on: &shard)
     }
 
-    private func answer(_ reply: FTPReply) -> Continuation<Void> {
-        expecting { shard, _ in self.reply(reply, on: &shard) }
+    private func replyOnSuccess(_ reply: FTPReply) -> Continuation<Void> {
+        pauseCommandsUntilSuccess { shard, _ in self.reply(reply, on: &shard) }
     }
 
     typealias Continuation<Value> = (inout Shard, Result<Value, FileFailure>) -> Void
 
     /// Holds further commands back until a call to the files has ended.
-    func asking<Value>(_ then: @escaping Continuation<Value>) -> Continuation<Value> {
-        isAsking = true
+    func pauseCommandsUntilResult<Value>(then: @escaping Continuation<Value>) -> Continuation<Value>
+    {
+        isAwaitingResult = true
         return { shard, result in
-            self.isAsking = false
+            self.isAwaitingResult = false
             if !self.isOver { then(&shard, result) }
         }
     }
 
     /// The same, and a failure becomes the reply.
-    func expecting<Value>(_ then: @escaping (inout Shard, Value) -> Void) -> Continuation<Value> {
-        asking { shard, result in
+    func pauseCommandsUntilSuccess<Value>(_ then: @escaping (inout Shard, Value) -> Void)
+        -> Continuation<Value>
+    {
+        pauseCommandsUntilResult { shard, result in
             switch result {
             case .success(let value): then(&shard, value)
             case .failure(let failure): self.reply(FTPReply(failure), on: &shard)
@@ -152,8 +166,8 @@ extension FTPSession {
     }
 
     /// Completes a command that only had to look at a file or a folder.
-    private func reply(
-        to verb: FTPCommand.Verb, _ entry: FileEntry, at path: FilePath, nowMs: Int64
+    private func applyStatCommand(
+        _ verb: FTPCommand.Verb, entry: FileEntry, at path: FilePath, nowMs: Int64
     ) -> FTPReply {
         func line(_ form: FTPListing) -> [String] {
             [
@@ -168,7 +182,7 @@ extension FTPSession {
             folder = path
             return FTPReply(250, "OK")
         case .rnfr:
-            renamed = path
+            renameSource = path
             return FTPReply(350, "Send RNTO")
         case .size: return entry.isFolder ? FTPReply(.isFolder) : FTPReply(213, "\(entry.size)")
         case .mdtm:

@@ -20,7 +20,7 @@ extension FTPSession {
     /// The time to log in, in units of `--header-timeout`: a person may be typing.
     private static var loginTimeouts: UInt64 { 3 }
 
-    static func begin(_ connection: Connection, settings: FTPSettings, on shard: inout Shard) {
+    static func start(_ connection: Connection, settings: FTPSettings, on shard: inout Shard) {
         let fd = shard.transport.fd(of: connection)
         Machine.Listener.enableInlineUrgentData(on: fd)
         let session = FTPSession(
@@ -36,8 +36,8 @@ extension FTPSession {
         session.reply(220, "Needletail is ready", on: &shard)
     }
 
-    func takeCommand(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
-        if expectsHandshake { return takeHandshake(connection, bytes, on: &shard) }
+    func readCommand(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+        if expectsHandshake { return beginHandshake(connection, bytes, on: &shard) }
         if let reason = reasonToEnd(on: &shard) {
             end(because: reason, on: &shard)
             return bytes.count
@@ -73,7 +73,7 @@ extension FTPSession {
             {
                 reply(451, "\(Admission.unexplainedMemory)", on: &shard)
             } else {
-                carryOut(command, connection, on: &shard)
+                execute(command, connection, on: &shard)
             }
             shard.chargeTimeIfLong(
                 "ftp:\(command.verb)", of: connection, since: start, to: caller, at: peer)
@@ -104,14 +104,14 @@ extension FTPSession {
         if shard.turn.wallMs >= credential.endsAtMs { return .revoked }
         if isBusy { return nil }
         if shard.acceptsNoMoreRequests { return .draining }
-        if let why = shard.notReadyReason, why == .wrongData {
-            return FTPReply(421, "\(why.message)")
+        if let reason = shard.notReadyReason, reason == .wrongData {
+            return FTPReply(421, "\(reason.message)")
         }
         let isLate = !credential.hasSignedIn && shard.turn.nowMs >= loginDueMs
         return isLate ? FTPReply(421, "Login timed out") : nil
     }
 
-    func settleControl(_ connection: Connection, on shard: inout Shard) {
+    func updateControlDeadline(_ connection: Connection, on shard: inout Shard) {
         if let reason = reasonToEnd(on: &shard) { return end(because: reason, on: &shard) }
         guard !connection.hasOutput else { return }
         let leftMs = UInt64(clamping: credential.endsAtMs - shard.turn.wallMs)
@@ -127,8 +127,8 @@ extension FTPSession {
         }
     }
 
-    func controlIsDue(_ connection: Connection, on shard: inout Shard) {
-        if isBusy { return settleControl(connection, on: &shard) }
+    func handleControlTimeout(_ connection: Connection, on shard: inout Shard) {
+        if isBusy { return updateControlDeadline(connection, on: &shard) }
         end(because: reasonToEnd(on: &shard) ?? FTPReply(421, "Idle timeout"), on: &shard)
     }
 
@@ -142,31 +142,32 @@ extension FTPSession {
             reply(reason, on: &shard)
             connection.closeAfterReply()
         }
-        abandon(on: &shard)
+        abortSession(on: &shard)
     }
 
-    private func abandon(on shard: inout Shard) {
+    private func abortSession(on shard: inout Shard) {
         isOver = true
-        endTransfer(.brokenOff, on: &shard)
+        endTransfer(.interrupted, on: &shard)
     }
 
     func didClose(_ connection: Connection, on shard: inout Shard) {
         if connection.number == control {
             shard.counters.ftpSessionsOpen &-= 1
-            abandon(on: &shard)
+            abortSession(on: &shard)
         } else if connection.number == passive {
-            forgetPassive(on: &shard)
+            releasePassivePort(on: &shard)
             if transfer != nil { endTransfer(.noDataConnection, on: &shard) }
         } else if let data, connection.number == data.connection {
             self.data = nil
             guard transfer != nil else { return }
-            endTransfer(data.connectingSinceMs == nil ? .brokenOff : .noDataConnection, on: &shard)
+            endTransfer(
+                data.connectingSinceMs == nil ? .interrupted : .noDataConnection, on: &shard)
         }
     }
 
     // MARK: TLS (RFC 4217)
 
-    func authorize(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
+    func handleAuthTLS(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
         guard shard.transport.hasTLS else {
             return reply(534, "This node has no certificate: start it with --tls-cert", on: &shard)
         }
@@ -182,8 +183,8 @@ extension FTPSession {
     }
 
     /// Everything behind AUTH TLS goes to TLS. So a command that somebody has slipped in before the
-    /// handshake makes it fail, and is never carried out.
-    private func takeHandshake(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
+    /// handshake makes it fail, and is never executed.
+    private func beginHandshake(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
         -> Int
     {
         // The reply 234 has to leave unencrypted.
@@ -197,7 +198,7 @@ extension FTPSession {
         return bytes.count
     }
 
-    func protect(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
+    func setDataProtection(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
         guard shard.transport.isSecure(connection) else {
             return reply(503, "Send AUTH TLS first", on: &shard)
         }
@@ -207,7 +208,7 @@ extension FTPSession {
             return reply(command.keyword == "c" ? 534 : 536, "Use PROT P", on: &shard)
         }
         let protects = command.keyword == "p"
-        if protects != protectsData, data != nil { closeData(on: &shard) }
+        if protects != protectsData, data != nil { closeDataConnection(on: &shard) }
         protectsData = protects
         reply(200, protects ? "Data is encrypted" : "Data is not encrypted", on: &shard)
     }
@@ -232,26 +233,26 @@ extension FTPSession {
         let authentication = shard.authenticate(token: secret.bytes)
         if case .user = authentication {
             shard.counters.loginsAccepted &+= 1
-            return admit(as: shard.credential(of: authentication), on: &shard)
+            return completeLogin(as: shard.credential(of: authentication), on: &shard)
         }
         guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Shard.secretBytesMax else {
             shard.counters.loginsRefused &+= 1
             return refuseLogin(on: &shard)
         }
-        isAsking = true
+        isAwaitingResult = true
         if !shard.beginLogin(name: name.bytes, secret: secret.bytes, from: peer, on: connection) {
             end(because: .busy, on: &shard)
         }
     }
 
     func loginDidComplete(_ reply: LoginReply, on shard: inout Shard) {
-        isAsking = false
+        isAwaitingResult = false
         switch reply.status {
         case .ok:
             // The session outlasts the token of this login. It ends with the password or the user.
             let caller = shard.credential(of: shard.authenticate(loginReply: reply)).caller(
                 atMs: shard.turn.wallMs)
-            admit(as: Credential(caller: caller), on: &shard)
+            completeLogin(as: Credential(caller: caller), on: &shard)
         case .serviceUnavailable: end(because: .busy, on: &shard)
         case .tooManyRequests:
             end(because: FTPReply(421, "Too many logins have failed: try again later"), on: &shard)
@@ -259,12 +260,12 @@ extension FTPSession {
         }
     }
 
-    private func admit(as credential: Credential, on shard: inout Shard) {
+    private func completeLogin(as credential: Credential, on shard: inout Shard) {
         guard let home = FileTree.homeFolder(of: credential, on: &shard) else {
             return refuseLogin(on: &shard)
         }
         self.credential = credential
-        shard.setTenant(payer, of: shard.transport.connection(control))
+        shard.setTenant(tenant, of: shard.transport.connection(control))
         folder = home
         reply(230, "Logged in", on: &shard)
     }

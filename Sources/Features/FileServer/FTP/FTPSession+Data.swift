@@ -9,21 +9,23 @@ import TLS
 import Wire
 
 /// How FTP's data connections come about. Each is from or to the address of the control connection,
-/// so the node cannot be used to reach a third machine, and a stranger gets no file (RFC 2577).
+/// so the node cannot be used to reach a third machine, and another host gets no file (RFC 2577).
 extension FTPSession {
     /// Lower ports belong to the services of the client's machine.
     private static var activePortMin: UInt16 { 1024 }
 
     /// PASV, EPSV, PORT and EPRT.
-    func prepareData(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
-        closeData(on: &shard)
+    func prepareDataConnection(
+        _ command: FTPCommand, _ connection: Connection, on shard: inout Shard
+    ) {
+        closeDataConnection(on: &shard)
         if command.verb == .epsv, command.keyword == "all" {
             usesOnlyEPSV = true
             return reply(200, "Only EPSV from now on", on: &shard)
         }
         if usesOnlyEPSV, command.verb != .epsv { return reply(503, "Use EPSV", on: &shard) }
         if command.verb == .pasv || command.verb == .epsv {
-            return listen(command, connection, on: &shard)
+            return openPassivePort(command, connection, on: &shard)
         }
         guard let (host, port) = command.hostAndPort, let address = IPAddress(host) else {
             return reply(501, "Not an address and a port", on: &shard)
@@ -38,7 +40,9 @@ extension FTPSession {
         reply(200, "OK", on: &shard)
     }
 
-    private func listen(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
+    private func openPassivePort(
+        _ command: FTPCommand, _ connection: Connection, on shard: inout Shard
+    ) {
         guard let local = SocketAddress.local(of: shard.transport.fd(of: connection)) else {
             return shard.close(connection)
         }
@@ -52,10 +56,10 @@ extension FTPSession {
             return reply(
                 425, "No passive port is free: try again, or widen --ftp-passive", on: &shard)
         }
-        guard let listener = adopt(fd, on: &shard) else {
+        guard let listener = adoptSocket(fd, on: &shard) else {
             return reply(425, "Too many connections: try again later", on: &shard)
         }
-        guard settings.ports.withLock({ $0.tryAcquire(1, for: payer) }) else {
+        guard settings.ports.withLock({ $0.tryAcquire(1, for: tenant) }) else {
             shard.close(listener)
             return reply(425, "You have reached your limit of passive ports: try again", on: &shard)
         }
@@ -68,23 +72,24 @@ extension FTPSession {
 
     /// Gives the passive port's share back. Returns the listener's connection, if there was one.
     @discardableResult
-    func forgetPassive(on shard: inout Shard) -> UInt32? {
+    func releasePassivePort(on shard: inout Shard) -> UInt32? {
         if passive != nil {
-            settings.ports.withLock { $0.release(1, from: payer) }
+            settings.ports.withLock { $0.release(1, from: tenant) }
         }
         return passive.take()
     }
 
-    private func adopt(_ fd: Int32, on shard: inout Shard) -> Connection? {
+    private func adoptSocket(_ fd: Int32, on shard: inout Shard) -> Connection? {
         guard let connection = shard.adoptSocket(fd) else { return nil }
-        shard.setTenant(payer, of: connection)
+        shard.setTenant(tenant, of: connection)
         shard.installHandler(self, on: connection)
         shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
         return connection
     }
 
-    /// A client waits at the passive port. A stranger is closed, and the port stays open.
-    private func acceptData(_ listener: Connection, on shard: inout Shard) {
+    /// A client waits at the passive port. A connection from another host is closed, and the port
+    /// stays open.
+    private func acceptDataConnection(_ listener: Connection, on shard: inout Shard) {
         for _ in 0...Machine.Listener.oneClientBacklog {
             guard let fd = Machine.Listener.accept(from: shard.transport.fd(of: listener)) else {
                 break
@@ -94,26 +99,27 @@ extension FTPSession {
                 Glibc.close(fd)
                 continue
             }
-            closeData(on: &shard)
-            return beginData(with: fd, on: &shard)
+            closeDataConnection(on: &shard)
+            return beginDataConnection(with: fd, on: &shard)
         }
         shard.transport.watchForIncomingClient(listener)
     }
 
     /// Active mode: connects from the address that the client knows.
-    func connectData(to port: UInt16, on shard: inout Shard) {
+    func connectToClient(port: UInt16, on shard: inout Shard) {
         let control = shard.transport.fd(of: shard.transport.connection(self.control))
         let source = SocketAddress.local(of: control)?.with(port: 0)
         guard
             let fd = try? SocketAddress.peer(of: control)?.with(port: port).startConnecting(
                 from: source)
         else { return endTransfer(.noDataConnection, on: &shard) }
-        beginData(with: fd, connectingSinceMs: shard.turn.nowMs, on: &shard)
+        beginDataConnection(with: fd, connectingSinceMs: shard.turn.nowMs, on: &shard)
     }
 
-    private func beginData(with fd: Int32, connectingSinceMs: UInt64? = nil, on shard: inout Shard)
-    {
-        guard let connection = adopt(fd, on: &shard) else {
+    private func beginDataConnection(
+        with fd: Int32, connectingSinceMs: UInt64? = nil, on shard: inout Shard
+    ) {
+        guard let connection = adoptSocket(fd, on: &shard) else {
             return endTransfer(.noDataConnection, on: &shard)
         }
         data = FTPDataConnection(
@@ -126,7 +132,7 @@ extension FTPSession {
         continueTransfer(on: &shard)
     }
 
-    /// Whether bytes can be sent. The driver does not report the end of a connect, so this looks
+    /// Whether bytes can be sent. The driver does not report the end of a connect, so this checks
     /// again at growing intervals.
     func isEstablished(_ connection: Connection, on shard: inout Shard) -> Bool {
         if let sinceMs = data?.connectingSinceMs {
@@ -145,9 +151,9 @@ extension FTPSession {
     }
 
     /// Forgets what PASV or PORT prepared, and closes the data connection.
-    func closeData(on shard: inout Shard) {
+    func closeDataConnection(on shard: inout Shard) {
         activePort = nil
-        if let number = forgetPassive(on: &shard) {
+        if let number = releasePassivePort(on: &shard) {
             shard.close(shard.transport.connection(number))
         }
         if let data = self.data.take() { shard.close(shard.transport.connection(data.connection)) }
@@ -157,14 +163,14 @@ extension FTPSession {
     func inputDidEnd(of connection: Connection, result: Int32, on shard: inout Shard) -> Bool {
         guard connection.isOpen else { return false }
         if connection.number == passive, result == -ENOTCONN {
-            acceptData(connection, on: &shard)
+            acceptDataConnection(connection, on: &shard)
             return true
         }
         // After TLS' own end, it does not matter how the socket ends.
         guard connection.number == data?.connection,
             result == 0 || shard.transport.tlsPhase(of: connection) == .ended
         else { return false }
-        data?.ends += 1
+        data?.inputEndCount += 1
         continueTransfer(on: &shard)
         return true
     }

@@ -8,26 +8,28 @@ extension FTPSession: ConnectionHandler {
 
     func consumeInput(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
         guard !isOver else { return bytes.count }
-        if connection.number == control { return takeCommand(connection, bytes, on: &shard) }
-        if connection.number == data?.connection { return takeData(connection, bytes) }
+        if connection.number == control { return readCommand(connection, bytes, on: &shard) }
+        if connection.number == data?.connection { return receiveUploadData(connection, bytes) }
         return bytes.count
     }
 
     func updateDeadline(of connection: Connection, on shard: inout Shard) {
         guard !isOver else { return }
-        if connection.number == control { return settleControl(connection, on: &shard) }
+        if connection.number == control { return updateControlDeadline(connection, on: &shard) }
         if connection.number == data?.connection { continueTransfer(on: &shard) }
     }
 
     func handleTimeout(of connection: Connection, on shard: inout Shard) {
         guard !isOver else { return shard.close(connection) }
-        if connection.number == control { return controlIsDue(connection, on: &shard) }
-        if connection.number == data?.connection { return dataIsDue(connection, on: &shard) }
+        if connection.number == control { return handleControlTimeout(connection, on: &shard) }
+        if connection.number == data?.connection {
+            return handleDataTimeout(connection, on: &shard)
+        }
         shard.close(connection)
     }
 
     func drain(_ connection: Connection, on shard: inout Shard) {
-        if !isOver, connection.number == control { settleControl(connection, on: &shard) }
+        if !isOver, connection.number == control { updateControlDeadline(connection, on: &shard) }
     }
 
     func loginWasRevoked(on shard: inout Shard) { end(because: .revoked, on: &shard) }

@@ -33,12 +33,12 @@ final class FTPSession {
     var folder = FilePath.root
     /// From REST, for the next transfer.
     var offset = 0
-    /// The length of a broken-off upload that SIZE has told, until the next transfer.
-    var toldPartial: (path: FilePath, size: Int)?
+    /// The length of a broken-off upload that SIZE has reported, until the next transfer.
+    var reportedPartial: (path: FilePath, size: Int)?
     /// From RNFR, for the next command.
-    var renamed: FilePath?
+    var renameSource: FilePath?
     /// A login or a call to the files is in flight. Commands wait.
-    var isAsking = false
+    var isAwaitingResult = false
 
     /// The number of the passive listener.
     var passive: UInt32?
@@ -54,10 +54,10 @@ final class FTPSession {
         self.loginDueMs = loginDueMs
     }
 
-    /// Who has taken a port gives it back, also after the token has expired.
-    var payer: Tenant { Tenant(credential.caller(atMs: .min), network: peer.network) }
-    var hasWayForData: Bool { passive != nil || activePort != nil || data != nil }
-    var isBusy: Bool { isAsking || transfer != nil }
+    /// Whoever acquired a port also releases it, even after the token has expired.
+    var tenant: Tenant { Tenant(credential.caller(atMs: .min), network: peer.network) }
+    var isDataConnectionPrepared: Bool { passive != nil || activePort != nil || data != nil }
+    var isBusy: Bool { isAwaitingResult || transfer != nil }
 }
 
 struct FTPDataConnection {
@@ -65,7 +65,7 @@ struct FTPDataConnection {
     /// In active mode: when the connect began, until it has succeeded.
     var connectingSinceMs: UInt64?
     /// How often the client has ended its sending: in TLS, and then on the socket.
-    var ends = 0
+    var inputEndCount = 0
     /// Bytes since the last check for slow clients.
     var receivedCount = 0
     /// When an upload that the client has ended counts as complete.
@@ -101,13 +101,13 @@ final class FTPListingRun {
 
     func add(_ entries: [FileEntry], next: [UInt8]?, nowMs: Int64) {
         self.next = next
-        for entry in entries where matches(entry.name) {
+        for entry in entries where matchesPattern(entry.name) {
             let name = form == .names ? prefix + entry.name : entry.name
             text += FTPListing.sanitizedLine(form.text(of: entry, name: name, nowMs: nowMs))
         }
     }
 
-    private func matches(_ name: [UInt8]) -> Bool {
+    private func matchesPattern(_ name: [UInt8]) -> Bool {
         guard let pattern else { return true }
         return Glob.matches(pattern.bytes, name.bytes)
     }
@@ -130,7 +130,7 @@ extension FTPReply {
     static let draining = FTPReply(421, "The node is shutting down: connect again")
     static let noDataConnection = FTPReply(425, "No data connection: use EPSV, PASV, EPRT or PORT")
     static let complete = FTPReply(226, "The transfer is complete")
-    static let brokenOff = FTPReply(426, "The transfer was interrupted")
+    static let interrupted = FTPReply(426, "The transfer was interrupted")
 
     init(_ failure: FileFailure) {
         let code =

@@ -26,7 +26,7 @@ struct FTPSettings {
         }
     }
 
-    /// Ports to try for a data connection. They begin at a random one, which a stranger cannot
+    /// Ports to try for a data connection. They begin at a random one, which an attacker cannot
     /// predict (RFC 2577 8).
     func portsToTry(random: Int) -> [UInt16] {
         guard let ports = passivePorts else { return [0] }

@@ -10,13 +10,13 @@ final class Download {
     enum Progress { case more, done, failed }
 
     let entry: FileEntry
-    /// Called when `send` can go on.
+    /// Called when `sendNextPiece` can continue.
     var onReady: ((inout Shard) -> Void)?
 
     private let version: HeldVersion
     /// The bytes that are still to be read.
     private var range: Range<Int>
-    private var moved = 0
+    private var transferredBytes = 0
     private var pieces: [SharedBytes] = []
     private var ready: LongPart?
     private var isReading = false
@@ -27,8 +27,8 @@ final class Download {
     private let memory: TransferMemory
 
     private init(
-        _ entry: FileEntry, _ version: HeldVersion, _ range: Range<Int>, at path: FilePath,
-        _ client: TransferClient, _ memory: TransferMemory
+        _ entry: FileEntry, version: HeldVersion, range: Range<Int>, at path: FilePath,
+        client: TransferClient, memory: TransferMemory
     ) {
         self.entry = entry
         self.version = version
@@ -39,7 +39,7 @@ final class Download {
     }
 
     /// A piece that no output refers to any more, or a new one.
-    private func freePiece(_ size: Int) -> SharedBytes {
+    private func reusableBuffer(size: Int) -> SharedBytes {
         for index in pieces.indices where isKnownUniquelyReferenced(&pieces[index]) {
             if pieces[index].count >= size { return pieces[index] }
         }
@@ -49,9 +49,9 @@ final class Download {
 
     static func begin(
         _ path: FilePath, from offset: Int, for client: TransferClient, on shard: inout Shard,
-        then: @escaping FileReply<Download>
+        then: @escaping FileCompletion<Download>
     ) {
-        FileTree.findFile(path, as: client.who, on: &shard) { shard, result in
+        FileTree.findFile(path, as: client.credential, on: &shard) { shard, result in
             switch result {
             case .failure(let failure): then(&shard, .failure(failure))
             case .success(let file) where !(0...file.entry.size).contains(offset):
@@ -67,17 +67,22 @@ final class Download {
     /// For an entry from `findFile`. Waits for bytes that are on their way from another node.
     static func begin(
         _ entry: FileEntry, _ range: Range<Int>, at path: FilePath, for client: TransferClient,
-        on shard: inout Shard, then: @escaping FileReply<Download>
+        on shard: inout Shard, then: @escaping FileCompletion<Download>
     ) {
-        guard let memory = TransferMemory.make(of: range.count, for: client.payer, then, on: &shard)
+        guard
+            let memory = TransferMemory.reserve(
+                forSize: range.count, for: client.tenant, then: then, on: &shard)
         else {
             return
         }
         let held = shard.inbox.makeCallback { (shard, result: Result<HeldVersion, FileFailure>) in
             let replaced = FileFailure.unavailable("The file has just changed: try again")
             let download = result.flatMap { version -> Result<Download, FileFailure> in
-                memory.reserve(min(version.bufferBytes, entry.size)).map { .failure($0) }
-                    ?? .success(Download(entry, version, range, at: path, client, memory))
+                memory.reserveOrRefuse(min(version.bufferBytes, entry.size)).map { .failure($0) }
+                    ?? .success(
+                        Download(
+                            entry, version: version, range: range, at: path, client: client,
+                            memory: memory))
             }
             then(&shard, download.mapError { $0 == .changed ? replaced : $0 })
         }
@@ -85,30 +90,30 @@ final class Download {
     }
 
     /// A login may end, or a rule change, during a download. A public file needs no login.
-    private func mayGoOn(on shard: inout Shard) -> Bool {
-        client.refresh(on: &shard)
-        guard let table = FileTable.open(on: &shard) else { return false }
+    private func isStillAuthorized(on shard: inout Shard) -> Bool {
+        client.endCredentialIfRevoked(on: &shard)
+        guard let table = FileTable.openTable(on: &shard) else { return false }
         let access = shard.store.readAccess(
-            to: table, for: client.who.caller(atMs: shard.turn.wallMs))
+            to: table, for: client.credential.caller(atMs: shard.turn.wallMs))
         let key = path.bytes
         return unsafe access.mayDiscover(key.bytes)
     }
 
     /// Adds the next piece to a connection's output. Call it again when output has left, and from `onReady`.
-    func send(to connection: Connection, on shard: inout Shard) -> Download.Progress {
+    func sendNextPiece(to connection: Connection, on shard: inout Shard) -> Download.Progress {
         if hasFailed { return .failed }
         if connection.wantsOutput, let part = ready.take() {
-            guard mayGoOn(on: &shard), shard.appendOutput(connection, part: part) else {
+            guard isStillAuthorized(on: &shard), shard.appendOutput(connection, part: part) else {
                 return .failed
             }
         }
         guard ready == nil, !isReading else { return .more }
         if range.isEmpty { return .done }
         let offset = range.lowerBound
-        let count = min(range.count, memory.pieceSize(after: moved))
-        let piece = freePiece(count)
+        let count = min(range.count, memory.pieceSize(after: transferredBytes))
+        let piece = reusableBuffer(size: count)
         range = range.dropFirst(count)
-        moved = moved + count
+        transferredBytes = transferredBytes + count
         isReading = true
         let done = shard.inbox.makeCallback { (shard, isRead: Bool) in
             self.isReading = false
@@ -117,9 +122,9 @@ final class Download {
             self.onReady?(&shard)
         }
         version.runOnReaderThread { [version = version] in
-            let room = unsafe UnsafeMutableRawBufferPointer(
+            let buffer = unsafe UnsafeMutableRawBufferPointer(
                 mutating: UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]))
-            done(unsafe (try? version.read(at: offset, into: room)) != nil)
+            done(unsafe (try? version.read(at: offset, into: buffer)) != nil)
         }
         return .more
     }

@@ -9,7 +9,7 @@ import ShardRuntime
 import Storage
 import Wire
 
-typealias FileReply<Value> = (inout Shard, Result<Value, FileFailure>) -> Void
+typealias FileCompletion<Value> = (inout Shard, Result<Value, FileFailure>) -> Void
 
 /// One client's operation on files, and where its result goes.
 struct FileCall<Value: Sendable> {
@@ -22,23 +22,23 @@ struct FileCall<Value: Sendable> {
 
 /// The client of a transfer, whose login may end while the bytes move.
 struct TransferClient {
-    var who: Credential
-    let payer: Tenant
-    /// How many revocations are known not to concern `who`.
-    private var endsSeen: Int
+    var credential: Credential
+    let tenant: Tenant
+    /// How many revocations are known not to concern `credential`.
+    private var revocationsSeen: Int
 
-    init(_ who: Credential, _ payer: Tenant, on shard: inout Shard) {
-        self.who = who
-        self.payer = payer
-        endsSeen = shard.accounts.authenticator.revocationCursor
+    init(_ credential: Credential, _ tenant: Tenant, on shard: inout Shard) {
+        self.credential = credential
+        self.tenant = tenant
+        revocationsSeen = shard.accounts.authenticator.revocationCursor
     }
 
     /// Ends the credential if it has been revoked.
-    mutating func refresh(on shard: inout Shard) {
-        if let ends = shard.accounts.authenticator.revocations(since: &endsSeen),
-            who.isRevoked(by: ends, owners: shard.store.owners)
+    mutating func endCredentialIfRevoked(on shard: inout Shard) {
+        if let ends = shard.accounts.authenticator.revocations(since: &revocationsSeen),
+            credential.isRevoked(by: ends, owners: shard.store.owners)
         {
-            who.endsAtMs = 0
+            credential.endsAtMs = 0
         }
     }
 }
@@ -55,18 +55,21 @@ struct FileChange {
 
 /// The records of files: who may touch them, finding them, and the only way to write them.
 extension FileCall {
-    /// Begins an operation. nil: it is refused, and `then` will be told.
-    static func begin(as who: Credential, _ then: @escaping FileReply<Value>, on shard: inout Shard)
+    /// Begins an operation. nil: it is refused, and `then` will get the failure.
+    static func begin(
+        as credential: Credential, then: @escaping FileCompletion<Value>, on shard: inout Shard
+    )
         -> FileCall<Value>?
     {
         let reply = shard.inbox.makeCallback(then)
-        if shard.turn.wallMs >= who.endsAtMs {
+        if shard.turn.wallMs >= credential.endsAtMs {
             reply(.failure(.signedOut))
         } else if shard.isLoading {
             reply(.failure(.unavailable("The node is still loading")))
-        } else if let table = FileTable.open(on: &shard), !shard.fileStore.hasFailed {
+        } else if let table = FileTable.openTable(on: &shard), !shard.fileStore.hasFailed {
             return FileCall(
-                table: table, caller: who.caller(atMs: shard.turn.wallMs).adding(.writesFiles),
+                table: table,
+                caller: credential.caller(atMs: shard.turn.wallMs).adding(.writesFiles),
                 reply: reply
             )
         } else {
@@ -79,7 +82,9 @@ extension FileCall {
     }
 
     /// Whether the caller may use a key or, with `isPrefix`, some key that begins with it.
-    func admits(_ use: Grants.Use, _ key: [UInt8], isPrefix: Bool = false, on shard: inout Shard)
+    func hasAccess(
+        _ use: Grants.Use, to key: [UInt8], isPrefix: Bool = false, on shard: inout Shard
+    )
         -> Bool
     {
         let access =
@@ -89,64 +94,68 @@ extension FileCall {
         return unsafe isPrefix ? access.mayList(prefix: key.bytes) : access.mayDiscover(key.bytes)
     }
 
-    /// `admits`, and fails the call if it does not.
-    func require(_ use: Grants.Use, _ key: [UInt8], isPrefix: Bool = false, on shard: inout Shard)
+    /// Like `hasAccess`, but also fails the call if access is denied.
+    func requireAccess(
+        _ use: Grants.Use, to key: [UInt8], isPrefix: Bool = false, on shard: inout Shard
+    )
         -> Bool
     {
-        if admits(use, key, isPrefix: isPrefix, on: &shard) { return true }
+        if hasAccess(use, to: key, isPrefix: isPrefix, on: &shard) { return true }
         let rules = shard.store.rules(of: table)
-        let why =
+        let reason =
             use == .read
             ? Store.readRefusalReason(under: rules, for: caller)
             : Store.writeRefusalReason(under: rules, for: caller)
-        fail(caller.isSignedIn ? .forbidden("\(why)") : .signedOut)
+        fail(caller.isSignedIn ? .forbidden("\(reason)") : .signedOut)
         return false
     }
 
     /// Runs `step` once this node has every write that a strong table has acknowledged.
-    func whenCurrent(on shard: inout Shard, _ step: @escaping (inout Shard) -> Void) {
+    func afterReadBarrier(on shard: inout Shard, then step: @escaping (inout Shard) -> Void) {
         guard shard.store.isStrong(table) else { return step(&shard) }
         let refusal = FileFailure.unavailable("\(Shard.noMajority)")
         if !shard.afterReadBarrier({ $1 ? step(&$0) : fail(refusal) }) { fail(refusal) }
     }
 
     func lookUp(
-        _ path: FilePath, on shard: inout Shard, _ step: @escaping (inout Shard, FilePlace) -> Void
+        _ path: FilePath, on shard: inout Shard,
+        then step: @escaping (inout Shard, PathInfo) -> Void
     ) {
-        whenCurrent(on: &shard) { shard in
+        afterReadBarrier(on: &shard) { shard in
             shard.runOnAllShards(FileLookup(table, path)) { shard, parts in
-                step(&shard, parts.reduce(FilePlace()) { $0.joined(with: $1) })
+                step(&shard, parts.reduce(PathInfo()) { $0.merged(with: $1) })
             }
         }
     }
 
-    /// Carries out a change wherever its key lives. `then` gets the version and stamp of a new record.
+    /// Executes a change wherever its key lives. `then` gets the version and stamp of a new record.
     func apply(
-        _ change: FileChange, on shard: inout Shard, then: @escaping FileReply<(UInt64, Stamp)?>
+        _ change: FileChange, on shard: inout Shard,
+        then: @escaping FileCompletion<(UInt64, Stamp)?>
     ) {
         let reply = shard.inbox.makeCallback(then)
-        if let why = unsafe shard.writeRefusal?.error {
-            return reply(.failure(.unavailable(why.string)))
+        if let reason = unsafe shard.writeRefusal?.error {
+            return reply(.failure(.unavailable(reason.string)))
         }
         let isStrong = shard.store.isStrong(table)
         guard !isStrong, change.ifMatch != nil || change.ifNoneMatch != nil else {
-            return submit(change, isStrong: isStrong, reply, on: &shard)
+            return submit(change, isStrong: isStrong, reply: reply, on: &shard)
         }
         shard.withLease { shard, block in
             if let block { return reply(.failure(.unavailable("\(block.message)"))) }
-            submit(change, isStrong: false, reply, on: &shard)
+            submit(change, isStrong: false, reply: reply, on: &shard)
         }
     }
 
     private func submit(
-        _ change: FileChange, isStrong: Bool, _ reply: @escaping FileStore.Reply<(UInt64, Stamp)?>,
+        _ change: FileChange, isStrong: Bool, reply: @escaping FileStore.Reply<(UInt64, Stamp)?>,
         on shard: inout Shard
     ) {
         let busy = FileFailure.unavailable("The node is too busy: try again")
         guard shard.mayWaitForCluster else { return reply(.failure(busy)) }
-        let then = { (_: inout Shard, answer: WorkReply?) in
-            guard let answer else { return reply(.failure(busy)) }
-            unsafe reply(Self.failure(answer).map { .failure($0) } ?? .success(answer.tag))
+        let then = { (_: inout Shard, result: WorkReply?) in
+            guard let result else { return reply(.failure(busy)) }
+            unsafe reply(Self.failure(from: result).map { .failure($0) } ?? .success(result.tag))
         }
         let parts = [
             change.key, change.entry?.json ?? [], change.ifMatch ?? [], change.ifNoneMatch ?? [],
@@ -172,9 +181,9 @@ extension FileCall {
         }
     }
 
-    @unsafe private static func failure(_ answer: WorkReply) -> FileFailure? {
-        let message = unsafe answer.error?.string ?? ""
-        return switch answer.status {
+    @unsafe private static func failure(from result: WorkReply) -> FileFailure? {
+        let message = unsafe result.error?.string ?? ""
+        return switch result.status {
         case .ok, .created: nil
         case .notFound: .notFound
         case .preconditionFailed, .badRequest: .changed

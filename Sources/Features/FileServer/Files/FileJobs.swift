@@ -39,13 +39,13 @@ struct FileRecord: Sendable {
     }
 
     /// Whether a field such as If-Match names it; nil: the field is malformed.
-    func matches(_ field: [UInt8], allowsWeak: Bool) -> Bool? {
+    func matchesETag(_ field: [UInt8], allowsWeak: Bool) -> Bool? {
         EntityTag.matches(field.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
     }
 }
 
 /// What is at a path, whoever asks.
-struct FilePlace: Sendable {
+struct PathInfo: Sendable {
     var file: FileRecord?
     /// A folder exists while it has a record, or anything is in it.
     var folderRecord: FileRecord?
@@ -54,15 +54,15 @@ struct FilePlace: Sendable {
 
     var isFolder: Bool { folderRecord != nil || hasContents }
 
-    func joined(with other: FilePlace) -> FilePlace {
-        FilePlace(
+    func merged(with other: PathInfo) -> PathInfo {
+        PathInfo(
             file: file ?? other.file, folderRecord: folderRecord ?? other.folderRecord,
             hasContents: hasContents || other.hasContents,
             isBelowFile: isBelowFile || other.isBelowFile)
     }
 }
 
-/// Finds one shard's part of a `FilePlace`.
+/// Finds one shard's part of a `PathInfo`.
 struct FileLookup: ShardJob {
     let table: TableNumber
     let path: FilePath
@@ -74,13 +74,13 @@ struct FileLookup: ShardJob {
         walk = PrefixWalk(table, prefix: path.folderKey)
     }
 
-    mutating func step(on shard: inout Shard) -> JobStep<FilePlace> {
-        var place = FilePlace()
+    mutating func step(on shard: inout Shard) -> JobStep<PathInfo> {
+        var info = PathInfo()
         let folderKey = path.folderKey
         unsafe walk.advance(in: &shard.store, steps: 16) {
-            if unsafe $0.keyCount > folderKey.count { place.hasContents = true }
+            if unsafe $0.keyCount > folderKey.count { info.hasContents = true }
         }
-        guard place.hasContents || walk.isAtEnd else { return .more }
+        guard info.hasContents || walk.isAtEnd else { return .more }
         var isSafe = true
         func find(_ key: ArraySlice<UInt8>) -> FileRecord? {
             unsafe key.withUnsafeBytes { bytes in
@@ -95,15 +95,15 @@ struct FileLookup: ShardJob {
                 return unsafe FileRecord(record)
             }
         }
-        guard !path.isRoot else { return .done(place) }
-        place.file = find(path.bytes[...])
-        place.folderRecord = find(folderKey[...])
-        place.isBelowFile = path.bytes.indices.contains {
+        guard !path.isRoot else { return .done(info) }
+        info.file = find(path.bytes[...])
+        info.folderRecord = find(folderKey[...])
+        info.isBelowFile = path.bytes.indices.contains {
             path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
         }
         // No reply reveals a write before it is safe.
         guard !isSafe, unsafe shard.store.journal?.unsafeValue.diskProblem == nil else {
-            return .done(place)
+            return .done(info)
         }
         walk = PrefixWalk(table, prefix: folderKey)
         return .waits
@@ -163,7 +163,7 @@ struct FolderScan: ShardJob {
         return .done(found)
     }
 
-    /// The records up to the place that every shard has reached, in order.
+    /// The records up to the key that every shard has reached, in order.
     static func merge(_ parts: [Found]) -> Found {
         let end = parts.compactMap(\.end).min { $0.lexicographicallyPrecedes($1) }
         var merged = Found(end: end)

@@ -9,20 +9,20 @@ import Storage
 /// The table `files`, and its ties to the node's `FileStore`.
 enum FileTable {
     /// Starts the store if there are files. A node without any has neither the table nor the threads.
-    static func openIfUsed(on shard: inout Shard) {
+    static func startStoreIfFilesExist(on shard: inout Shard) {
         guard !shard.fileStore.hasStarted, !shard.isLoading else { return }
         if shard.fileStore.hasDirectory || shard.store.table(Tables.filesName, adding: false) != nil
         {
-            _ = open(on: &shard)
+            _ = openTable(on: &shard)
         }
     }
 
     /// The map or the living members have changed.
     static func updateReplicas(on shard: inout Shard) {
-        if shard.fileStore.hasStarted { reportMap(of: shard.store.mapView, on: &shard) }
+        if shard.fileStore.hasStarted { sendMapToFileStore(shard.store.mapView, on: &shard) }
     }
 
-    private static func reportMap(of mapView: MapView?, on shard: inout Shard) {
+    private static func sendMapToFileStore(_ mapView: MapView?, on shard: inout Shard) {
         shard.fileStore.applyPlacement(
             map: mapView?.map.number, keeping: (mapView?.kept ?? .all).rawValue,
             replicas: mapView?.map.groups.map {
@@ -32,17 +32,18 @@ enum FileTable {
     }
 
     /// The table `files`; nil: the node has too many tables.
-    static func open(on shard: inout Shard) -> TableNumber? {
+    static func openTable(on shard: inout Shard) -> TableNumber? {
         guard let table = shard.store.table(Tables.filesName, adding: true) else { return nil }
         let files = shard.fileStore
         guard !files.hasStarted else { return table }
         let sync = shard.inbox.makeCallback { (shard, reply: @escaping @Sendable (Bool) -> Void) in
-            shard.runOnAllShards(JournalSync()) { _, answers in reply(!answers.contains(false)) }
+            shard.runOnAllShards(JournalSync()) { _, results in reply(!results.contains(false)) }
         }
         if files.start(
-            source: Members(port: shard.filePort), isInCluster: shard.store.isInCluster, sync: sync)
+            source: ClusterFileSource(port: shard.filePort), isInCluster: shard.store.isInCluster,
+            sync: sync)
         {
-            reportMap(of: shard.store.mapView, on: &shard)
+            sendMapToFileStore(shard.store.mapView, on: &shard)
             shard.runOnAllShards(FileScan(walk: PrefixWalk(table))) { _, _ in
                 files.markRecordsLoaded()
             }
@@ -51,21 +52,21 @@ enum FileTable {
     }
 }
 
-private struct Members: FileSource {
+private struct ClusterFileSource: FileSource {
     let port: FilePort
 
     var nodes: [UInt8: String] { port.nodes }
     var isCaughtUp: Bool { port.isCaughtUp }
     var isReturning: Bool { port.isReturning }
 
-    func report(_ lack: MissingFiles) {
+    func report(_ shortfall: MissingFiles) {
         let counts = FileCounts(
-            reachable: lack.livingNodes, whole: GroupSet(rawValue: lack.completeGroups),
-            old: lack.old, late: lack.late
+            reachable: shortfall.livingNodes, whole: GroupSet(rawValue: shortfall.completeGroups),
+            old: shortfall.old, late: shortfall.late
         )
         port.report(
-            counts, totals: lack.totals, lacksSpace: lack.withoutSpace > 0,
-            fetchedPieces: lack.fetchedPieces)
+            counts, totals: shortfall.totals, lacksSpace: shortfall.withoutSpace > 0,
+            fetchedPieces: shortfall.fetchedPieces)
     }
 
     func fetchPiece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]? {
@@ -73,21 +74,21 @@ private struct Members: FileSource {
     }
 }
 
-/// Tells the store of one shard's records, and from then on of their changes.
+/// Notifies the store of one shard's records, and from then on of their changes.
 private struct FileScan: ShardJob {
     var walk: PrefixWalk
 
     mutating func step(on shard: inout Shard) -> JobStep<Bool> {
         guard !shard.isLoading else { return .waits }
         let files = shard.fileStore
-        let note = { (record: Record, isThere: Bool) in
+        let report = { (record: Record, isThere: Bool) in
             unsafe files.applyRecordChange(
                 key: Array(record.key),
                 value: isThere && record.kind == .json ? Array(record.value) : nil,
                 origin: record.stamp.origin)
         }
-        shard.store.watchFiles(in: walk.table) { unsafe note($0.record, $0.kind == .updated) }
-        unsafe walk.advance(in: &shard.store, steps: 128) { unsafe note($0, true) }
+        shard.store.watchFiles(in: walk.table) { unsafe report($0.record, $0.kind == .updated) }
+        unsafe walk.advance(in: &shard.store, steps: 128) { unsafe report($0, true) }
         return walk.isAtEnd ? .done(true) : .more
     }
 }

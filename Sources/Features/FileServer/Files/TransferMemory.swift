@@ -16,24 +16,25 @@ final class TransferMemory {
     /// Reserved bytes that have become pieces. `SharedBytes` counts those itself.
     private var madeBytes = 0
 
-    private init(size: Int?, for payer: Tenant, in memory: ClientMemory) {
+    private init(size: Int?, for tenant: Tenant, in memory: ClientMemory) {
         self.memory = memory
         pieceBytes = max(1, min(size ?? .max, 64 << 10))
-        own = HeldBytes(countedIn: memory, keptBy: payer)
-        growth = HeldBytes(countedIn: memory, for: payer)
+        own = HeldBytes(countedIn: memory, keptBy: tenant)
+        growth = HeldBytes(countedIn: memory, for: tenant)
     }
 
     deinit { memory.holdBuffer(madeBytes) }
 
     /// Reserves further bytes, or returns the refusal.
-    func reserve(_ bytes: Int) -> FileFailure? {
+    func reserveOrRefuse(_ bytes: Int) -> FileFailure? {
         if bytes == 0 || own.tryGrow(by: bytes, isIndivisible: true) { return nil }
         let overShare = "Your transfers use your whole share of --client-memory: try again later"
         return .unavailable(own.isOverShare ? overShare : "\(Outcome.outOfClientMemory)")
     }
 
-    func pieceSize(after moved: Int) -> Int {
-        let size = moved < 1 << 20 ? 0 : moved < 16 << 20 ? 128 << 10 : 1 << 20
+    func pieceSize(after transferredBytes: Int) -> Int {
+        let size =
+            transferredBytes < 1 << 20 ? 0 : transferredBytes < 16 << 20 ? 128 << 10 : 1 << 20
         guard size > pieceBytes, memory.hasCapacity(for: max(16 * size, memory.bytesMax / 4 * 3))
         else {
             return pieceBytes
@@ -52,14 +53,18 @@ final class TransferMemory {
         return piece
     }
 
-    /// Reserves two pieces, and `extra` bytes for the path and other state. nil: `then` will be told why not.
-    static func make<Value>(
-        of size: Int?, extra: Int = 4096, for payer: Tenant, _ then: @escaping FileReply<Value>,
+    /// Reserves two pieces, and `extra` bytes for the path and other state. nil: `then` will get
+    /// the failure.
+    static func reserve<Value>(
+        forSize size: Int?, extra: Int = 4096, for tenant: Tenant,
+        then: @escaping FileCompletion<Value>,
         on shard: inout Shard
     ) -> TransferMemory? {
-        let memory = TransferMemory(size: size, for: payer, in: shard.clientMemory)
+        let memory = TransferMemory(size: size, for: tenant, in: shard.clientMemory)
         shard.replyMemory.dropUnusedTexts(for: 2 * memory.pieceBytes + extra)
-        guard let refusal = memory.reserve(2 * memory.pieceBytes + extra) else { return memory }
+        guard let refusal = memory.reserveOrRefuse(2 * memory.pieceBytes + extra) else {
+            return memory
+        }
         if !memory.own.isOverShare { shard.replyMemory.signalMemoryPressure() }
         shard.inbox.makeCallback { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
         return nil

@@ -9,7 +9,7 @@ import Storage
 
 /// A file on its way from a client. The shard fills one piece while workers hash and write the other.
 final class Upload {
-    /// Called when there is room again after a short `write`, or when `failure` was set.
+    /// Called when there is space again after a short `write`, or when `failure` was set.
     var onReady: ((inout Shard) -> Void)?
     private(set) var failure: FileFailure?
 
@@ -20,17 +20,17 @@ final class Upload {
     private let files: FileStore
     private let inbox: ShardInbox
     private let memory: TransferMemory
-    private var filling: SharedBytes?
+    private var currentPiece: SharedBytes?
     private var filled = 0
     private var spare: SharedBytes?
-    private var moved = 0
+    private var transferredBytes = 0
     private var tasks = 0
     private var isBlocked = false
     private var onFlushed: ((inout Shard) -> Void)?
 
     private init(
-        _ file: UploadFile, _ path: FilePath, _ options: UploadOptions, _ client: TransferClient,
-        _ memory: TransferMemory, on shard: inout Shard
+        _ file: UploadFile, path: FilePath, options: UploadOptions, client: TransferClient,
+        memory: TransferMemory, on shard: inout Shard
     ) {
         self.file = file
         self.path = path
@@ -43,48 +43,50 @@ final class Upload {
 
     /// Copies bytes, and returns how many it has taken.
     func write(_ bytes: RawSpan) -> Int {
-        var taken = 0
-        while taken < bytes.count, failure == nil, filled != filling?.count {
-            let piece = filling ?? nextPiece()
-            let count = min(piece.count - filled, bytes.count - taken)
+        var copied = 0
+        while copied < bytes.count, failure == nil, filled != currentPiece?.count {
+            let piece = currentPiece ?? nextBuffer()
+            let count = min(piece.count - filled, bytes.count - copied)
             unsafe UnsafeMutableRawBufferPointer(
                 mutating: UnsafeRawBufferPointer(rebasing: piece.bytes[filled...])
-            ).copyMemory(from: bytes.extracting(taken..<taken + count).unsafeBuffer)
-            filling = piece
+            ).copyMemory(from: bytes.extracting(copied..<copied + count).unsafeBuffer)
+            currentPiece = piece
             filled = filled + count
-            taken = taken + count
-            if filled == piece.count { handOver() }
+            copied = copied + count
+            if filled == piece.count { sendPieceToWorkers() }
         }
-        isBlocked = taken < bytes.count
-        return taken
+        isBlocked = copied < bytes.count
+        return copied
     }
 
     /// Runs `step` when all that was taken is written, or has failed.
     private func flush(then step: @escaping (inout Shard) -> Void) {
         onReady = nil
         onFlushed = step
-        handOver()
+        sendPieceToWorkers()
         guard tasks == 0 else { return }
         tasks = 1
-        inbox.makeCallback { [self] (shard, _: Void) in finishTask(nil, on: &shard) }(())
+        inbox.makeCallback { [self] (shard, _: Void) in
+            workerTaskDidFinish(failure: nil, on: &shard)
+        }(())
     }
 
-    private func nextPiece() -> SharedBytes {
-        let size = memory.pieceSize(after: moved)
+    private func nextBuffer() -> SharedBytes {
+        let size = memory.pieceSize(after: transferredBytes)
         if let piece = spare.take(), piece.count == size { return piece }
         return memory.makePiece(size)
     }
 
-    private func handOver() {
-        guard tasks == 0, failure == nil, let piece = filling.take() else { return }
+    private func sendPieceToWorkers() {
+        guard tasks == 0, failure == nil, let piece = currentPiece.take() else { return }
         let file = file
         let count = filled
         tasks = 2
         filled = 0
-        moved = moved + count
+        transferredBytes = transferredBytes + count
         let done = inbox.makeCallback { [self] (shard, failure: FileFailure?) in
             if tasks == 1 { spare = piece }
-            finishTask(failure, on: &shard)
+            workerTaskDidFinish(failure: failure, on: &shard)
         }
         files.runOnWorker {
             file.addToChecksum(piece.span.extracting(0..<count))
@@ -100,66 +102,78 @@ final class Upload {
         }
     }
 
-    private func finishTask(_ newFailure: FileFailure?, on shard: inout Shard) {
+    private func workerTaskDidFinish(failure newFailure: FileFailure?, on shard: inout Shard) {
         failure = failure ?? newFailure
         tasks = tasks - 1
         guard tasks == 0 else { return }
-        if onFlushed != nil || filled == filling?.count { handOver() }
+        if onFlushed != nil || filled == currentPiece?.count { sendPieceToWorkers() }
         if tasks == 0, let step = onFlushed.take() { return step(&shard) }
         guard isBlocked || failure != nil else { return }
         isBlocked = false
         onReady?(&shard)
     }
 
-    static func target(_ path: FilePath, _ who: Credential, on shard: inout Shard) -> UploadTarget {
-        UploadTarget(path, by: FileTree.homeFolder(of: who, on: &shard)?.bytes ?? [])
+    static func target(for path: FilePath, as credential: Credential, on shard: inout Shard)
+        -> UploadTarget
+    {
+        UploadTarget(path, by: FileTree.homeFolder(of: credential, on: &shard)?.bytes ?? [])
     }
 
     /// The length of the caller's broken-off upload of a path.
-    static func partialSize(
-        _ path: FilePath, as who: Credential, on shard: inout Shard, then: @escaping FileReply<Int?>
+    static func fetchPartialSize(
+        _ path: FilePath, as credential: Credential, on shard: inout Shard,
+        then: @escaping FileCompletion<Int?>
     ) {
-        guard let call = FileCall.begin(as: who, then, on: &shard) else { return }
-        guard call.admits(.write, path.bytes, on: &shard) else { return call.reply(.success(nil)) }
-        shard.fileStore.queryPartialUploadSize(target(path, who, on: &shard), then: call.reply)
+        guard let call = FileCall.begin(as: credential, then: then, on: &shard) else { return }
+        guard call.hasAccess(.write, to: path.bytes, on: &shard) else {
+            return call.reply(.success(nil))
+        }
+        shard.fileStore.queryPartialUploadSize(
+            target(for: path, as: credential, on: &shard), then: call.reply)
     }
 
     /// The caller must end the upload with `finish` or `abort`.
     static func begin(
         _ path: FilePath, _ options: UploadOptions, for client: TransferClient,
-        on shard: inout Shard, then: @escaping FileReply<Upload>
+        on shard: inout Shard, then: @escaping FileCompletion<Upload>
     ) {
-        let who = client.who
+        let credential = client.credential
         guard
-            let memory = TransferMemory.make(of: options.size, for: client.payer, then, on: &shard)
+            let memory = TransferMemory.reserve(
+                forSize: options.size, for: client.tenant, then: then, on: &shard)
         else {
             return
         }
         var options = options
-        var presentTag: [UInt8]?
-        let begun: FileReply<UploadFile> = { shard, result in
+        var currentTag: [UInt8]?
+        let begun: FileCompletion<UploadFile> = { shard, result in
             // The new version must not replace a later one than that which it extends.
-            if case .success(let file) = result, file.extendsFile { options.ifMatch = presentTag }
-            let upload = result.map { Upload($0, path, options, client, memory, on: &shard) }
+            if case .success(let file) = result, file.extendsFile { options.ifMatch = currentTag }
+            let upload = result.map {
+                Upload($0, path: path, options: options, client: client, memory: memory, on: &shard)
+            }
             then(&shard, upload)
         }
-        guard let call = FileCall.begin(as: who, begun, on: &shard),
-            call.require(.write, path.bytes, on: &shard)
+        guard let call = FileCall.begin(as: credential, then: begun, on: &shard),
+            call.requireAccess(.write, to: path.bytes, on: &shard)
         else {
             return
         }
         guard path != path.home else { return call.fail(.isFolder) }
-        call.lookUp(path, on: &shard) { shard, place in
-            if place.isBelowFile { return call.fail(.notFolder) }
-            if place.isFolder, place.file == nil { return call.fail(.isFolder) }
+        call.lookUp(path, on: &shard) { shard, info in
+            if info.isBelowFile { return call.fail(.notFolder) }
+            if info.isFolder, info.file == nil { return call.fail(.isFolder) }
             // The write of the record decides. This spares the client a transfer in vain.
             guard
-                options.ifMatch.map({ place.file?.matches($0, allowsWeak: false) == true }) ?? true,
-                options.ifNoneMatch.flatMap({ place.file?.matches($0, allowsWeak: true) }) != true
+                options.ifMatch.map({ info.file?.matchesETag($0, allowsWeak: false) == true })
+                    ?? true,
+                options.ifNoneMatch.flatMap({ info.file?.matchesETag($0, allowsWeak: true) })
+                    != true
             else { return call.fail(.changed) }
-            presentTag = place.file?.tag
+            currentTag = info.file?.tag
             shard.fileStore.beginUpload(
-                to: target(path, who, on: &shard), options: options, present: place.file?.entry,
+                to: target(for: path, as: credential, on: &shard), options: options,
+                present: info.file?.entry,
                 hasQuota: !call.caller.isPrivileged, then: call.reply)
         }
     }
@@ -167,31 +181,32 @@ final class Upload {
     /// Keeps what has arrived, so that the client can resume.
     func abort() {
         file.markAsEnding()
-        flush { _ in self.endUnfinished() }
+        flush { _ in self.closePartialFile() }
     }
 
-    private func endUnfinished() {
+    private func closePartialFile() {
         file.end(keeping: failure == nil || failure == .diskFull)
     }
 
     /// Writes what is left, and then the record of the file.
-    func finish(then: @escaping FileReply<FileRecord>) {
+    func finish(then: @escaping FileCompletion<FileRecord>) {
         flush { shard in
-            self.client.refresh(on: &shard)
-            guard let call = FileCall.begin(as: self.client.who, then, on: &shard) else {
-                return self.endUnfinished()
+            self.client.endCredentialIfRevoked(on: &shard)
+            guard let call = FileCall.begin(as: self.client.credential, then: then, on: &shard)
+            else {
+                return self.closePartialFile()
             }
             if let failure = self.failure {
-                self.endUnfinished()
+                self.closePartialFile()
                 return call.fail(failure)
             }
             self.file.commitVersion(
-                then: shard.inbox.makeCallback { self.writeRecord($1, call, on: &$0) })
+                then: shard.inbox.makeCallback { self.writeRecord($1, call: call, on: &$0) })
         }
     }
 
     private func writeRecord(
-        _ published: Result<(FileEntry, HeldVersion), FileFailure>, _ call: FileCall<FileRecord>,
+        _ published: Result<(FileEntry, HeldVersion), FileFailure>, call: FileCall<FileRecord>,
         on shard: inout Shard
     ) {
         guard case .success(let (bytes, held)) = published else {
@@ -216,7 +231,7 @@ final class Upload {
             self.file.end(keeping: false, isStored: isStored)
             if case .success(let tag?) = result { (record.version, record.stamp) = tag }
             // The checksums of ever shorter beginnings of a file would spell it out.
-            if self.options.start != .at(0), !call.admits(.read, record.key, on: &shard) {
+            if self.options.start != .at(0), !call.hasAccess(.read, to: record.key, on: &shard) {
                 record.entry.sha256 = ""
             }
             call.reply(result.map { _ in record })

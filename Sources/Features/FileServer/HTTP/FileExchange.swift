@@ -13,7 +13,7 @@ import Wire
 /// that sends faster than the disk writes is not read from.
 final class FileExchange: UploadReceiver {
     private let connection: UInt32
-    private(set) var shape: ReplyFormat
+    private(set) var format: ReplyFormat
     /// The reply has been written, or the connection is closed.
     private(set) var isOver = false
     var tokenRefusal: ErrorText?
@@ -27,7 +27,7 @@ final class FileExchange: UploadReceiver {
     var upload: Upload?
 
     /// The part of the body that was taken from the input, and not yet by the upload.
-    var early: ArraySlice<UInt8> = []
+    var bufferedBody: ArraySlice<UInt8> = []
     var remaining = 0
     var chunks: HTTPChunkedDecoder?
     /// The connection stays open if the whole body is read.
@@ -37,9 +37,9 @@ final class FileExchange: UploadReceiver {
 
     var hasWholeBody: Bool { remaining == 0 && chunks == nil }
 
-    init(_ connection: Connection, _ shape: ReplyFormat) {
+    init(_ connection: Connection, _ format: ReplyFormat) {
         self.connection = connection.number
-        self.shape = shape
+        self.format = format
     }
 
     func resume(on shard: inout Shard) {
@@ -49,16 +49,18 @@ final class FileExchange: UploadReceiver {
         shard.makeRunnable(connection)
     }
 
-    /// The receiver of a verb's result. It answers a failure itself.
-    func replying<Value>(_ step: @escaping (inout Shard, Connection, Value) -> Void) -> FileReply<
-        Value
-    > {
+    /// The receiver of an operation's result. It answers a failure itself.
+    func replyOnSuccess<Value>(_ step: @escaping (inout Shard, Connection, Value) -> Void)
+        -> FileCompletion<
+            Value
+        >
+    {
         { shard, result in
             guard !self.isOver else { return }
             self.next = { shard, connection in
                 switch result {
                 case .success(let value): step(&shard, connection, value)
-                case .failure(let failure): self.refuse(connection, failure, on: &shard)
+                case .failure(let failure): self.sendError(connection, failure: failure, on: &shard)
                 }
             }
             self.resume(on: &shard)
@@ -72,23 +74,25 @@ final class FileExchange: UploadReceiver {
             next.take()?(&shard, connection)
         }
         if let download {
-            switch download.send(to: connection, on: &shard) {
+            switch download.sendNextPiece(to: connection, on: &shard) {
             case .more: break
-            case .done: end(connection, on: &shard)
+            case .done: finish(connection, on: &shard)
             case .failed: shard.close(connection)
             }
         }
         guard let upload else { return }
-        let taken = unsafe early.withUnsafeBytes { unsafe upload.write($0.bytes) }
-        early = taken == early.count ? [] : early.dropFirst(taken)
-        if upload.failure != nil || hasWholeBody && early.isEmpty {
+        let written = unsafe bufferedBody.withUnsafeBytes { unsafe upload.write($0.bytes) }
+        bufferedBody = written == bufferedBody.count ? [] : bufferedBody.dropFirst(written)
+        if upload.failure != nil || hasWholeBody && bufferedBody.isEmpty {
             self.upload = nil
             upload.finish(
-                then: replying { shard, connection, file in
+                then: replyOnSuccess { shard, connection, file in
                     let tag = String(decoding: file.tag, as: UTF8.self)
-                    self.end(connection, .created, file.entry.json, [("ETag", tag)], on: &shard)
+                    self.sendReply(
+                        connection, status: .created, body: file.entry.json,
+                        fields: [("ETag", tag)], on: &shard)
                 })
-        } else if early.isEmpty {
+        } else if bufferedBody.isEmpty {
             connection.phase = .body
         }
     }
@@ -119,17 +123,17 @@ final class FileExchange: UploadReceiver {
             connection.refuseRequest(violation.status, ErrorText(violation.message), on: &shard)
             return used
         }
-        let taken = upload.write(bytes.extracting(data))
+        let written = upload.write(bytes.extracting(data))
         if remaining > 0 {
-            remaining = remaining - taken
-            used = taken
-        } else if taken < data.count {
+            remaining = remaining - written
+            used = written
+        } else if written < data.count {
             // The decoder cannot take bytes back.
-            early = Array(bytes.extracting(data.dropFirst(taken)))[...]
+            bufferedBody = Array(bytes.extracting(data.dropFirst(written)))[...]
         }
         received += used
-        connection.refundTurnShare(copiedBytes: taken)
-        if taken < data.count { connection.phase = .streaming }
+        connection.refundTurnShare(copiedBytes: written)
+        if written < data.count { connection.phase = .streaming }
         if hasWholeBody { resume(on: &shard) }
         return used
     }
@@ -142,26 +146,28 @@ final class FileExchange: UploadReceiver {
 
     // MARK: Replies
 
-    func beginHead(
-        _ connection: Connection, _ status: HTTPStatus, _ fields: [(StaticString, String)],
+    func sendHead(
+        _ connection: Connection, status: HTTPStatus, fields: [(StaticString, String)],
         length: Int?, on shard: inout Shard
     ) {
-        var writer = unsafe startHead(connection, status, fields, on: &shard)
+        var writer = unsafe beginHead(connection, status: status, fields: fields, on: &shard)
         if let length { HTTPReplyHead.writeFramingField(.length(UInt64(length)), into: &writer) }
-        if shape.contains(.withToken) { KeyRoute.writeToken(shape, into: &writer, on: &shard) }
+        if format.contains(.withToken) {
+            KeyRoute.writeConsistencyToken(format, into: &writer, on: &shard)
+        }
         HTTPReplyHead.writeEnd(into: &writer)
         shard.commitOutput(connection, from: writer)
     }
 
     @unsafe @_lifetime(immortal)
-    private func startHead(
-        _ connection: Connection, _ status: HTTPStatus, _ fields: [(StaticString, String)],
+    private func beginHead(
+        _ connection: Connection, status: HTTPStatus, fields: [(StaticString, String)],
         on shard: inout Shard
     ) -> ByteWriter {
         if keepsAlive, hasWholeBody, !shard.acceptsNoMoreRequests {
-            shape.remove(.closes)
+            format.remove(.closes)
         }
-        var writer = unsafe connection.beginReply(shape, status, on: &shard)
+        var writer = unsafe connection.beginReply(format, status, on: &shard)
         for (name, value) in fields + self.fields {
             let bytes = Array(value.utf8)
             HTTPReplyHead.writeField(name, bytes.bytes, into: &writer)
@@ -169,20 +175,21 @@ final class FileExchange: UploadReceiver {
         return writer
     }
 
-    func end(
-        _ connection: Connection, _ status: HTTPStatus, _ body: [UInt8],
-        _ fields: [(StaticString, String)] = [], type: String = "application/json",
+    func sendReply(
+        _ connection: Connection, status: HTTPStatus, body: [UInt8],
+        fields: [(StaticString, String)] = [], type: String = "application/json",
         on shard: inout Shard
     ) {
-        beginHead(
-            connection, status, [("Content-Type", type)] + fields, length: body.count, on: &shard)
-        if !shape.contains(.headOnly), !shard.appendOutput(connection, text: LongText(body)) {
+        sendHead(
+            connection, status: status, fields: [("Content-Type", type)] + fields,
+            length: body.count, on: &shard)
+        if !format.contains(.headOnly), !shard.appendOutput(connection, text: LongText(body)) {
             shard.close(connection)
         }
-        end(connection, on: &shard)
+        finish(connection, on: &shard)
     }
 
-    func refuse(_ connection: Connection, _ failure: FileFailure, on shard: inout Shard) {
+    func sendError(_ connection: Connection, failure: FileFailure, on shard: inout Shard) {
         let status: HTTPStatus =
             switch failure {
             case .notFound: .notFound
@@ -195,20 +202,22 @@ final class FileExchange: UploadReceiver {
             case .tooLarge, .overQuota, .diskFull, .noCapacity: .insufficientStorage
             case .unavailable: .serviceUnavailable
             }
-        let writer = unsafe startHead(
-            connection, status, status == .serviceUnavailable ? [("Retry-After", "1")] : [],
+        let writer = unsafe beginHead(
+            connection, status: status,
+            fields: status == .serviceUnavailable ? [("Retry-After", "1")] : [],
             on: &shard)
         let message = failure == .signedOut ? tokenRefusal : nil
         if status.isReportable, let request {
             shard.describePendingRefusal(as: request, on: connection)
         }
-        connection.finishError(
-            shape, status, message ?? ErrorText(failure.message), writer, on: &shard)
-        end(connection, on: &shard)
+        connection.finishErrorReply(
+            format, status, message: message ?? ErrorText(failure.message), writer: writer,
+            on: &shard)
+        finish(connection, on: &shard)
     }
 
-    func end(_ connection: Connection, on shard: inout Shard) {
-        if shape.contains(.closes) { connection.closeAfterReply() }
+    func finish(_ connection: Connection, on shard: inout Shard) {
+        if format.contains(.closes) { connection.closeAfterReply() }
         cancel(for: connection, on: &shard)
     }
 

@@ -11,81 +11,97 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// `/file/…`: turns a request into a verb on files, and its result into a reply.
+/// `/file/…`: turns a request into an operation on files, and its result into a reply.
 enum FileRoutes {
     private static var entriesMax: Int { 1000 }
 
     static func serveFile(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
-        guard !shard.isLoading else { return connection.replyLoading(shape, on: &shard) }
+        guard !shard.isLoading else { return connection.replyLoading(format, on: &shard) }
         let scratch = shard.requestScratch
         guard let target = FileTarget(request, scratch: scratch), let path = FilePath(target.path)
         else {
             return connection.replyError(
-                shape, .badRequest, ErrorText(FileFailure.badPath.message), on: &shard)
+                format, .badRequest, message: ErrorText(FileFailure.badPath.message), on: &shard)
         }
         if let refusal = target.refusal {
-            return connection.replyError(shape, .badRequest, refusal, on: &shard)
+            return connection.replyError(format, .badRequest, message: refusal, on: &shard)
         }
         let token = request.parameter("access_token", scratch: scratch).map { Array($0.utf8) }
-        let who = Authorization.credential(connection, request, accessToken: token, on: &shard)
+        let credential = Authorization.credential(
+            connection, request, accessToken: token, on: &shard)
         let writes = request.method == .put || request.method == .delete
         let exchange = FileExchange(
-            connection, shard.store.isInCluster && writes ? shape.union(.withToken) : shape)
-        if !who.hasSignedIn {
-            exchange.tokenRefusal = Authorization.tokenRefusal(request, token, on: &shard)
+            connection, shard.store.isInCluster && writes ? format.union(.withToken) : format)
+        if !credential.hasSignedIn {
+            exchange.tokenRefusal = Authorization.tokenRefusal(
+                request, accessToken: token, on: &shard)
         }
-        exchange.request = RefusedRequests.describe(connection, request, on: &shard)
+        exchange.request = RefusedRequests.activityEvent(
+            for: connection, request: request, on: &shard)
         shard.beginResponse(exchange, on: connection)
         var address = IPAddress(high: 0, low: 0)
-        if !who.hasSignedIn {
+        if !credential.hasSignedIn {
             address = shard.clientAddress(of: request, on: connection)
         }
         let client = TransferClient(
-            who, Tenant(who.caller(atMs: shard.turn.wallMs), network: address.network), on: &shard)
+            credential,
+            Tenant(credential.caller(atMs: shard.turn.wallMs), network: address.network), on: &shard
+        )
         switch (request.method, target.isFolder) {
-        case (.put, false): putFile(path, target, request, for: client, exchange, on: &shard)
+        case (.put, false):
+            putFile(
+                path, target: target, request: request, for: client, exchange: exchange, on: &shard)
         case (.put, true):
             FileTree.makeFolder(
-                path, as: who, on: &shard, then: answering(exchange, .created, "{\"created\":1}"))
+                path, as: credential, on: &shard,
+                then: replyOnSuccess(to: exchange, status: .created, json: "{\"created\":1}"))
         case (.delete, false):
             FileTree.deleteFile(
-                path, ifMatch: target.ifMatch, ifNoneMatch: target.ifNoneMatch, as: who, on: &shard,
-                then: answering(exchange, .ok, "{\"deleted\":1}"))
+                path, ifMatch: target.ifMatch, ifNoneMatch: target.ifNoneMatch, as: credential,
+                on: &shard,
+                then: replyOnSuccess(to: exchange, status: .ok, json: "{\"deleted\":1}"))
         case (.delete, true):
             FileTree.removeFolder(
-                path, as: who, on: &shard, then: answering(exchange, .ok, "{\"deleted\":1}"))
-        case (_, true): getFolder(path, target, for: client, exchange, on: &shard)
-        case (_, false): getFile(path, target, for: client, exchange, on: &shard)
+                path, as: credential, on: &shard,
+                then: replyOnSuccess(to: exchange, status: .ok, json: "{\"deleted\":1}"))
+        case (_, true): getFolder(path, target: target, for: client, exchange: exchange, on: &shard)
+        case (_, false): getFile(path, target: target, for: client, exchange: exchange, on: &shard)
         }
     }
 
-    private static func answering(_ exchange: FileExchange, _ status: HTTPStatus, _ json: String)
-        -> FileReply<Void>
+    private static func replyOnSuccess(to exchange: FileExchange, status: HTTPStatus, json: String)
+        -> FileCompletion<Void>
     {
-        exchange.replying { shard, connection, _ in
-            exchange.end(connection, status, Array(json.utf8), on: &shard)
+        exchange.replyOnSuccess { shard, connection, _ in
+            exchange.sendReply(connection, status: status, body: Array(json.utf8), on: &shard)
         }
     }
 
     private static func getFolder(
-        _ path: FilePath, _ target: FileTarget, for client: TransferClient,
-        _ exchange: FileExchange, on shard: inout Shard
+        _ path: FilePath, target: FileTarget, for client: TransferClient,
+        exchange: FileExchange, on shard: inout Shard
     ) {
-        let fail: FileReply<Void> = exchange.replying { _, _, _ in }
-        guard let memory = TransferMemory.make(of: 16 << 10, for: client.payer, fail, on: &shard)
+        let fail: FileCompletion<Void> = exchange.replyOnSuccess { _, _, _ in }
+        guard
+            let memory = TransferMemory.reserve(
+                forSize: 16 << 10, for: client.tenant, then: fail, on: &shard)
         else { return }
         let limit = min(target.limit, entriesMax)
         FileTree.listFolder(
-            path, after: target.after, limit: limit, in: memory, as: client.who, on: &shard,
-            then: exchange.replying { replyPage($2, limit: limit, memory, $1, exchange, on: &$0) })
+            path, after: target.after, limit: limit, in: memory, as: client.credential, on: &shard,
+            then: exchange.replyOnSuccess { shard, connection, page in
+                replyFolderPage(
+                    page, limit: limit, memory: memory, to: connection, exchange: exchange,
+                    on: &shard)
+            })
     }
 
-    private static func replyPage(
-        _ page: FolderPage, limit: Int, _ memory: TransferMemory, _ connection: Connection,
-        _ exchange: FileExchange, on shard: inout Shard
+    private static func replyFolderPage(
+        _ page: FolderPage, limit: Int, memory: TransferMemory, to connection: Connection,
+        exchange: FileExchange, on shard: inout Shard
     ) {
         var listing = JSONText(["entries": page.entries.map { JSONText(unchecked: $0.json) }])
         var fields: [(StaticString, String)] = [("Cache-Control", "no-store")]
@@ -98,33 +114,35 @@ enum FileRoutes {
         }
         let json = listing.bytes
         fields.append(("Content-Type", "application/json"))
-        exchange.beginHead(connection, .ok, fields, length: json.count, on: &shard)
+        exchange.sendHead(connection, status: .ok, fields: fields, length: json.count, on: &shard)
         let text = memory.makePiece(json.count)
         unsafe UnsafeMutableRawBufferPointer(mutating: text.bytes).copyBytes(from: json)
-        if !exchange.shape.contains(.headOnly),
+        if !exchange.format.contains(.headOnly),
             !shard.appendOutput(connection, part: LongPart(text, 0..<json.count))
         {
             shard.close(connection)
         }
-        exchange.end(connection, on: &shard)
+        exchange.finish(connection, on: &shard)
     }
 
     // MARK: Reading
 
     private static func getFile(
-        _ path: FilePath, _ target: FileTarget, for client: TransferClient,
-        _ exchange: FileExchange, on shard: inout Shard
+        _ path: FilePath, target: FileTarget, for client: TransferClient,
+        exchange: FileExchange, on shard: inout Shard
     ) {
-        let who = client.who
+        let credential = client.credential
         let find = { (shard: inout Shard) in
             FileTree.findFile(
-                path, as: who, on: &shard,
-                then: exchange.replying {
-                    replyFile($2, at: path, target, for: client, $1, exchange, on: &$0)
+                path, as: credential, on: &shard,
+                then: exchange.replyOnSuccess { shard, connection, file in
+                    replyFile(
+                        file, at: path, target: target, for: client, to: connection,
+                        exchange: exchange, on: &shard)
                 })
         }
-        guard exchange.shape.contains(.headOnly) else { return find(&shard) }
-        Upload.partialSize(path, as: who, on: &shard) { shard, result in
+        guard exchange.format.contains(.headOnly) else { return find(&shard) }
+        Upload.fetchPartialSize(path, as: credential, on: &shard) { shard, result in
             if case .success(let size?) = result {
                 exchange.fields = [("Upload-Offset", "\(size)")]
             }
@@ -133,8 +151,8 @@ enum FileRoutes {
     }
 
     private static func replyFile(
-        _ file: FileRecord, at path: FilePath, _ target: FileTarget, for client: TransferClient,
-        _ connection: Connection, _ exchange: FileExchange, on shard: inout Shard
+        _ file: FileRecord, at path: FilePath, target: FileTarget, for client: TransferClient,
+        to connection: Connection, exchange: FileExchange, on shard: inout Shard
     ) {
         let entry = file.entry
         let tag = String(decoding: file.tag, as: UTF8.self)
@@ -148,13 +166,15 @@ enum FileRoutes {
             ("Content-Security-Policy", "sandbox; default-src 'none'"), ("Accept-Ranges", "bytes"),
         ]
         switch verdict {
-        case .preconditionFailed: return exchange.refuse(connection, .changed, on: &shard)
+        case .preconditionFailed:
+            return exchange.sendError(connection, failure: .changed, on: &shard)
         case .notModified:
-            exchange.beginHead(connection, .notModified, fields, length: nil, on: &shard)
-            return exchange.end(connection, on: &shard)
+            exchange.sendHead(
+                connection, status: .notModified, fields: fields, length: nil, on: &shard)
+            return exchange.finish(connection, on: &shard)
         case .rangeNotSatisfiable:
             exchange.fields.append(("Content-Range", "bytes */\(entry.size)"))
-            return exchange.refuse(connection, .badOffset, on: &shard)
+            return exchange.sendError(connection, failure: .badOffset, on: &shard)
         case .whole:
             status = .ok
             range = 0..<entry.size
@@ -165,14 +185,16 @@ enum FileRoutes {
                 ("Content-Range", "bytes \(part.lowerBound)-\(part.upperBound - 1)/\(entry.size)"))
         }
         fields.append(("Content-Type", entry.type))
-        guard !exchange.shape.contains(.headOnly) else {
-            exchange.beginHead(connection, status, fields, length: range.count, on: &shard)
-            return exchange.end(connection, on: &shard)
+        guard !exchange.format.contains(.headOnly) else {
+            exchange.sendHead(
+                connection, status: status, fields: fields, length: range.count, on: &shard)
+            return exchange.finish(connection, on: &shard)
         }
         Download.begin(
             entry, range, at: path, for: client, on: &shard,
-            then: exchange.replying { shard, connection, download in
-                exchange.beginHead(connection, status, fields, length: range.count, on: &shard)
+            then: exchange.replyOnSuccess { shard, connection, download in
+                exchange.sendHead(
+                    connection, status: status, fields: fields, length: range.count, on: &shard)
                 download.onReady = { exchange.resume(on: &$0) }
                 exchange.download = download
             })
@@ -181,8 +203,8 @@ enum FileRoutes {
     // MARK: Writing
 
     private static func putFile(
-        _ path: FilePath, _ target: FileTarget, _ request: borrowing Request,
-        for client: TransferClient, _ exchange: FileExchange, on shard: inout Shard
+        _ path: FilePath, target: FileTarget, request: borrowing Request,
+        for client: TransferClient, exchange: FileExchange, on shard: inout Shard
     ) {
         var options = UploadOptions()
         options.start = .at(target.offset)
@@ -191,13 +213,13 @@ enum FileRoutes {
         options.ifMatch = target.ifMatch
         options.ifNoneMatch = target.ifNoneMatch
         options.size = target.length.map { target.offset + $0 }
-        exchange.early = Array(request.bodySpan)[...]
-        exchange.remaining = (target.length ?? 0) - exchange.early.count
+        exchange.bufferedBody = Array(request.bodySpan)[...]
+        exchange.remaining = (target.length ?? 0) - exchange.bufferedBody.count
         if target.length == nil { exchange.chunks = HTTPChunkedDecoder() }
-        let asks = request.expectsContinue && !exchange.hasWholeBody
-        let proceed: FileReply<Upload> = exchange.replying { shard, connection, upload in
+        let awaitsContinue = request.expectsContinue && !exchange.hasWholeBody
+        let proceed: FileCompletion<Upload> = exchange.replyOnSuccess { shard, connection, upload in
             upload.onReady = { exchange.resume(on: &$0) }
-            guard asks else { return }
+            guard awaitsContinue else { return }
             var writer = unsafe shard.outputWriter(for: connection)
             writer.write(HTTPReplyHead.continueLine)
             shard.commitOutput(connection, from: writer)
@@ -207,7 +229,7 @@ enum FileRoutes {
                 if exchange.isOver { return upload.abort() }
                 exchange.upload = upload
             } else {
-                exchange.early = []
+                exchange.bufferedBody = []
             }
             proceed(&shard, result)
         }
@@ -216,38 +238,42 @@ enum FileRoutes {
     // MARK: Other nodes
 
     /// `POST /cluster/file`: another member asks for a piece.
-    static func servePiece(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    static func servePieceToPeer(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         let port = shard.filePort
         let files = shard.fileStore
         let memory = shard.clientMemory
-        guard let question = port.decryptRequest(request.bodySpan),
-            case let words = question.text.split(separator: " "),
-            words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
+        guard let query = port.decryptRequest(request.bodySpan),
+            case let tokens = query.text.split(separator: " "),
+            tokens.count == 2, let id = VersionID(tokens[0]), let offset = Int(tokens[1])
         else {
             return connection.replyError(
-                shape, .forbidden, "Only nodes of the cluster may request this", on: &shard)
+                format, .forbidden, message: "Only nodes of the cluster may request this",
+                on: &shard)
         }
         shard.endPacing(connection)
         guard files.hasStarted, !files.hasFailed else {
-            return connection.replyError(shape, .notFound, "This node has no files", on: &shard)
+            return connection.replyError(
+                format, .notFound, message: "This node has no files", on: &shard)
         }
         guard memory.tryAcquire(FileStore.pieceBytes, for: .backend) else {
             return connection.replyError(
-                shape, .serviceUnavailable, ErrorText(Outcome.outOfClientMemory), on: &shard)
+                format, .serviceUnavailable, message: ErrorText(Outcome.outOfClientMemory),
+                on: &shard)
         }
-        let exchange = FileExchange(connection, shape)
+        let exchange = FileExchange(connection, format)
         shard.beginResponse(exchange, on: connection)
         let reply = shard.inbox.makeCallback(
-            exchange.replying { (shard, connection, sealed: [UInt8]) in
-                exchange.end(connection, .ok, sealed, type: "application/octet-stream", on: &shard)
+            exchange.replyOnSuccess { (shard, connection, sealed: [UInt8]) in
+                exchange.sendReply(
+                    connection, status: .ok, body: sealed, type: "application/octet-stream",
+                    on: &shard)
             })
         files.runOnWorker {
             let piece = files.readPieceForPeer(of: id, at: offset)
-            reply(
-                piece.map { .success(port.encryptReply($0, to: question)) } ?? .failure(.notFound))
+            reply(piece.map { .success(port.encryptReply($0, to: query)) } ?? .failure(.notFound))
             memory.release(FileStore.pieceBytes, from: .backend)
         }
     }

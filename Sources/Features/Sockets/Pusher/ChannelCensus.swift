@@ -49,7 +49,7 @@ struct ChannelCensus: ShardJob {
     }
 
     /// Asks all living nodes. `then` gets nil if one of them fails.
-    static func take(
+    static func countInCluster(
         _ query: Census.Query, on shard: inout Shard, then: @escaping (inout Shard, Census?) -> Void
     ) {
         let others = shard.clusterNodes.filter { $0.isAlive && !$0.isMe }
@@ -57,8 +57,8 @@ struct ChannelCensus: ShardJob {
         let add = { (shard: inout Shard, part: Census?) in
             parts.append(part)
             guard parts.count > others.count else { return }
-            let answers = parts.compactMap(\.self)
-            then(&shard, answers.count == parts.count ? Census(joining: answers) : nil)
+            let replies = parts.compactMap(\.self)
+            then(&shard, replies.count == parts.count ? Census(joining: replies) : nil)
         }
         for node in others {
             shard.callPeer(
@@ -73,20 +73,20 @@ struct ChannelCensus: ShardJob {
                 }
             }
         }
-        takeOwn(query, on: &shard, then: add)
+        countOnThisNode(query, on: &shard, then: add)
     }
 
-    static func serve(_ flow: Flow, _ request: [UInt8], on shard: inout Shard) {
-        var read = Unpacker(request)
-        let query = Census.Query(from: &read)
-        guard read.isValid else { return shard.closeFlow(flow) }
-        takeOwn(query, on: &shard) { shard, census in
+    static func servePeerQuery(_ flow: Flow, request: [UInt8], on shard: inout Shard) {
+        var unpacker = Unpacker(request)
+        let query = Census.Query(from: &unpacker)
+        guard unpacker.isValid else { return shard.closeFlow(flow) }
+        countOnThisNode(query, on: &shard) { shard, census in
             shard.sendFlowMessage(census.packed, on: flow)
             shard.closeFlow(flow)
         }
     }
 
-    private static func takeOwn(
+    private static func countOnThisNode(
         _ query: Census.Query, on shard: inout Shard, then: @escaping (inout Shard, Census) -> Void
     ) {
         var walks: [PrefixWalk] = []

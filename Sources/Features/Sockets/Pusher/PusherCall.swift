@@ -15,54 +15,59 @@ struct PusherCall {
     private let ticket: UInt64
 
     /// `/apps/ID/…`
-    static func serve(
-        for app: PusherApp, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat, on shard: inout Shard
+    static func serveAPI(
+        of app: PusherApp, for connection: Connection, request: borrowing Request,
+        format: ReplyFormat, on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
+        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
         let target = Array(request.rawTarget)
         do throws(APIRefusal) {
             let head = try APIRequest(
                 request.method, target: target, for: app, atMs: shard.turn.wallMs)
             let call = try APICall(head, body: Array(request.bodySpan), for: app)
-            begin(call, connection, shape, on: &shard)
+            execute(call, for: connection, format: format, on: &shard)
         } catch {
-            connection.replyError(shape, error.status, ErrorText(error.message), on: &shard)
+            connection.replyError(
+                format, error.status, message: ErrorText(error.message), on: &shard)
         }
     }
 
     /// `GET /admin/channels`
-    static func serveChannels(
-        of app: PusherApp?, _ connection: Connection, _ request: borrowing Request,
-        _ shape: ReplyFormat, on shard: inout Shard
+    static func serveChannelList(
+        of app: PusherApp?, for connection: Connection, request: borrowing Request,
+        format: ReplyFormat, on shard: inout Shard
     ) {
-        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
+        if shard.isLoading { return connection.replyLoading(format, on: &shard) }
         let scratch = shard.requestScratch
         let prefix = request.parameter("prefix", scratch: scratch) ?? ""
-        begin(APICall(overviewOf: app, prefix: Array(prefix.utf8)), connection, shape, on: &shard)
+        execute(
+            APICall(overviewOf: app, prefix: Array(prefix.utf8)), for: connection, format: format,
+            on: &shard)
     }
 
-    private static func begin(
-        _ call: APICall, _ connection: Connection, _ shape: ReplyFormat, on shard: inout Shard
+    private static func execute(
+        _ call: APICall, for connection: Connection, format: ReplyFormat, on shard: inout Shard
     ) {
-        if let why = shard.notReadyReason, why == .wrongData || !call.messages.isEmpty {
-            return UnfitNode.replyUnfit(why, connection, shape, on: &shard)
+        if let reason = shard.notReadyReason, reason == .wrongData || !call.messages.isEmpty {
+            return ReadinessGate.replyNotReady(reason, to: connection, format: format, on: &shard)
         }
         // The pause keeps a connection's events in order, and bounds what it holds to one request.
         guard
-            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape, pauses: true)
+            let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format, pauses: true)
         else {
             return
         }
         let pending = PusherCall(ticket: ticket)
-        guard let query = call.query else { return pending.finish(call, Census(), on: &shard) }
-        ChannelCensus.take(query, on: &shard) { shard, census in
-            if let census { return pending.finish(call, census, on: &shard) }
+        guard let query = call.query else {
+            return pending.submitAndReply(call, census: Census(), on: &shard)
+        }
+        ChannelCensus.countInCluster(query, on: &shard) { shard, census in
+            if let census { return pending.submitAndReply(call, census: census, on: &shard) }
             pending.refuse(.serviceUnavailable, "A node of the cluster does not answer", on: &shard)
         }
     }
 
-    private func finish(_ call: APICall, _ census: Census, on shard: inout Shard) {
+    private func submitAndReply(_ call: APICall, census: Census, on shard: inout Shard) {
         do throws(APIRefusal) {
             let reply = try call.replyBody(with: census)
             submitAll(.put, call.records, on: &shard) { shard in
@@ -89,9 +94,9 @@ struct PusherCall {
         let ttlMs = kind == .put ? PusherLimits.cacheMs : 0
         for write in first {
             PusherTable.submit(kind, write.key, value: write.value, ttlMs: ttlMs, on: &shard) {
-                shard, answer in
-                let status = answer?.status ?? .serviceUnavailable
-                if status.rawValue >= 300 { refusal = unsafe (status, answer?.error ?? .tooBusy) }
+                shard, result in
+                let status = result?.status ?? .serviceUnavailable
+                if status.rawValue >= 300 { refusal = unsafe (status, result?.error ?? .tooBusy) }
                 left -= 1
                 guard left == 0 else { return }
                 if let refusal { return refuse(refusal.status, refusal.message, on: &shard) }
@@ -104,9 +109,9 @@ struct PusherCall {
     }
 
     private func refuse(_ status: HTTPStatus, _ message: ErrorText, on shard: inout Shard) {
-        let isPassing = status == .tooManyRequests || status == .serviceUnavailable
+        let isTemporary = status == .tooManyRequests || status == .serviceUnavailable
         shard.sendReply(
-            status: status, extras: isPassing ? .retrySoon : .none, body: .error(message),
+            status: status, extras: isTemporary ? .retrySoon : .none, body: .error(message),
             ticket: ticket)
     }
 }

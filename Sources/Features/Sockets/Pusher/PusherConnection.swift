@@ -12,13 +12,13 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// A WebSocket that speaks Pusher's protocol. `PusherClient` decides, and this carries its actions
-/// out on the connection's stream. The stream has the node's own rights, and only topics of the
-/// table `pusher`.
+/// A WebSocket that speaks Pusher's protocol. `PusherClient` decides, and this executes its actions
+/// on the connection's stream. The stream has the node's own rights, and only topics of the table
+/// `pusher`.
 final class PusherConnection: StreamTranslator {
     /// So much of a client's state is part of what every connection costs.
     private static let freeBytes = 384
-    /// The frames of 64 short answers.
+    /// The frames of 64 short replies.
     private static let unsentBytesMax = 16 << 10
 
     private let session: WebSocketSession
@@ -44,33 +44,33 @@ final class PusherConnection: StreamTranslator {
     }
 
     /// Opens the stream, and greets the client or refuses it.
-    func begin(refusing refusal: PusherClose?, on shard: inout Shard) {
+    func open(refusing refusal: PusherClose?, on shard: inout Shard) {
         session.pusher = self
-        let listener = Streams.Listener(
+        let subscriber = Streams.SubscriberOptions(
             credential: Credential(caller: .nodeComponent(.pusher)),
             network: session.address.network)
         guard !shard.isLoading,
-            Translation.openStream(connection, translatedBy: self, listener, on: &shard)
+            Translation.openStream(connection, translatedBy: self, options: subscriber, on: &shard)
         else {
             if !shard.isLoading {
                 shard.recordRefusal(
-                    connection, status: .serviceUnavailable, error: .noRoomForStream)
+                    connection, status: .serviceUnavailable, error: .noCapacityForStream)
             }
-            return session.end(.tryAgainLater, PusherClose.overCapacity.reason, on: &shard)
+            return session.beginClose(.tryAgainLater, PusherClose.overCapacity.reason, on: &shard)
         }
-        step(on: &shard) { [refusal.map(PusherClient.Action.close) ?? $0.greeting] }
+        applyInput(on: &shard) { [refusal.map(PusherClient.Action.close) ?? $0.greeting] }
     }
 
-    /// Whether the client must read its answers before the node reads on.
+    /// Whether the client must read its replies before the node reads on.
     /// `resumeAfterOutputDrained` resumes it.
-    func hasUnreadAnswers(on shard: inout Shard) -> Bool {
+    func hasUnreadReplies(on shard: inout Shard) -> Bool {
         shard.hasUnsentEvents(connection) && unsentBytes >= Self.unsentBytesMax
     }
 
     func receive(_ message: RawSpan, on shard: inout Shard) {
         let start = Clock.cycleCount()
         let nowMs = shard.turn.nowMs
-        step(on: &shard) { $0.receive(Array(message), at: nowMs) }
+        applyInput(on: &shard) { $0.receive(Array(message), at: nowMs) }
         shard.chargeTimeIfLong(
             "pusher", of: connection, since: start, to: .nobody, at: session.address)
     }
@@ -84,12 +84,12 @@ final class PusherConnection: StreamTranslator {
     }
 
     func receiveEvent(_ text: [UInt8], of key: [UInt8], in shard: inout Shard) {
-        step(on: &shard) { $0.receiveEvent(text, of: key) }
+        applyInput(on: &shard) { $0.receiveEvent(text, of: key) }
     }
 
     func didSubscribe(to topic: [UInt8], isKey: Bool, in shard: inout Shard) {
         guard let key = ChannelKey(topic) else { return }
-        step(on: &shard) { client in
+        applyInput(on: &shard) { client in
             guard case .member(let channel, _) = key else {
                 return client.didStartListening(to: .messages(key))
             }
@@ -99,96 +99,102 @@ final class PusherConnection: StreamTranslator {
 
     func beginResync() { client.beginMemberResync() }
 
-    func didMissEvent(in shard: inout Shard) { step(on: &shard) { _ in [.close(.missedEvents)] } }
+    func didMissEvent(in shard: inout Shard) {
+        applyInput(on: &shard) { _ in [.close(.missedEvents)] }
+    }
 
     // MARK: Actions
 
     /// Gives the client an input, unless its connection has ended meanwhile.
-    private func step(on shard: inout Shard, _ input: (inout PusherClient) -> [PusherClient.Action])
-    {
+    private func applyInput(
+        on shard: inout Shard, _ input: (inout PusherClient) -> [PusherClient.Action]
+    ) {
         guard let stream else { return }
-        let payer = client.tenant
+        let tenant = client.tenant
         let actions = input(&client)
         // The client has shown a signature.
-        if client.tenant != payer {
+        if client.tenant != tenant {
             shard.setTenant(client.tenant, of: connection)
             held = nil
-            StreamMemory.moveTopicMemory(of: stream, on: &shard)
+            StreamMemory.chargeTopicsToNewTenant(of: stream, on: &shard)
         }
-        guard countMemory(for: stream, on: &shard) else {
-            return close(.overCapacity, stream, on: &shard)
+        guard tryChargeMemory(for: stream, on: &shard) else {
+            return close(because: .overCapacity, stream: stream, on: &shard)
         }
-        for action in actions where self.stream != nil { carryOut(action, stream, on: &shard) }
+        for action in actions where self.stream != nil { execute(action, for: stream, on: &shard) }
     }
 
     /// Counts the client's state as client memory. False: that, or its tenant's share, is used up.
-    private func countMemory(for stream: SubscriberID, on shard: inout Shard) -> Bool {
+    private func tryChargeMemory(for stream: SubscriberID, on shard: inout Shard) -> Bool {
         let more = max(0, client.byteCount - Self.freeBytes) - (held?.count ?? 0)
         guard more > 0 else {
             if more < 0 { held?.shrink(by: -more) }
             return true
         }
-        let memory = held ?? StreamMemory.memory(for: stream, on: &shard)
+        let memory = held ?? StreamMemory.makeReservation(for: stream, on: &shard)
         held = memory
         return memory.tryGrow(by: more)
     }
 
-    private func carryOut(
-        _ action: PusherClient.Action, _ stream: SubscriberID, on shard: inout Shard
+    private func execute(
+        _ action: PusherClient.Action, for stream: SubscriberID, on shard: inout Shard
     ) {
-        guard let table = PusherTable.number(on: &shard) else {
-            return close(.overCapacity, stream, on: &shard)
+        guard let table = PusherTable.tableNumber(on: &shard) else {
+            return close(because: .overCapacity, stream: stream, on: &shard)
         }
         switch action {
         case .send(let text):
             if !shard.hasUnsentEvents(connection) { unsentBytes = 0 }
-            guard let bytes = Translation.sendTranslated(text, to: stream, on: &shard) else {
-                return close(.missedEvents, stream, on: &shard)
+            guard let bytes = Translation.sendTranslatorMessage(text, to: stream, on: &shard) else {
+                return close(because: .missedEvents, stream: stream, on: &shard)
             }
             unsentBytes += bytes
         case .listen(let topic):
-            var listener = Streams.Listener()
-            if case .messages = topic { listener.skipsInitial = true }
+            var subscriber = Streams.SubscriberOptions()
+            if case .messages = topic { subscriber.skipsInitial = true }
             guard
                 StreamTopics.addTopics(
-                    [Streams.Wanted(topic, in: table)], to: stream, listener, on: &shard)
+                    [Streams.RequestedTopic(topic, in: table)], to: stream, options: subscriber,
+                    on: &shard)
             else {
-                return close(.overCapacity, stream, on: &shard)
+                return close(because: .overCapacity, stream: stream, on: &shard)
             }
-            CatchUps.askNext(stream, on: &shard)
+            CatchUps.sendRequests(for: stream, on: &shard)
         case .stopListening(let topic):
             // The topic may have had one of the stream's requests, which others wait for.
-            if StreamTopics.removeTopic(Streams.Wanted(topic, in: table), from: stream, on: &shard)
+            if StreamTopics.removeTopic(
+                Streams.RequestedTopic(topic, in: table), from: stream, on: &shard)
             {
-                CatchUps.askNext(stream, on: &shard)
+                CatchUps.sendRequests(for: stream, on: &shard)
             }
         case .hold(let key, let value, let lingerMs):
             let presence = StreamPresence(
                 at: RecordName(table: table, key: key.bytes),
                 terms: .init(principal: .pusher, reach: .all, lingerMs: lingerMs, value: value))
-            PresentClients.beginPresence(stream, presence, on: &shard) { shard, refusal, isWanted in
+            PresentClients.beginPresence(of: stream, presence, on: &shard) {
+                shard, refusal, isWanted in
                 guard isWanted else { return }
-                self.step(on: &shard) { $0.didHoldPresence(key, isRefused: refusal != nil) }
+                self.applyInput(on: &shard) { $0.didHoldPresence(key, isRefused: refusal != nil) }
             }
         case .release(let key):
             let name = RecordName(table: table, key: key.bytes)
             PresentClients.releasePresences(of: stream, on: &shard) { $0.name == name }
         case .readCache(let channel):
-            PusherTable.submit(.get, .cache(channel), on: &shard) { shard, answer in
-                self.step(on: &shard) { client in
-                    guard let answer, answer.status == .ok || answer.status == .notFound else {
+            PusherTable.submit(.get, .cache(channel), on: &shard) { shard, result in
+                self.applyInput(on: &shard) { client in
+                    guard let result, result.status == .ok || result.status == .notFound else {
                         return [.close(.overCapacity)]
                     }
-                    let record = answer.status == .ok ? unsafe Array(answer.body) : nil
+                    let record = result.status == .ok ? unsafe Array(result.body) : nil
                     return client.didReadCache(channel, record: record)
                 }
             }
         case .publish(let channel, let event):
             PusherTable.submit(
                 .publish, .events(channel), value: event.value, as: .pusherClient, on: &shard
-            ) { shard, answer in
-                guard answer?.status == .accepted else {
-                    return self.step(on: &shard) { [$0.eventRefusal] }
+            ) { shard, result in
+                guard result?.status == .accepted else {
+                    return self.applyInput(on: &shard) { [$0.eventRefusal] }
                 }
                 shard.hooks.postPusherWebhook(.clientEvent(channel, event), for: self.client.tenant)
             }
@@ -198,17 +204,19 @@ final class PusherConnection: StreamTranslator {
                 TopicText.make(table: ChannelKey.table, key: $0, isKey: true)
             }
             shard.recordRefusal(connection, of: topic, status: status, because: reason)
-        case .close(let why): close(why, stream, on: &shard)
+        case .close(let reason): close(because: reason, stream: stream, on: &shard)
         }
     }
 
-    private func close(_ why: PusherClose, _ stream: SubscriberID, on shard: inout Shard) {
-        shard.recordForcedClose(of: connection, because: "\(why.reason)")
+    private func close(because reason: PusherClose, stream: SubscriberID, on shard: inout Shard) {
+        shard.recordForcedClose(of: connection, because: "\(reason.reason)")
         isClosing = true
-        if let frame = why.frame { _ = Translation.sendTranslated(frame, to: stream, on: &shard) }
+        if let frame = reason.frame {
+            _ = Translation.sendTranslatorMessage(frame, to: stream, on: &shard)
+        }
         shard.runLater(onShard: shard.shardIndex) { [session] shard in
             guard session.isActive else { return }
-            session.end(WebSocketCode(rawValue: why.code), why.reason, on: &shard)
+            session.beginClose(WebSocketCode(rawValue: reason.code), reason.reason, on: &shard)
         }
     }
 }
@@ -224,7 +232,7 @@ extension WebSocketCode {
     }
 }
 
-extension Streams.Wanted {
+extension Streams.RequestedTopic {
     fileprivate init(_ topic: PusherClient.Topic, in table: TableNumber) {
         switch topic {
         case .messages(let key): self.init(table: table, isKey: true, key: key.bytes)

@@ -15,21 +15,22 @@ final class PusherPaths: PathHandler {
 
     init(_ app: PusherApp) { self.app = app }
 
-    func takesBody(at path: RawSpan) -> Bool { isAPI(path) }
+    func acceptsBody(at path: RawSpan) -> Bool { isAPIPath(path) }
 
     /// Whether the app's backend has signed the request's head.
     func isFromBackend(_ request: borrowing Request, atMs nowMs: Int64) -> Bool {
-        guard isAPI(request.path) else { return false }
+        guard isAPIPath(request.path) else { return false }
         let target = Array(request.rawTarget)
         return (try? APIRequest(request.method, target: target, for: app, atMs: nowMs)) != nil
     }
 
-    func serve(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    func serveIfMatching(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
-        if isAPI(request.path) {
-            PusherCall.serve(for: app, connection, request, shape, on: &shard)
+        if isAPIPath(request.path) {
+            PusherCall.serveAPI(
+                of: app, for: connection, request: request, format: format, on: &shard)
             return true
         }
         guard request.path.begins(with: "/app/"), !connection.isOnOperationsListener else {
@@ -42,28 +43,29 @@ final class PusherPaths: PathHandler {
         case .none, .refused: guard isKnown else { return false }
         }
         guard
-            let session = SocketOpening.upgrade(
-                connection, request, shape, for: .pusher, as: Credential(), on: &shard)
+            let session = WebSocketUpgrade.upgrade(
+                connection, request: request, format: format, for: .pusher, as: Credential(),
+                on: &shard)
         else { return true }
         var refusal: PusherClose?
         if !isKnown {
             refusal = .unknownApp
-        } else if !speaksVersion(of: request) {
+        } else if !supportsProtocolVersion(of: request) {
             refusal = .unknownProtocol
         }
         // 0 stands for no socket.
         let client = PusherClient(
             app, socket: SocketID(rawValue: max(1, Randomness.uint64())),
             network: session.address.network, rosters: rosters)
-        PusherConnection(session, client).begin(refusing: refusal, on: &shard)
+        PusherConnection(session, client).open(refusing: refusal, on: &shard)
         return true
     }
 
-    private func isAPI(_ path: RawSpan) -> Bool {
+    private func isAPIPath(_ path: RawSpan) -> Bool {
         path.begins(with: "/apps/") && APIRequest.isAppPath(Array(path), of: app)
     }
 
-    private func speaksVersion(of request: borrowing Request) -> Bool {
+    private func supportsProtocolVersion(of request: borrowing Request) -> Bool {
         let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {

@@ -7,19 +7,19 @@ import Storage
 /// The table `pusher`, which the node reads and writes for Pusher's clients and backends.
 enum PusherTable {
     /// Nil while the node loads, or if it can have no more tables.
-    static func number(on shard: inout Shard) -> TableNumber? {
+    static func tableNumber(on shard: inout Shard) -> TableNumber? {
         if shard.isLoading { return nil }
         let name = ChannelKey.table
         return shard.store.table(name.bytes, adding: true)
     }
 
-    /// Carries out work on a key, wherever it lives. `then` gets nil if there is no room for it.
+    /// Executes work on a key, wherever it lives. `then` gets nil if there is no capacity for it.
     static func submit(
         _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
         as caller: Caller = .nodeComponent(.pusher), on shard: inout Shard,
         then: @escaping (inout Shard, WorkReply?) -> Void
     ) {
-        guard let table = number(on: &shard) else { return then(&shard, nil) }
+        guard let table = tableNumber(on: &shard) else { return then(&shard, nil) }
         unsafe shard.withWork(kind, as: caller, in: table, key: key.bytes, value: value.bytes) {
             shard, work in
             work.ttlMs = ttlMs

@@ -12,7 +12,7 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// The operations on `/ws`. Their answers may come in any order.
+/// The operations on `/ws`. Their replies may come in any order.
 extension WebSocketSession {
     /// The error for a request that needs credentials and has none that are valid.
     var tokenRefusal: ErrorText {
@@ -21,22 +21,24 @@ extension WebSocketSession {
             : "The token has expired: send {\"op\":\"auth\",\"token\":…} with a new one"
     }
 
-    func runOperation(_ message: RawSpan, on shard: inout Shard) {
+    func handleOperationMessage(_ message: RawSpan, on shard: inout Shard) {
         let caller = credential.caller(atMs: shard.turn.wallMs)
         let start = Clock.cycleCount()
         var operation: StaticString = "-"
         shard.beginTrackingRefusal(on: connection)
         switch SocketRequest.parse(message, scratch: shard.requestScratch) {
         case .request(let request):
-            if connection.logsRefusals { note(request, id: request.id, by: caller, on: &shard) }
-            if RateLimits.isWithinRate(caller, at: address, on: &shard) {
+            if connection.logsRefusals {
+                beginLogEntry(request, id: request.id, by: caller, on: &shard)
+            }
+            if RateLimits.admitOperation(of: caller, at: address, on: &shard) {
                 operation = request.operation.name
-                run(request, as: caller, on: &shard)
+                execute(request, as: caller, on: &shard)
             } else {
                 sendError(id: request.id, .tooManyRequests, .overRate, on: &shard)
             }
         case .refused(let id, let message):
-            if connection.logsRefusals { note(nil, id: id, by: caller, on: &shard) }
+            if connection.logsRefusals { beginLogEntry(nil, id: id, by: caller, on: &shard) }
             sendError(id: id, .badRequest, message, on: &shard)
         }
         if shard.endTrackingRefusal(on: connection) { recordRefusal(of: message, on: &shard) }
@@ -44,7 +46,7 @@ extension WebSocketSession {
             "ws:\(operation)", of: connection, since: start, to: caller, at: address)
     }
 
-    private func run(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
+    private func execute(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
         if shard.turn.isRestricted, shard.isRefusedForMemory(caller),
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
@@ -55,12 +57,12 @@ extension WebSocketSession {
         let kind: TableWork.Kind
         switch request.operation {
         case .ping: return sendOK(id: request.id, on: &shard)
-        case .auth: return renew(request, on: &shard)
-        case .keys: return list(request, as: caller, on: &shard)
+        case .auth: return renewToken(request, on: &shard)
+        case .keys: return listKeys(request, as: caller, on: &shard)
         case .subscribe: return subscribe(request, as: caller, on: &shard)
         case .unsubscribe: return unsubscribe(request, on: &shard)
-        case .hold: return hold(request, as: caller, on: &shard)
-        case .release: return release(request, on: &shard)
+        case .hold: return holdPresence(request, as: caller, on: &shard)
+        case .release: return releasePresence(request, on: &shard)
         case .get: kind = .get
         case .put, .publish: kind = .put
         case .delete: kind = .delete
@@ -71,8 +73,8 @@ extension WebSocketSession {
         }
         let bytesMax = shard.store.limits.valueBytesMax
         guard request.value.count <= bytesMax else {
-            let why = ErrorText.valueTooLong(request.value.count, max: bytesMax)
-            return sendError(id: request.id, .contentTooLarge, why, on: &shard)
+            let reason = ErrorText.valueTooLong(request.value.count, max: bytesMax)
+            return sendError(id: request.id, .contentTooLarge, reason, on: &shard)
         }
         submit(request, as: kind, by: caller, on: &shard)
     }
@@ -90,27 +92,27 @@ extension WebSocketSession {
         unsafe work.ifNoneMatch = request.ifNoneMatch?.unsafeBuffer
         guard let table = shard.store.resolveTable(request.table, for: caller, writes: work.grows)
         else {
-            return unsafe answerWithoutTable(request, work, on: &shard)
+            return unsafe handleUnknownTable(request, work: work, on: &shard)
         }
         unsafe work.setTable(table, on: shard)
-        // A message is checked like a put, but the cluster has nothing to agree on.
+        // A message is checked like a put, but it needs no consensus.
         let isMessage = request.operation == .publish
         if isMessage { work.kind = .publish }
         let submitted =
             unsafe work.kind == .append
             ? work.with(request.appendOptions) { work in
                 unsafe shard.submitOperation(work, from: connection) {
-                    ticket(for: id, in: $1, on: &$0)
+                    makeTicket(for: id, in: $1, on: &$0)
                 }
             }
             : unsafe shard.submitOperation(work, from: isMessage ? nil : connection) {
-                ticket(for: id, in: $1, on: &$0)
+                makeTicket(for: id, in: $1, on: &$0)
             }
-        unsafe answer(id: id, submitted, on: &shard)
+        unsafe replyUnlessPending(id: id, submitted: submitted, on: &shard)
     }
 
-    private func answerWithoutTable(
-        _ request: SocketRequest, _ work: TableWork, on shard: inout Shard
+    private func handleUnknownTable(
+        _ request: SocketRequest, work: TableWork, on shard: inout Shard
     ) {
         let id = request.id
         let name = Array(request.table)
@@ -119,14 +121,18 @@ extension WebSocketSession {
         }
         if shard.isTableSpread(named: name) {
             let submitted = unsafe shard.forwardWork(work, inUnknownTable: name, from: connection) {
-                ticket(for: id, in: $1, on: &$0)
+                makeTicket(for: id, in: $1, on: &$0)
             }
-            return unsafe answer(id: id, submitted, on: &shard)
+            return unsafe replyUnlessPending(id: id, submitted: submitted, on: &shard)
         }
-        if !confirmsAbsence(request, on: &shard) { unsafe send(.keyNotFound, id: id, on: &shard) }
+        if !handleIfTableMayExist(for: request, on: &shard) {
+            unsafe send(.keyNotFound, id: id, on: &shard)
+        }
     }
 
-    @unsafe private func answer(id: RawSpan, _ submitted: Submitted, on shard: inout Shard) {
+    @unsafe private func replyUnlessPending(
+        id: RawSpan, submitted: Submitted, on shard: inout Shard
+    ) {
         switch submitted {
         case .done(let outcome):
             shard.markUncommittedReply(revealing: outcome, to: connection)
@@ -138,7 +144,7 @@ extension WebSocketSession {
 
     /// Confirms with the cluster that a table does not exist: with `--consistency strong`, another
     /// node may just have created it. True: this function answers the operation, now or later.
-    private func confirmsAbsence(_ request: SocketRequest, on shard: inout Shard) -> Bool {
+    private func handleIfTableMayExist(for request: SocketRequest, on shard: inout Shard) -> Bool {
         guard shard.needsConsensus(table: nil, requested: .inherited, isRead: true) else {
             return false
         }
@@ -147,36 +153,38 @@ extension WebSocketSession {
             return true
         }
         let name = Array(request.table)
-        let ticket = ticket(for: request.id, in: slot, on: &shard)
+        let ticket = makeTicket(for: request.id, in: slot, on: &shard)
         let absent: Outcome =
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableMessage) : .keyNotFound
-        let answer = { (shard: inout Shard, isAgreed: Bool) in
+        let complete = { (shard: inout Shard, isCommitted: Bool) in
             let table = shard.store.table(name.bytes, adding: false)
-            let why: StaticString =
-                isAgreed ? "The table is new, and nothing was changed: try again" : Shard.noMajority
+            let reason: StaticString =
+                isCommitted
+                ? "The table is new, and nothing was changed: try again" : Shard.noMajority
             unsafe shard.sendOutcomeNow(
-                isAgreed && table == nil ? absent : .error(.serviceUnavailable, why),
+                isCommitted && table == nil ? absent : .error(.serviceUnavailable, reason),
                 to: shard.shardIndex, ticket: ticket)
         }
-        if !shard.afterReadBarrier(answer) { answer(&shard, false) }
+        if !shard.afterReadBarrier(complete) { complete(&shard, false) }
         return true
     }
 
     // MARK: Lists and tokens
 
-    private func list(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
+    private func listKeys(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
         let table = shard.store.table(request.table, adding: false)
         let name =
             table == nil && shard.mayTableExistElsewhere(request.table) ? Array(request.table) : nil
         guard table != nil || name != nil else {
-            if confirmsAbsence(request, on: &shard) { return }
+            if handleIfTableMayExist(for: request, on: &shard) { return }
             return sendError(id: request.id, .notFound, .noSuchTable, on: &shard)
         }
         if let table,
             unsafe !shard.store.readAccess(to: table, for: caller).mayList(prefix: request.prefix)
         {
-            let topic = Streams.Wanted(table: table, isKey: false, key: Array(request.prefix))
+            let topic = Streams.RequestedTopic(
+                table: table, isKey: false, key: Array(request.prefix))
             return sendRefusal(id: request.id, of: topic, to: caller, on: &shard)
         }
         var query = ListQuery()
@@ -199,7 +207,7 @@ extension WebSocketSession {
 
     /// Replaces the connection's token, before or after the old one expires. From now on the client
     /// gets only events that the new token may read.
-    private func renew(_ request: SocketRequest, on shard: inout Shard) {
+    private func renewToken(_ request: SocketRequest, on shard: inout Shard) {
         let authentication = shard.authenticate(token: request.token)
         guard case .user = authentication else {
             let nowS = shard.turn.wallMs / 1000
@@ -209,14 +217,14 @@ extension WebSocketSession {
         }
         let renewed = shard.credential(of: authentication)
         credential.renew(with: renewed)
-        nextPayer = Tenant(authentication.caller)
-        takeNextPayer(on: &shard)
+        nextTenant = Tenant(authentication.caller)
+        switchTenantIfIdle(on: &shard)
         if let stream = connection.subscriber {
-            StreamTokens.renew(stream, with: credential, on: &shard)
+            StreamTokens.renewCredential(of: stream, with: credential, on: &shard)
         }
         sendOK(id: request.id, on: &shard)
         if let stream = connection.subscriber,
-            PresentClients.endIfPresenceIsLost(connection, stream, on: &shard)
+            PresentClients.endIfPresenceIsLost(connection, stream: stream, on: &shard)
         {
             return
         }
@@ -224,15 +232,15 @@ extension WebSocketSession {
     }
 
     /// The operations of two tenants could overtake each other, so none may be pending.
-    private func takeNextPayer(on shard: inout Shard) {
-        guard pendingCount == 0, let payer = nextPayer.take() else { return }
-        shard.setTenant(payer, of: connection)
+    private func switchTenantIfIdle(on shard: inout Shard) {
+        guard pendingCount == 0, let tenant = nextTenant.take() else { return }
+        shard.setTenant(tenant, of: connection)
     }
 
     // MARK: Operations in flight
 
     /// Uses a slot for an operation that is answered later.
-    func ticket(for id: RawSpan, in slot: consuming SlotReservation, on shard: inout Shard)
+    func makeTicket(for id: RawSpan, in slot: consuming SlotReservation, on shard: inout Shard)
         -> UInt64
     {
         pendingCount += 1
@@ -240,15 +248,15 @@ extension WebSocketSession {
     }
 
     func operationDidComplete(
-        _ id: [UInt8], with answer: WorkReply, long: SharedBytes?, on shard: inout Shard
+        _ id: [UInt8], with result: WorkReply, long: SharedBytes?, on shard: inout Shard
     ) {
         pendingCount -= 1
         guard isActive else { return }
-        takeNextPayer(on: &shard)
-        let shown = unsafe SocketReply(
-            id: id.bytes, status: answer.status, body: answer.body.bytes,
-            isRecord: answer.tag != nil)
-        unsafe send(shown, error: answer.error, long: long, on: &shard)
+        switchTenantIfIdle(on: &shard)
+        let reply = unsafe SocketReply(
+            id: id.bytes, status: result.status, body: result.body.bytes,
+            isRecord: result.tag != nil)
+        unsafe send(reply, error: result.error, sharedBody: long, on: &shard)
         // Other operations may have waited for this one.
         shard.makeRunnable(connection)
     }
@@ -256,19 +264,19 @@ extension WebSocketSession {
     // MARK: For the operator
 
     /// `request` is nil for a message that is no operation.
-    private func note(
+    private func beginLogEntry(
         _ request: SocketRequest?, id: RawSpan, by caller: Caller, on shard: inout Shard
     ) {
-        var note = LoggedRequest(method: "ws", id: Array(id))
-        if let request { note.method = "ws:\(request.operation.name)" }
+        var entry = LoggedRequest(method: "ws", id: Array(id))
+        if let request { entry.method = "ws:\(request.operation.name)" }
         if let request, request.operation != .auth, request.operation != .ping {
             let parts = [Array(request.table), Array(request.key)].filter { !$0.isEmpty }
-            note.path = LoggedRequest.printable(Array(parts.joined(separator: "/".utf8)))
+            entry.path = LoggedRequest.printable(Array(parts.joined(separator: "/".utf8)))
         }
-        shard.rememberOperationForLog(note, by: caller, on: connection, isAlone: pendingCount == 0)
+        shard.rememberOperationForLog(entry, by: caller, on: connection, isAlone: pendingCount == 0)
     }
 
-    /// The answer has overwritten the decoded request, so it is parsed again.
+    /// The reply has overwritten the decoded request, so it is parsed again.
     private func recordRefusal(of message: RawSpan, on shard: inout Shard) {
         var event = shard.activityEvent(for: connection)
         defer { shard.recordPendingRefusal(of: event) }

@@ -12,25 +12,25 @@ import Wire
 extension WebSocketSession {
     func subscribe(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
         guard
-            let table = Streams.awaitedTable(
-                request.table, for: shard.tenant(of: connection), on: &shard)
+            let table = Streams.findOrAwaitTable(
+                named: request.table, for: shard.tenant(of: connection), on: &shard)
         else {
             return sendError(id: request.id, .insufficientStorage, .tooManyTables, on: &shard)
         }
-        var listener = Streams.Listener(credential: credential, network: address.network)
-        listener.needsToken = shard.store.rules(of: table).read != .open
+        var subscriber = Streams.SubscriberOptions(credential: credential, network: address.network)
+        subscriber.needsToken = shard.store.rules(of: table).read != .open
         let wanted = request.topics(in: table)
         let refused = wanted.first { topic in
             !shard.store.maySubscribe(
                 to: topic.key.bytes, isKey: topic.isKey, in: table, as: caller)
         }
-        if listener.needsToken, let refused {
+        if subscriber.needsToken, let refused {
             return sendRefusal(id: request.id, of: refused, to: caller, on: &shard)
         }
-        listener.skipsInitial = !request.initial
+        subscriber.skipsInitial = !request.initial
         if let text = request.lastEventID, request.from == nil {
-            listener.lastID = EventID.parse(text)
-            listener.hasForeignID = listener.lastID == nil
+            subscriber.lastID = EventID.parse(text)
+            subscriber.hasInvalidID = subscriber.lastID == nil
         }
         let stream = connection.subscriber
         if let stream {
@@ -43,21 +43,22 @@ extension WebSocketSession {
                 on: &shard)
         }
         let isOpen =
-            stream.map { StreamTopics.addTopics(wanted, to: $0, listener, on: &shard) }
+            stream.map { StreamTopics.addTopics(wanted, to: $0, options: subscriber, on: &shard) }
             ?? Streams.openStream(
-                connection, format: .webSocket, wanted, listener, mayGrow: true, on: &shard)
+                connection, format: .webSocket, topics: wanted, options: subscriber, mayGrow: true,
+                on: &shard)
         guard isOpen else {
             return sendError(
                 id: request.id, .serviceUnavailable, "There are too many subscriptions", on: &shard)
         }
         sendOK(id: request.id, on: &shard)
-        Streams.startStream(connection, listener, on: &shard)
+        Streams.startStream(connection, options: subscriber, on: &shard)
     }
 
     func unsubscribe(_ request: SocketRequest, on shard: inout Shard) {
         var count = 0
         if let stream = connection.subscriber,
-            let table = StreamTopics.subscribedTable(request.table, on: &shard)
+            let table = StreamTopics.subscribedTable(named: request.table, on: &shard)
         {
             count = request.topics(in: table).count {
                 StreamTopics.removeTopic($0, from: stream, on: &shard)
@@ -72,42 +73,44 @@ extension WebSocketSession {
     // MARK: Presence
 
     /// A presence belongs to the connection's stream, so it ends with that.
-    func hold(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
+    func holdPresence(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
         guard caller.isSignedIn else {
             return sendError(id: request.id, .unauthorized, tokenRefusal, on: &shard)
         }
-        let wanted: StreamPresence
+        let presence: StreamPresence
         do throws(RequestRefusal) {
-            wanted = try PresentClients.admitPresence(
-                table: request.table, key: request.key, caller, lingerMs: request.lingerMs,
+            presence = try PresentClients.validatePresence(
+                table: request.table, key: request.key, caller: caller, lingerMs: request.lingerMs,
                 on: &shard)
         } catch {
             return sendError(id: request.id, error.status, error.message, on: &shard)
         }
         if connection.subscriber == nil {
-            let listener = Streams.Listener(credential: credential, network: address.network)
+            let subscriber = Streams.SubscriberOptions(
+                credential: credential, network: address.network)
             _ = Streams.openStream(
-                connection, format: .webSocket, [], listener, mayGrow: true, on: &shard)
+                connection, format: .webSocket, topics: [], options: subscriber, mayGrow: true,
+                on: &shard)
         }
         guard let stream = connection.subscriber else {
             return sendError(
                 id: request.id, .serviceUnavailable, "There are too many streams", on: &shard)
         }
         let names = Set(
-            PresentClients.presences(of: stream, on: &shard).map(\.name) + [wanted.name])
+            PresentClients.presences(of: stream, on: &shard).map(\.name) + [presence.name])
         guard names.count <= PresenceQuery.keysMax else {
             return sendError(id: request.id, .contentTooLarge, PresenceQuery.tooMany, on: &shard)
         }
         guard let slot = shard.reserveReplySlot() else {
             return sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
         }
-        let ticket = ticket(for: request.id, in: slot, on: &shard)
-        PresentClients.beginPresence(stream, wanted, on: &shard) { shard, refusal, _ in
+        let ticket = makeTicket(for: request.id, in: slot, on: &shard)
+        PresentClients.beginPresence(of: stream, presence, on: &shard) { shard, refusal, _ in
             unsafe shard.sendOutcomeNow(refusal ?? .ok, to: shard.shardIndex, ticket: ticket)
         }
     }
 
-    func release(_ request: SocketRequest, on shard: inout Shard) {
+    func releasePresence(_ request: SocketRequest, on shard: inout Shard) {
         guard let stream = connection.subscriber,
             let table = shard.store.table(request.table, adding: false),
             case let name = RecordName(table: table, key: Array(request.key)),
@@ -121,14 +124,14 @@ extension WebSocketSession {
 }
 
 extension SocketRequest {
-    func topics(in table: TableNumber) -> [Streams.Wanted] {
+    func topics(in table: TableNumber) -> [Streams.RequestedTopic] {
         switch topics {
         case .key(let key):
-            return [Streams.Wanted(table: table, isKey: true, key: Array(key), from: from)]
+            return [Streams.RequestedTopic(table: table, isKey: true, key: Array(key), from: from)]
         case .prefix(let prefix):
-            return [Streams.Wanted(table: table, isKey: false, key: Array(prefix))]
+            return [Streams.RequestedTopic(table: table, isKey: false, key: Array(prefix))]
         case .keys(let raw):
-            var wanted: [Streams.Wanted] = []
+            var wanted: [Streams.RequestedTopic] = []
             var seen = Set<[UInt8]>()
             var names = KeyNames(raw)
             ByteWriter.withScratch(capacity: Key.bytesMax) { scratch in
@@ -137,7 +140,8 @@ extension SocketRequest {
                     guard let key = names.next(into: &writer) else { return }
                     let bytes = Array(key)
                     guard seen.insert(bytes).inserted else { continue }
-                    wanted.append(Streams.Wanted(table: table, isKey: true, key: bytes, from: from))
+                    wanted.append(
+                        Streams.RequestedTopic(table: table, isKey: true, key: bytes, from: from))
                 }
             }
             return wanted

@@ -38,10 +38,10 @@ final class WebSocketSession: StreamHandler {
     let address: IPAddress
     /// The credential from the opening request, or the latest token that the client has sent.
     var credential: Credential
-    /// Operations whose answers are pending.
+    /// Operations whose replies are pending.
     var pendingCount: UInt32 = 0
     /// Who has signed in while some were pending.
-    var nextPayer: Tenant?
+    var nextTenant: Tenant?
     /// It refers back to the session, so `didClose` clears it.
     var pusher: PusherConnection?
 
@@ -50,7 +50,7 @@ final class WebSocketSession: StreamHandler {
     private var reader = WebSocketReader()
     private var ending = WebSocketCloseState()
     /// When the next ping is due, or when the client's time to answer a Close ends.
-    private var beatMs: UInt64
+    private var heartbeatDueMs: UInt64
     /// Since when a frame or message has been incomplete; 0 when none is.
     private var incompleteSinceMs: UInt64 = 0
     /// How many bytes have arrived since then.
@@ -59,7 +59,7 @@ final class WebSocketSession: StreamHandler {
     private var message: [UInt8] = []
     /// How much of the body budget `message` has taken, and from whom.
     private var messageCapacity = 0
-    private var messagePayer = Tenant.backend
+    private var messageTenant = Tenant.backend
 
     init(
         _ connection: Connection, for purpose: Purpose, as credential: Credential,
@@ -71,7 +71,8 @@ final class WebSocketSession: StreamHandler {
         self.address = address
         // After a restart all pages reconnect at once, so their pings are spread over time.
         let half = shard.settings.heartbeatMs / 2
-        beatMs = shard.turn.nowMs + half + UInt64(connection.number &* 2_654_435_761) % max(half, 1)
+        heartbeatDueMs =
+            shard.turn.nowMs + half + UInt64(connection.number &* 2_654_435_761) % max(half, 1)
     }
 
     var isEnding: Bool { ending.stage != .open }
@@ -99,7 +100,7 @@ final class WebSocketSession: StreamHandler {
         if pendingCount >= Self.pendingMax || Listings.isListingKeys(for: connection, on: shard) {
             return 0
         }
-        if purpose == .pusher, pusher?.hasUnreadAnswers(on: &shard) == true { return 0 }
+        if purpose == .pusher, pusher?.hasUnreadReplies(on: &shard) == true { return 0 }
         // The buffer belongs to the driver or to the connection, and nobody reads these bytes
         // again. So they may be changed in place.
         let all = unsafe UnsafeMutableRawBufferPointer(mutating: bytes.unsafeBuffer)
@@ -108,17 +109,17 @@ final class WebSocketSession: StreamHandler {
             ? PusherLimits.messageBytes : Int(clamping: shard.settings.limits.bodyBytesMax)
         let step = unsafe reader.read(all, messageBytesMax: bytesMax)
         guard step != .needMore else {
-            noteIncomplete(count, atMs: shard.turn.nowMs)
+            recordIncompleteBytes(count, atMs: shard.turn.nowMs)
             return 0
         }
         shard.countRequest(of: connection)
         ending.recordActivity()
-        beatMs = shard.turn.nowMs + shard.settings.heartbeatMs
+        heartbeatDueMs = shard.turn.nowMs + shard.settings.heartbeatMs
         let unmasked = unsafe RawSpan(unsafeBuffer: UnsafeRawBufferPointer(all))
         switch step {
         case .needMore: return 0
         case .part(let part):
-            take(part, of: unmasked, on: &shard)
+            handleMessagePart(part, of: unmasked, on: &shard)
             return part.consumed
         case .ping(let payload, let consumed):
             if !isEnding {
@@ -134,43 +135,47 @@ final class WebSocketSession: StreamHandler {
             connection.closeAfterReply()
             return count
         case .violation(let violation):
-            fail(violation.code, violation.message, on: &shard)
+            failConnection(violation.code, violation.message, on: &shard)
             return count
         }
     }
 
     /// Handles a part of a message. A message in one part is used where it is; several parts are
     /// collected first.
-    private func take(_ part: WebSocketPart, of bytes: RawSpan, on shard: inout Shard) {
+    private func handleMessagePart(_ part: WebSocketPart, of bytes: RawSpan, on shard: inout Shard)
+    {
         let payload = bytes.slice(part.payload)
         if isEnding || purpose == .events {
             if part.isLast {
                 incompleteSinceMs = 0
             } else {
-                noteIncomplete(payload.count, atMs: shard.turn.nowMs)
+                recordIncompleteBytes(payload.count, atMs: shard.turn.nowMs)
             }
             return
         }
         if part.isFirst, part.isLast {
             incompleteSinceMs = 0
-            return handle(payload, isText: part.isText, on: &shard)
+            return handleMessage(payload, isText: part.isText, on: &shard)
         }
         guard appendToMessage(payload, on: &shard) else { return }
-        guard part.isLast else { return noteIncomplete(payload.count, atMs: shard.turn.nowMs) }
+        guard part.isLast else {
+            return recordIncompleteBytes(payload.count, atMs: shard.turn.nowMs)
+        }
         incompleteSinceMs = 0
         let whole = message
-        handle(whole.bytes, isText: part.isText, on: &shard)
-        dropMessage(on: &shard)
+        handleMessage(whole.bytes, isText: part.isText, on: &shard)
+        releaseMessageBuffer(on: &shard)
     }
 
-    private func handle(_ message: RawSpan, isText: Bool, on shard: inout Shard) {
+    private func handleMessage(_ message: RawSpan, isText: Bool, on shard: inout Shard) {
         switch purpose {
         case .events: break
         case .pusher: pusher?.receive(message, on: &shard)
         case .echo: echo(message, as: isText ? .text : .bytes, on: &shard)
-        case .operations where isText: runOperation(message, on: &shard)
+        case .operations where isText: handleOperationMessage(message, on: &shard)
         case .operations:
-            fail(.unsupportedData, "Operations must be text frames, not binary", on: &shard)
+            failConnection(
+                .unsupportedData, "Operations must be text frames, not binary", on: &shard)
         }
     }
 
@@ -185,7 +190,7 @@ final class WebSocketSession: StreamHandler {
 
     /// Records since when a frame or message has been incomplete, and how many bytes have arrived
     /// since.
-    private func noteIncomplete(_ count: Int, atMs nowMs: UInt64) {
+    private func recordIncompleteBytes(_ count: Int, atMs nowMs: UInt64) {
         if incompleteSinceMs == 0 {
             incompleteSinceMs = nowMs
             incompleteBytes = 0
@@ -200,9 +205,10 @@ final class WebSocketSession: StreamHandler {
         let needed = message.count + payload.count
         if needed > messageCapacity {
             let capacity = max(needed, 2 * messageCapacity, Self.messageBytesFirst)
-            if messageCapacity == 0 { messagePayer = shard.tenant(of: connection) }
-            guard shard.reserveBodyMemory(capacity - messageCapacity, for: messagePayer) else {
-                fail(.tryAgainLater, "Too much data is arriving at the same time", on: &shard)
+            if messageCapacity == 0 { messageTenant = shard.tenant(of: connection) }
+            guard shard.reserveBodyMemory(capacity - messageCapacity, for: messageTenant) else {
+                failConnection(
+                    .tryAgainLater, "Too much data is arriving at the same time", on: &shard)
                 return false
             }
             message.reserveCapacity(capacity)
@@ -212,8 +218,8 @@ final class WebSocketSession: StreamHandler {
         return true
     }
 
-    private func dropMessage(on shard: inout Shard) {
-        shard.releaseBodyMemory(messageCapacity, of: messagePayer)
+    private func releaseMessageBuffer(on shard: inout Shard) {
+        shard.releaseBodyMemory(messageCapacity, of: messageTenant)
         message = []
         messageCapacity = 0
     }
@@ -225,8 +231,8 @@ final class WebSocketSession: StreamHandler {
         // take to read.
         guard !connection.hasOutput, !shard.hasUnsentEvents(connection) else { return }
         let nowMs = shard.turn.nowMs
-        var dueMs = beatMs
-        if let endsAtMs = StreamTokens.tokenIsDueMs(connection, on: &shard) {
+        var dueMs = heartbeatDueMs
+        if let endsAtMs = StreamTokens.tokenDeadlineMs(of: connection, on: &shard) {
             dueMs = min(dueMs, nowMs &+ UInt64(max(0, endsAtMs - shard.turn.wallMs)))
         }
         if incompleteSinceMs > 0 {
@@ -243,13 +249,13 @@ final class WebSocketSession: StreamHandler {
         if incompleteSinceMs > 0, nowMs >= incompleteSinceMs + shard.settings.bodyTimeoutMs {
             // As with an HTTP body, a minimum number of bytes must arrive in each period.
             guard incompleteBytes >= shard.settings.bodyBytesDue else {
-                fail(.policyViolation, "The message took too long to arrive", on: &shard)
+                failConnection(.policyViolation, "The message took too long to arrive", on: &shard)
                 return shard.updateState(of: connection)
             }
             incompleteSinceMs = nowMs
             incompleteBytes = 0
         }
-        if nowMs >= beatMs {
+        if nowMs >= heartbeatDueMs {
             guard ending.tryStartPing() else {
                 shard.recordForcedClose(of: connection, because: "The client did not answer pings")
                 return shard.abortConnection(connection)
@@ -257,7 +263,7 @@ final class WebSocketSession: StreamHandler {
             var writer = unsafe shard.outputWriter(for: connection)
             WebSocketFrame.writeControl(.ping, payload: RawSpan(), into: &writer)
             shard.commitOutput(connection, from: writer)
-            beatMs = nowMs + shard.settings.heartbeatMs
+            heartbeatDueMs = nowMs + shard.settings.heartbeatMs
         }
         shard.updateState(of: connection)
     }
@@ -265,29 +271,31 @@ final class WebSocketSession: StreamHandler {
     // MARK: Ending
 
     /// Sends Close and waits for the client's.
-    func end(_ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard) {
+    func beginClose(_ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard) {
         guard ending.startClosing() else { return }
         sendClose(code, reason, on: &shard)
         let waitMs = shard.acceptsNoMoreRequests ? ShardSettings.hurriedLingerMs : Self.closeMs
-        beatMs = shard.turn.nowMs + waitMs
+        heartbeatDueMs = shard.turn.nowMs + waitMs
         shard.updateState(of: connection)
     }
 
     func endStream(because reason: StaticString, mayRetry: Bool, on shard: inout Shard) {
-        end(mayRetry ? .tryAgainLater : .policyViolation, reason, on: &shard)
+        beginClose(mayRetry ? .tryAgainLater : .policyViolation, reason, on: &shard)
     }
 
-    /// The node shuts down or is not fit to serve, so this connection ends.
+    /// The node shuts down or is not ready to serve, so this connection ends.
     func drain(_ connection: Connection, on shard: inout Shard) {
         if let stream = connection.subscriber, !isEnding {
-            StreamOutput.sendControl(stream, "bye", on: &shard)
+            StreamOutput.sendControlEvent(to: stream, named: "bye", on: &shard)
         }
-        end(.goingAway, shard.notReadyReason?.message ?? "The node is draining", on: &shard)
+        beginClose(.goingAway, shard.notReadyReason?.message ?? "The node is draining", on: &shard)
     }
 
     /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or
     /// when there is no memory for the input.
-    private func fail(_ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard) {
+    private func failConnection(
+        _ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard
+    ) {
         shard.recordForcedClose(of: connection, because: "\(reason)")
         if ending.startClosing() { sendClose(code, reason, on: &shard) }
         connection.closeAfterReply()
@@ -297,7 +305,7 @@ final class WebSocketSession: StreamHandler {
     private func sendClose(_ code: WebSocketCode?, _ reason: StaticString, on shard: inout Shard) {
         let code = purpose == .pusher ? code?.forPusher : code
         if let stream = connection.subscriber {
-            return Streams.sendLast(
+            return Streams.sendFinalBytes(
                 to: stream, capacity: WebSocketFrame.controlFrameBytesMax, on: &shard
             ) {
                 WebSocketFrame.writeClose(code, reason: reason, into: &$0)
@@ -312,6 +320,6 @@ final class WebSocketSession: StreamHandler {
         isClosed = true
         pusher = nil
         shard.counters.webSocketsOpen &-= 1
-        dropMessage(on: &shard)
+        releaseMessageBuffer(on: &shard)
     }
 }

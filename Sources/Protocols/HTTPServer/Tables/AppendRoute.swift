@@ -9,38 +9,40 @@ import Wire
 /// `POST /{t}/append/{k}`, and where a reader of a log would begin.
 enum AppendRoute {
     @inline(never)
-    static func routeAppend(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ path: TablePath, on shard: inout Shard
+    static func serve(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath, on shard: inout Shard
     ) {
         if shard.seemsNotReady, shard.notReadyReason == .cutOff {
-            return UnfitNode.replyUnfit(.cutOff, connection, shape, on: &shard)
+            return ReadinessGate.replyNotReady(.cutOff, to: connection, format: format, on: &shard)
         }
-        var shape = shape
-        guard let caller = KeyRoute.identify(request, on: &shard) else {
+        var format = format
+        guard let caller = KeyRoute.authenticatedCaller(of: request, on: &shard) else {
             return connection.replyError(
-                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
+                on: &shard)
         }
         var work = unsafe TableWork(kind: .append, caller: caller, key: path.key.unsafeBuffer)
-        if shard.store.isInCluster { shape.insert(.withToken) }
+        if shard.store.isInCluster { format.insert(.withToken) }
         let options: AppendOptions
         do throws(RequestRefusal) {
             options = try unsafe prepareAppend(&work, request, on: &shard)
         } catch {
-            return connection.replyError(shape, error.status, error.message, on: &shard)
+            return connection.replyError(format, error.status, message: error.message, on: &shard)
         }
         guard let table = shard.store.resolveTable(path.table, for: work.caller, writes: true)
         else {
             return unsafe connection.replyOutcome(
-                shape, shard.tableCreationRefusal(Array(path.table), work: work), on: &shard)
+                format, shard.tableCreationRefusal(Array(path.table), work: work), on: &shard)
         }
-        unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
-        let submitted = unsafe work.with(options) { [shape] work in
+        unsafe KeyRoute.bind(&work, to: table, for: connection, request: request, on: &shard)
+        let submitted = unsafe work.with(options) { [format] work in
             unsafe shard.submitWork(work, from: connection) {
-                $0.enqueuePendingReply(connection, format: shape, in: $1)
+                $0.enqueuePendingReply(connection, format: format, in: $1)
             }
         }
-        unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
+        unsafe KeyRoute.replyUnlessPending(
+            connection, format: format, submitted: submitted, on: &shard)
     }
 
     private static func prepareAppend(
@@ -49,7 +51,7 @@ enum AppendRoute {
         guard let consistency = request.consistency else { throw .badRequest(.badConsistency) }
         work.consistency = consistency
         work.needsSync = consistency == .strong
-        if let refusal = unsafe KeyRoute.prepareWrite(&work, request, on: &shard) {
+        if let refusal = unsafe KeyRoute.prepareWrite(&work, from: request, on: &shard) {
             throw RequestRefusal(status: refusal.status, message: refusal.message)
         }
         var options = try AppendOptions(request)
@@ -63,7 +65,7 @@ enum AppendRoute {
 
     /// A GET with a query asks for the offset of `from`, or for the count of `after`.
     @inline(never)
-    static func preparePlace(_ work: inout TableWork, _ request: borrowing Request) -> (
+    static func prepareOffsetQuery(_ work: inout TableWork, _ request: borrowing Request) -> (
         status: HTTPStatus, message: ErrorText
     )? {
         do throws(RequestRefusal) {

@@ -30,7 +30,7 @@ final class BatchAppend {
     private static var inFlightBytesMax: Int { 1 << 20 }
     /// A batch that has met 503 for this long gives up its other keys, each of which could wait as
     /// long. Its client repeats them, perhaps at another node. Our clients wait 5 s at first.
-    private static var patienceMs: UInt64 { 3000 }
+    private static var unavailableTimeoutMs: UInt64 { 3000 }
 
     private let table: TableNumber
     private let caller: Caller
@@ -45,11 +45,11 @@ final class BatchAppend {
 
     private var phase = Phase.readingKeys
     private var inFlight = 0
-    /// A step is running or due, so an answer need not ask for one.
-    private var hasStep = true
+    /// A step is running or due, so a result need not schedule one.
+    private var isStepScheduled = true
     /// When a key first got 503.
-    private var troubleSinceMs: UInt64?
-    /// Since when the shard has had no room for the next key.
+    private var unavailableSinceMs: UInt64?
+    /// Since when the shard has had no capacity for the next key.
     private var busySinceMs: UInt64?
     private var reply = BatchReply()
     /// Ends the batch before anything is stored.
@@ -85,26 +85,27 @@ final class BatchAppend {
 
     @inline(never)
     static func serve(
-        _ request: borrowing Request, table: RawSpan, to connection: Connection, shape: ReplyFormat,
+        _ request: borrowing Request, table: RawSpan, to connection: Connection,
+        format: ReplyFormat,
         on shard: inout Shard
     ) {
         if shard.seemsNotReady, shard.notReadyReason == .cutOff {
-            return UnfitNode.replyUnfit(.cutOff, connection, shape, on: &shard)
+            return ReadinessGate.replyNotReady(.cutOff, to: connection, format: format, on: &shard)
         }
         do {
             let batch = try BatchAppend(
-                request, table: table, to: connection, shape: shape, on: &shard)
+                request, table: table, to: connection, format: format, on: &shard)
             batch.step(on: &shard)
         } catch {
-            connection.replyError(shape, error.status, error.message, on: &shard)
+            connection.replyError(format, error.status, message: error.message, on: &shard)
         }
     }
 
     private init(
         _ request: borrowing Request, table name: RawSpan, to connection: Connection,
-        shape: ReplyFormat, on shard: inout Shard
+        format: ReplyFormat, on shard: inout Shard
     ) throws(RequestRefusal) {
-        guard var caller = KeyRoute.identify(request, on: &shard) else {
+        guard var caller = KeyRoute.authenticatedCaller(of: request, on: &shard) else {
             throw RequestRefusal(
                 status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
         }
@@ -123,18 +124,18 @@ final class BatchAppend {
             throw RequestRefusal(status: outcome.status, message: message.addingTopic(topic))
         }
         let held = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
-        try Self.grow(held, to: request.bodySpan.count, on: &shard)
+        try Self.growReservation(held, to: request.bodySpan.count, on: &shard)
         guard let slot = shard.replySlots.reserve(for: .request) else {
             throw RequestRefusal(status: .serviceUnavailable, message: .tooBusy)
         }
-        var shape = shape
-        if shard.store.isInCluster { shape.insert(.withToken) }
+        var format = format
+        if shard.store.isInCluster { format.insert(.withToken) }
         if shard.store.hasStrongLogs(table)
             || shard.needsConsensus(table: table, requested: parameters.consistency, isRead: false)
         {
-            shape.insert(.committed)
+            format.insert(.committed)
         }
-        Authorization.addLocalRights(to: &caller, connection, request, on: &shard)
+        Authorization.addLocalRights(to: &caller, for: connection, request: request, on: &shard)
         self.table = table
         self.caller = caller
         self.parameters = parameters
@@ -143,22 +144,22 @@ final class BatchAppend {
         items = ManyKeysItems(body.keys, copying: request.bodySpan)
         rateSubject =
             shard.accounts.rates.countsAll
-            ? RateLimits.subject(of: request, connection, on: &shard) : nil
-        ticket = shard.enqueuePendingReply(connection, format: shape, in: slot, pauses: true)
+            ? RateLimits.rateSubject(of: request, from: connection, on: &shard) : nil
+        ticket = shard.enqueuePendingReply(connection, format: format, in: slot, pauses: true)
     }
 
     // MARK: Steps
 
     private func step(on shard: inout Shard) {
         guard let connection = shard.connection(ofTicket: ticket), refusal == nil else {
-            hasStep = false
+            isStepScheduled = false
             if inFlight == 0 { finish(on: &shard) }
             return
         }
         shard.replyMemory.tenant = held.tenant
         guard phase == .readingKeys else { return submitKeys(from: connection, on: &shard) }
         do {
-            try readKeys(on: &shard)
+            try continueValidatingKeys(on: &shard)
         } catch {
             refusal = error
         }
@@ -166,26 +167,26 @@ final class BatchAppend {
     }
 
     private func scheduleStep(on shard: inout Shard) {
-        hasStep = true
+        isStepScheduled = true
         items.beginStep()
         shard.scheduleWork(.job(step), as: .bulk, for: held.tenant)
     }
 
-    private func readKeys(on shard: inout Shard) throws(RequestRefusal) {
-        let fault = items.continueCheck(
+    private func continueValidatingKeys(on shard: inout Shard) throws(RequestRefusal) {
+        let fault = items.continueValidation(
             hashing: shard.store.keyspace.hasher, scratch: shard.requestScratch)
         if let fault {
             let text = items.body
             throw .badRequest(fault.errorText(in: text.bytes))
         }
         try body.checkSize(keyCount: items.count)
-        try Self.grow(held, to: items.body.count + items.checkBytes, on: &shard)
+        try Self.growReservation(held, to: items.body.count + items.checkBytes, on: &shard)
         guard items.isChecked else { return }
         if items.hasRepeatedKey { throw .badRequest("A key is named more than once") }
         // The reply repeats each key, and can't be refused once the entries are stored.
         let keyBytes = items.body.count - body.value.count
         let replyBytes = keyBytes + items.count * LogOffset.quotedBytes
-        try Self.grow(held, to: items.body.count + replyBytes, on: &shard)
+        try Self.growReservation(held, to: items.body.count + replyBytes, on: &shard)
         try countAgainstRate(on: &shard)
         phase = .checkingRights
     }
@@ -209,7 +210,7 @@ final class BatchAppend {
         throw RequestRefusal(status: .tooManyRequests, message: .overRate)
     }
 
-    /// Submits the next keys. What follows is another step, or the wait for an answer.
+    /// Submits the next keys. What follows is another step, or the wait for a result.
     private func submitKeys(from connection: Connection, on shard: inout Shard) {
         let valueBytes = phase == .appending ? body.value.count : 1
         let windowSize = max(1, min(inFlightLimit(on: &shard), Self.inFlightBytesMax / valueBytes))
@@ -217,8 +218,8 @@ final class BatchAppend {
         while keysLeft > 0, inFlight < windowSize, refusal == nil, let item = items.next() {
             let isSubmitted =
                 phase == .appending
-                ? append(to: item.key, from: connection, on: &shard)
-                : checkRight(to: item.key, from: connection, on: &shard)
+                ? submitAppend(to: item.key, from: connection, on: &shard)
+                : submitAccessCheck(to: item.key, from: connection, on: &shard)
             guard isSubmitted else {
                 items.putBack(item)
                 busySinceMs = busySinceMs ?? shard.turn.nowMs
@@ -227,7 +228,7 @@ final class BatchAppend {
             keysLeft -= 1
         }
         if inFlight >= windowSize || items.isAtEnd && inFlight > 0 {
-            hasStep = false
+            isStepScheduled = false
             return
         }
         if items.isAtEnd {
@@ -241,16 +242,18 @@ final class BatchAppend {
     private func inFlightLimit(on shard: inout Shard) -> Int {
         // Like deep pipelines, batches leave half of the reply slots to other requests.
         guard shard.replySlots.isUnderHalfFull else { return Self.inFlightMin }
-        let answersWait =
+        let repliesAreDelayed =
             shard.store.isInCluster || shard.store.commitPoint.waitsForDisk
             || parameters.consistency == .strong || shard.store.consistency(of: table) == .strong
         // Otherwise more would only queue on the other shards, ahead of the tenant's other
         // requests.
-        return answersWait ? Self.inFlightMax : Self.keysPerStep
+        return repliesAreDelayed ? Self.inFlightMax : Self.keysPerStep
     }
 
-    /// False: the shard has no room for the work now.
-    private func checkRight(to key: [UInt8], from connection: Connection, on shard: inout Shard)
+    /// False: the shard has no capacity for the work now.
+    private func submitAccessCheck(
+        to key: [UInt8], from connection: Connection, on shard: inout Shard
+    )
         -> Bool
     {
         if shard.store.mayWriteAnyRecord(at: key.bytes, in: table, as: caller) { return true }
@@ -259,8 +262,9 @@ final class BatchAppend {
         }
     }
 
-    /// False: the shard has no room for the work now.
-    private func append(to key: [UInt8], from connection: Connection, on shard: inout Shard) -> Bool
+    /// False: the shard has no capacity for the work now.
+    private func submitAppend(to key: [UInt8], from connection: Connection, on shard: inout Shard)
+        -> Bool
     {
         var options = parameters.options
         if let field = parameters.idempotencyKey {
@@ -283,11 +287,11 @@ final class BatchAppend {
     private func submit(
         _ work: TableWork, for key: [UInt8], from connection: Connection, on shard: inout Shard
     ) -> Bool {
-        let sinceMs = troubleSinceMs ?? busySinceMs ?? shard.turn.nowMs
-        if shard.turn.nowMs - sinceMs >= Self.patienceMs {
+        let sinceMs = unavailableSinceMs ?? busySinceMs ?? shard.turn.nowMs
+        if shard.turn.nowMs - sinceMs >= Self.unavailableTimeoutMs {
             let error: ErrorText = "The batch has waited too long, and left this log out: try again"
             let result = WorkResult(status: .serviceUnavailable, error: error, body: [])
-            record(result, for: key, on: &shard)
+            recordResult(result, for: key, on: &shard)
             return true
         }
         inFlight += 1
@@ -302,15 +306,15 @@ final class BatchAppend {
         return isSubmitted
     }
 
-    // MARK: Answers
+    // MARK: Results
 
     private func receive(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
         inFlight -= 1
-        record(result, for: key, on: &shard)
-        if !hasStep { scheduleStep(on: &shard) }
+        recordResult(result, for: key, on: &shard)
+        if !isStepScheduled { scheduleStep(on: &shard) }
     }
 
-    private func record(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
+    private func recordResult(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
         if phase == .appending { return addToReply(result, for: key, atMs: shard.turn.nowMs) }
         guard result.status != .ok, refusal == nil else { return }
         var message = result.error ?? ""
@@ -328,9 +332,11 @@ final class BatchAppend {
             // A single 412 has the record in place of an error.
             reply.add(key, status: result.status, error: result.error ?? "The key exists already")
         }
-        if result.status == .serviceUnavailable, troubleSinceMs == nil { troubleSinceMs = nowMs }
-        let lackingBytes = items.body.count + reply.memoryBytes - held.count
-        if lackingBytes > 0 { _ = held.tryGrow(by: lackingBytes, isNeeded: true) }
+        if result.status == .serviceUnavailable, unavailableSinceMs == nil {
+            unavailableSinceMs = nowMs
+        }
+        let missingBytes = items.body.count + reply.memoryBytes - held.count
+        if missingBytes > 0 { _ = held.tryGrow(by: missingBytes, isNeeded: true) }
     }
 
     private func finish(on shard: inout Shard) {
@@ -339,18 +345,21 @@ final class BatchAppend {
         defer { shard.peers.forwarding.replyToken = nil }
         // The connection's output counts the reply from here on.
         held.shrink(by: held.count)
-        shard.deliverReplyInOrder(ticket) { shard, connection, shape in
+        shard.deliverReplyInOrder(ticket) { shard, connection, format in
             guard let refusal else {
-                return connection.replyBody(shape, .ok, .none, .json(reply.text), on: &shard)
+                return connection.replyBody(
+                    format, status: .ok, extras: .none, body: .json(reply.text), on: &shard)
             }
             let topic = shard.store.displayText(in: table, key: [], isKey: false)
             shard.describePendingRefusal(of: caller, topic: topic, on: connection)
             let extras = ReplyExtras(retryAfterS: retryAfterS)
-            connection.replyBody(shape, refusal.status, extras, .error(refusal.message), on: &shard)
+            connection.replyBody(
+                format, status: refusal.status, extras: extras, body: .error(refusal.message),
+                on: &shard)
         }
     }
 
-    private static func grow(_ held: HeldBytes, to bytes: Int, on shard: inout Shard)
+    private static func growReservation(_ held: HeldBytes, to bytes: Int, on shard: inout Shard)
         throws(RequestRefusal)
     {
         guard bytes > held.count else { return }

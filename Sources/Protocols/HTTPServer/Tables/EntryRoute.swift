@@ -5,26 +5,26 @@ import ShardRuntime
 import Storage
 import Wire
 
-/// `GET` and `DELETE /{t}/entries/{k}`. `EntryWork` carries them out.
+/// `GET` and `DELETE /{t}/entries/{k}`. `EntryWork` executes them.
 enum EntryRoute {
     @inline(never)
     static func serve(
         _ request: borrowing Request, at path: TablePath, to connection: Connection,
-        shape: ReplyFormat, on shard: inout Shard
+        format: ReplyFormat, on shard: inout Shard
     ) {
         do {
-            try submit(request, at: path, to: connection, shape: shape, on: &shard)
+            try submit(request, at: path, to: connection, format: format, on: &shard)
         } catch {
-            connection.replyError(shape, error.status, error.message, on: &shard)
+            connection.replyError(format, error.status, message: error.message, on: &shard)
         }
     }
 
     private static func submit(
         _ request: borrowing Request, at path: TablePath, to connection: Connection,
-        shape: ReplyFormat, on shard: inout Shard
+        format: ReplyFormat, on shard: inout Shard
     ) throws(RequestRefusal) {
         let deletes = request.method == .delete
-        let caller = KeyRoute.identify(request, on: &shard)
+        let caller = KeyRoute.authenticatedCaller(of: request, on: &shard)
         let table = shard.store.table(path.table, adding: false)
         if caller == nil {
             var needsToken = deletes
@@ -41,7 +41,7 @@ enum EntryRoute {
             try deletes
             ? EntryQuery.parseDeletion(request.queryItems, in: request.span)
             : EntryQuery.parsePage(request.queryItems, in: request.span)
-        let shape = deletes && shard.store.isInCluster ? shape.union(.withToken) : shape
+        let format = deletes && shard.store.isInCluster ? format.union(.withToken) : format
 
         var work = unsafe TableWork(
             kind: deletes ? .deleteEntry : .get, form: .entries, needsSync: consistency == .strong,
@@ -49,15 +49,17 @@ enum EntryRoute {
         guard let table else {
             return unsafe work.with(query) {
                 unsafe KeyRoute.serve(
-                    $0, inUnknown: path.table, connection, request, shape, on: &shard)
+                    $0, inUnknownTable: path.table, for: connection, request: request,
+                    format: format, on: &shard)
             }
         }
-        unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
+        unsafe KeyRoute.bind(&work, to: table, for: connection, request: request, on: &shard)
         let submitted = unsafe work.with(query) {
             unsafe shard.submitWork($0, from: connection) {
-                $0.enqueuePendingReply(connection, format: shape, in: $1)
+                $0.enqueuePendingReply(connection, format: format, in: $1)
             }
         }
-        unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
+        unsafe KeyRoute.replyUnlessPending(
+            connection, format: format, submitted: submitted, on: &shard)
     }
 }

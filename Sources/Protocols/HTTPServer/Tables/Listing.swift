@@ -11,7 +11,7 @@ typealias ListingID = SlotID<Listing>
 
 /// A listing in progress: the current page of each shard, and how many records are still wanted.
 final class Listing {
-    enum Stage { case awaitsAgreement, begun, streaming, collecting }
+    enum Stage { case awaitsReadBarrier, begun, streaming, collecting }
 
     /// With a limit, the whole reply is built before it is sent, because its head contains the link
     /// to the next page. So its text is bounded as well.
@@ -22,7 +22,7 @@ final class Listing {
     var isConfigured = false
     /// The listing is aborted if this login is revoked.
     let credential: Credential
-    let shape: ReplyFormat
+    let format: ReplyFormat
     let serial: UInt32
     /// The request's path, for the link to the next page.
     let path: [UInt8]
@@ -30,10 +30,10 @@ final class Listing {
     let after: [UInt8]
     let limit: Int
     var stage = Stage.begun
-    var left: Int
+    var remaining: Int
     var written = 0
     var pages: [ListingPage] = []
-    var isAsked: [Bool] = []
+    var isRequested: [Bool] = []
     /// For a spread table, the pages are not those of shards, but of these groups.
     var parts: [GroupSet]? = nil
     var freshness: Freshness = []
@@ -45,36 +45,37 @@ final class Listing {
     /// The whole listing is public, so it may be compressed.
     var isCompressible = false
     /// Set if a streamed reply is compressed. `gathered` is the text of the next part.
-    var coded: CompressedReply? = nil
-    /// Set if a handler has asked: it gets the whole page, and writes the reply itself.
+    var compressor: CompressedReply? = nil
+    /// Set if a handler has requested the listing: it gets the whole page, and writes the reply
+    /// itself.
     var receiver: KeyPage.Receiver? = nil
 
     init(
-        serial: UInt32, path: [UInt8], _ query: ListQuery, withRecords: Bool,
-        _ credential: Credential, _ shape: ReplyFormat
+        serial: UInt32, path: [UInt8], query: ListQuery, withRecords: Bool,
+        credential: Credential, format: ReplyFormat
     ) {
         self.serial = serial
         self.path = path
         self.withRecords = withRecords
         self.credential = credential
-        self.shape = shape
+        self.format = format
         prefix = Array(query.prefix)
         after = Array(query.after)
         limit = query.limit == ListQuery.unlimited ? 0 : query.limit
-        left = query.limit
+        remaining = query.limit
     }
 
     /// Begins with an empty page for each of `count` shards or parts.
     func expectPages(count: Int) {
         pages = Array(repeating: ListingPage(), count: count)
-        isAsked = Array(repeating: false, count: count)
+        isRequested = Array(repeating: false, count: count)
     }
 
     /// Replaces a used-up page with the next one of its shard or part.
     func receive(_ page: ListingPage, from source: Int) {
         pages[source].release()
         pages[source] = page
-        isAsked[source] = false
+        isRequested[source] = false
     }
 
     /// The index of the page with the smallest key; nil if all are empty.

@@ -27,24 +27,24 @@ struct ListingPage {
     /// The last key that was examined, listed or not. The next page begins after it.
     private(set) var lastKey: [UInt8] = []
 
-    /// Adds an entry. `write` writes exactly `textCount` bytes, and `long` is sent after them.
+    /// Adds an entry. `write` writes exactly `textCount` bytes, and `longText` is sent after them.
     mutating func add(
-        _ key: RawSpan, textCount: Int, _ long: SharedBytes? = nil,
-        _ write: (inout ByteWriter) -> Void
+        _ key: RawSpan, textCount: Int, longText: SharedBytes? = nil,
+        write: (inout ByteWriter) -> Void
     ) {
         var longIndex = Self.noLongText
-        if let long {
+        if let longText {
             longIndex = longTexts.count
-            longTexts.append(long)
-            longCount += long.count
+            longTexts.append(longText)
+            longCount += longText.count
         }
         let head = (UInt32(key.count), UInt32(textCount), longIndex)
         let offset = entries.count
         let size = Self.entryHead + key.count + textCount
         reserve(size)
         entries.append(contentsOf: repeatElement(0, count: size))
-        unsafe entries.withUnsafeMutableBufferPointer { room in
-            var writer = unsafe ByteWriter(room.baseAddress! + offset, capacity: size)
+        unsafe entries.withUnsafeMutableBufferPointer { buffer in
+            var writer = unsafe ByteWriter(buffer.baseAddress! + offset, capacity: size)
             unsafe withUnsafeBytes(of: head) { unsafe writer.write($0.bytes) }
             writer.write(key)
             write(&writer)
@@ -52,10 +52,10 @@ struct ListingPage {
     }
 
     /// Stores the key after which the next page begins.
-    mutating func end(after key: RawSpan) { lastKey = Array(key) }
+    mutating func setLastKey(_ key: RawSpan) { lastKey = Array(key) }
 
     /// Counts the page in the memory that the node holds for clients, until it is released.
-    mutating func hold(countedIn clientMemory: ClientMemory) {
+    mutating func countMemory(in clientMemory: ClientMemory) {
         capacity = max(capacity, entries.count + lastKey.count)
         clientMemory.holdBuffer(capacity)
         self.clientMemory = clientMemory

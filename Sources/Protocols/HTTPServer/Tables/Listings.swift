@@ -16,28 +16,30 @@ import Wire
 public enum Listings {
     /// `name` is that of a shared table which this node does not know.
     static func beginListing(
-        _ connection: Connection, _ shape: ReplyFormat, _ table: TableNumber?, path: [UInt8],
-        withRecords: Bool, _ credential: Credential, _ query: ListQuery,
+        _ connection: Connection, format: ReplyFormat, table: TableNumber?, path: [UInt8],
+        withRecords: Bool, credential: Credential, query: ListQuery,
         for receiver: KeyPage.Receiver? = nil, exists: Bool = false,
         consistency: TableConsistency = .inherited, hasToken: Bool = false, name: [UInt8]? = nil,
         on shard: inout Shard
     ) {
         guard table != nil || name != nil else {
-            return connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
+            return connection.replyError(format, .notFound, message: .noSuchTable, on: &shard)
         }
         guard !connection.flags.contains(.defersReplies) else {
             return connection.replyError(
-                shape, .serviceUnavailable,
-                "A list request cannot be pipelined behind others: send it on its own connection",
+                format, .serviceUnavailable,
+                message:
+                    "A list request cannot be pipelined behind others: send it on its own connection",
                 on: &shard)
         }
         shard[.http].listingSerial &+= 1
         let listing = Listing(
-            serial: shard[.http].listingSerial, path: path, query, withRecords: withRecords,
-            credential,
-            shape)
+            serial: shard[.http].listingSerial, path: path, query: query, withRecords: withRecords,
+            credential: credential,
+            format: format)
         listing.isConfigured = exists
-        listing.freshness = freshness(of: table, consistency, hasToken: hasToken, on: &shard)
+        listing.freshness = requiredFreshness(
+            of: table, consistency: consistency, hasToken: hasToken, on: &shard)
         listing.receiver = receiver
         listing.expectPages(count: shard.shardCount)
         let id = shard[.http].listings.insertAssumingCapacity(listing)
@@ -47,23 +49,27 @@ public enum Listings {
             connection.phase = .streaming
             connection.stream = .listing(id.rawValue)
         }
-        guard let table else { return awaitTable(name ?? [], connection, listing, on: &shard) }
-        startListing(connection, listing, of: table, on: &shard)
+        guard let table else {
+            return resolveUnknownTable(
+                named: name ?? [], for: connection, listing: listing, on: &shard)
+        }
+        startListingTable(connection, listing, of: table, on: &shard)
     }
 
     /// The writes that a read of many keys must see.
-    static func freshness(
-        of table: TableNumber?, _ wanted: TableConsistency, hasToken: Bool, on shard: inout Shard
+    static func requiredFreshness(
+        of table: TableNumber?, consistency wanted: TableConsistency, hasToken: Bool,
+        on shard: inout Shard
     ) -> Freshness {
         // A token may name a strong write, also for an eventual read.
-        let isAgreed =
+        let needsReadBarrier =
             shard.needsConsensus(table: table, requested: wanted, isRead: true)
             || hasToken
                 && table.map { shard.store.isSpread($0) && shard.store.isStrong($0) } == true
-        return Freshness(isAgreed ? [.committed] : []).union(hasToken ? .acknowledged : [])
+        return Freshness(needsReadBarrier ? [.committed] : []).union(hasToken ? .acknowledged : [])
     }
 
-    private static func startListing(
+    private static func startListingTable(
         _ connection: Connection, _ listing: Listing, of table: TableNumber, on shard: inout Shard
     ) {
         let isPublic = shard.store.rules(of: table).canReadOnlyPublicRecords(
@@ -77,15 +83,15 @@ public enum Listings {
             listing.parts = parts
             listing.expectPages(count: parts.count)
         } else if listing.freshness.contains(.committed) {
-            return awaitAgreement(connection, listing, on: &shard)
+            return awaitReadBarrier(connection, listing, on: &shard)
         }
         continueListing(connection, listing, on: &shard)
     }
 
     /// A step for a result that comes later. It runs only if the listing is still in progress.
-    private static func resuming<Value>(
-        _ connection: Connection, _ listing: Listing,
-        _ step: @escaping (inout Shard, Connection, Listing, Value) -> Void
+    private static func makeContinuation<Value>(
+        _ connection: Connection, listing: Listing,
+        step: @escaping (inout Shard, Connection, Listing, Value) -> Void
     ) -> (inout Shard, Result<Value, GatherFailure>) -> Void {
         let index = connection.number
         let serial = listing.serial
@@ -96,48 +102,54 @@ public enum Listings {
             else { return }
             switch result {
             case .success(let value): step(&shard, connection, listing, value)
-            case .failure(let failure): fail(connection, listing, failure, on: &shard)
+            case .failure(let failure):
+                fail(connection, listing: listing, failure: failure, on: &shard)
             }
             if connection.state == .open { shard.makeRunnable(connection) }
         }
     }
 
     private static func fail(
-        _ connection: Connection, _ listing: Listing, _ failure: GatherFailure,
+        _ connection: Connection, listing: Listing, failure: GatherFailure,
         on shard: inout Shard
     ) {
-        fail(connection, listing, .serviceUnavailable, ErrorText(failure.message), on: &shard)
+        fail(
+            connection, listing: listing, status: .serviceUnavailable,
+            message: ErrorText(failure.message), on: &shard)
     }
 
     /// A reply that has begun ends with its connection, so that no client takes it for complete.
     private static func fail(
-        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus, _ why: ErrorText,
+        _ connection: Connection, listing: Listing, status: HTTPStatus, message reason: ErrorText,
         on shard: inout Shard
     ) {
         guard listing.stage != .streaming else { return shard.close(connection) }
-        refuseListing(connection, listing, status, why, on: &shard)
+        refuseListing(connection, listing: listing, status: status, message: reason, on: &shard)
     }
 
-    private static func awaitTable(
-        _ name: [UInt8], _ connection: Connection, _ listing: Listing, on shard: inout Shard
+    private static func resolveUnknownTable(
+        named name: [UInt8], for connection: Connection, listing: Listing, on shard: inout Shard
     ) {
-        listing.stage = .awaitsAgreement
-        let found = resuming(connection, listing) {
+        listing.stage = .awaitsReadBarrier
+        let found = makeContinuation(connection, listing: listing) {
             (shard, connection, listing, table: TableNumber?) in
             listing.stage = .begun
             guard let table else {
-                return refuseListing(connection, listing, .notFound, .noSuchTable, on: &shard)
+                return refuseListing(
+                    connection, listing: listing, status: .notFound, message: .noSuchTable,
+                    on: &shard)
             }
             let caller = listing.credential.caller(atMs: shard.turn.wallMs)
             let prefix = listing.prefix
             guard
-                let refusal = TableRoutes.refusal(
-                    ofPrefix: prefix.bytes, in: table, to: caller, on: &shard)
+                let refusal = TableRoutes.accessRefusal(
+                    forPrefix: prefix.bytes, in: table, caller: caller, on: &shard)
             else {
-                return startListing(connection, listing, of: table, on: &shard)
+                return startListingTable(connection, listing, of: table, on: &shard)
             }
             refuseListing(
-                connection, listing, refusal.status, ErrorText(refusal.message), on: &shard)
+                connection, listing: listing, status: refusal.status,
+                message: ErrorText(refusal.message), on: &shard)
         }
         shard.findTableOnReplicas(name, having: listing.freshness, then: found)
     }
@@ -146,11 +158,11 @@ public enum Listings {
         _ connection: Connection, _ listing: Listing, part: Int, of groups: GroupSet,
         after: [UInt8], on shard: inout Shard
     ) {
-        listing.isAsked[part] = true
+        listing.isRequested[part] = true
         guard shard.replyMemory.admits(ListingPage.bytesMax) else {
-            let again = resuming(connection, listing) {
+            let again = makeContinuation(connection, listing: listing) {
                 (shard, connection, listing, _: Void) in
-                listing.isAsked[part] = false
+                listing.isRequested[part] = false
                 continueListing(connection, listing, on: &shard)
             }
             return shard.after(ms: 20) { again(&$0, .success(())) }
@@ -158,61 +170,68 @@ public enum Listings {
         let job = PageJob(
             table: listing.table, caller: listing.credential.caller(atMs: shard.turn.wallMs),
             prefix: listing.prefix, after: after, withRecords: listing.withRecords)
-        let take = resuming(connection, listing) {
+        let receivePage = makeContinuation(connection, listing: listing) {
             (shard, connection, listing, page: GatheredPage) in
             listing.freshness.remove(.acknowledged)
-            listing.receive(page.page(countedIn: shard.clientMemory), from: part)
+            listing.receive(page.makeListingPage(countedIn: shard.clientMemory), from: part)
             continueListing(connection, listing, on: &shard)
         }
-        shard.gather(job, from: groups, having: listing.freshness, then: take)
+        shard.gather(job, from: groups, having: listing.freshness, then: receivePage)
     }
 
     /// Begins the listing once this node has all strong writes that were acknowledged.
-    private static func awaitAgreement(
+    private static func awaitReadBarrier(
         _ connection: Connection, _ listing: Listing, on shard: inout Shard
     ) {
-        listing.stage = .awaitsAgreement
+        listing.stage = .awaitsReadBarrier
         let index = connection.number
         let serial = listing.serial
-        let isWaiting = shard.afterReadBarrier { shard, isAgreed in
+        let isWaiting = shard.afterReadBarrier { shard, isCommitted in
             let connection = shard.transport.connection(index)
             guard connection.state == .open, let listing = Self.listing(of: connection, on: shard),
                 listing.serial == serial
             else { return }
             listing.stage = .begun
-            if isAgreed {
+            if isCommitted {
                 continueListing(connection, listing, on: &shard)
             } else {
                 refuseListing(
-                    connection, listing, .serviceUnavailable, ErrorText(Shard.noMajority),
+                    connection, listing: listing, status: .serviceUnavailable,
+                    message: ErrorText(Shard.noMajority),
                     on: &shard)
             }
             if connection.state == .open { shard.makeRunnable(connection) }
         }
         if !isWaiting {
-            refuseListing(connection, listing, .serviceUnavailable, .tooBusy, on: &shard)
+            refuseListing(
+                connection, listing: listing, status: .serviceUnavailable, message: .tooBusy,
+                on: &shard)
         }
     }
 
     /// Ends a listing with an error, before any of its reply was sent.
     private static func refuseListing(
-        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus, _ message: ErrorText,
+        _ connection: Connection, listing: Listing, status: HTTPStatus, message: ErrorText,
         on shard: inout Shard
     ) {
-        let shape = listing.shape
+        let format = listing.format
         let receiver = listing.receiver
         dropListing(connection, on: &shard)
-        guard let receiver else { return connection.replyError(shape, status, message, on: &shard) }
+        guard let receiver else {
+            return connection.replyError(format, status, message: message, on: &shard)
+        }
         receiver(&shard, .failure(RequestRefusal(status: status, message: message)))
     }
 
     /// Continues as far as the pages and the client's reading allow.
     static func continueListing(_ connection: Connection, _ listing: Listing, on shard: inout Shard)
     {
-        guard listing.stage != .awaitsAgreement, fillPages(connection, listing, on: &shard) else {
+        guard listing.stage != .awaitsReadBarrier,
+            requestMissingPages(connection, listing, on: &shard)
+        else {
             return
         }
-        // A handler's page is gathered first, so it needs no room in the connection's
+        // A handler's page is gathered first, so it needs no space in the connection's
         // output yet.
         let isMessage = listing.receiver != nil
         if listing.stage == .begun {
@@ -220,45 +239,49 @@ public enum Listings {
             guard isMessage || shard.hasReplyCapacity(connection) else {
                 return shard.makeRunnable(connection)
             }
-            guard answerBegins(connection, listing, on: &shard) else { return }
+            guard beginReply(connection, listing, on: &shard) else { return }
         }
         while isMessage || connection.blockCount < ShardSettings.streamBlocksMax {
             guard isMessage || shard.hasReplyCapacity(connection) else {
                 return shard.makeRunnable(connection)
             }
-            guard fillPages(connection, listing, on: &shard) else { return }
-            guard let source = listing.nextSource, listing.left > 0, !isFull(listing, on: &shard)
+            guard requestMissingPages(connection, listing, on: &shard) else { return }
+            guard let source = listing.nextSource, listing.remaining > 0,
+                !isPageFull(listing, on: &shard)
             else {
                 return endListing(connection, listing, on: &shard)
             }
             let page = listing.pages[source]
             let separator: StaticString = listing.written > 0 ? "," : ""
-            guard sendPart(connection, listing, separator.bytes, on: &shard),
-                sendPart(connection, listing, page.firstText, page.firstLongText, on: &shard)
+            guard sendPart(connection, listing: listing, bytes: separator.bytes, on: &shard),
+                sendPart(
+                    connection, listing: listing, bytes: page.firstText,
+                    longText: page.firstLongText, on: &shard)
             else { return shard.close(connection) }
             if listing.limit > 0 { listing.lastKey = Array(page.firstKey) }
             listing.pages[source].dropFirst()
             listing.written += 1
-            listing.left -= 1
+            listing.remaining -= 1
         }
     }
 
     /// Requests the next page of every shard whose last page is used up. True: no page is missing.
-    private static func fillPages(
+    private static func requestMissingPages(
         _ connection: Connection, _ listing: Listing, on shard: inout Shard
     ) -> Bool {
         var isComplete = true
         for index in 0..<listing.pages.count {
             // An empty page that is not the last one had only records that are expired or hidden.
             while listing.pages[index].isEmpty, !listing.pages[index].isLast {
-                if listing.isAsked[index] {
+                if listing.isRequested[index] {
                     isComplete = false
                     break
                 }
                 // Without its token's rights, the rest of the list would lack records in silence.
                 guard shard.turn.wallMs < listing.credential.endsAtMs else {
                     fail(
-                        connection, listing, .unauthorized, "The token expired during the request",
+                        connection, listing: listing, status: .unauthorized,
+                        message: "The token expired during the request",
                         on: &shard)
                     return false
                 }
@@ -268,7 +291,7 @@ public enum Listings {
                     gatherPage(
                         connection, listing, part: index, of: groups, after: after, on: &shard)
                 } else if shard.store.isMissingGroups(of: listing.table) {
-                    fail(connection, listing, .moved, on: &shard)
+                    fail(connection, listing: listing, failure: .moved, on: &shard)
                     return false
                 } else if index == shard.shardIndex {
                     let made = makePage(
@@ -278,14 +301,14 @@ public enum Listings {
                     guard let next = made else {
                         // Once there is memory, the page is delivered like a page from another
                         // shard.
-                        waitForPage(connection, listing, after: after, on: &shard)
+                        queuePageUntilMemoryIsFree(connection, listing, after: after, on: &shard)
                         isComplete = false
                         break
                     }
                     listing.receive(next, from: index)
                 } else {
-                    if postList(connection, listing, after: after, to: index, on: &shard) {
-                        listing.isAsked[index] = true
+                    if postPageRequest(connection, listing, after: after, to: index, on: &shard) {
+                        listing.isRequested[index] = true
                     } else {
                         shard.makeRunnable(connection)
                     }
@@ -299,7 +322,7 @@ public enum Listings {
 
     /// Whether a page with a limit must end here: it is long enough, or the memory for clients is
     /// used up.
-    private static func isFull(_ listing: Listing, on shard: inout Shard) -> Bool {
+    private static func isPageFull(_ listing: Listing, on shard: inout Shard) -> Bool {
         guard listing.stage == .collecting else { return false }
         let gathered = listing.gathered.text.count
         let more = gathered - listing.heldBytes
@@ -311,18 +334,19 @@ public enum Listings {
         return listing.gathered.count >= Listing.gatheredBytesMax
     }
 
-    // MARK: The answer
+    // MARK: The reply
 
     /// Checks that the table exists, and writes the head if the reply is streamed. False: there is
     /// nothing more to send.
-    private static func answerBegins(
+    private static func beginReply(
         _ connection: Connection, _ listing: Listing, on shard: inout Shard
     ) -> Bool {
-        let shape = listing.shape
+        let format = listing.format
         var total = 0
         for page in listing.pages { total += page.tableCount }
         if total == 0, !listing.isConfigured {
-            refuseListing(connection, listing, .notFound, .noSuchTable, on: &shard)
+            refuseListing(
+                connection, listing: listing, status: .notFound, message: .noSuchTable, on: &shard)
             return false
         }
         guard listing.limit == 0 else {
@@ -333,21 +357,21 @@ public enum Listings {
             return true
         }
         listing.stage = .streaming
-        let isFramed = !shape.contains(.version10)
+        let isFramed = !format.contains(.version10)
         if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
         var writer = unsafe connection.beginReply(
-            isFramed ? shape : shape.union(.closes), .ok, on: &shard)
+            isFramed ? format : format.union(.closes), .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
         if isFramed { HTTPReplyHead.writeFramingField(.chunked, into: &writer) }
         beginCompression(listing, into: &writer, on: &shard)
         HTTPReplyHead.writeEnd(into: &writer)
         shard.commitOutput(connection, from: writer)
-        if shape.contains(.headOnly) {
+        if format.contains(.headOnly) {
             dropListing(connection, on: &shard)
             return false
         }
         let opening: StaticString = listing.withRecords ? "{" : "["
-        return sendPart(connection, listing, opening.bytes, on: &shard)
+        return sendPart(connection, listing: listing, bytes: opening.bytes, on: &shard)
     }
 
     /// Decides whether a streamed list is compressed, and writes the matching header fields.
@@ -356,7 +380,7 @@ public enum Listings {
     ) {
         guard listing.isCompressible else { return }
         HTTPReplyHead.writeField("Vary", "Accept-Encoding", into: &writer)
-        let coding = listing.shape.coding
+        let coding = listing.format.coding
         var hasMore = false
         var count = 0
         for page in listing.pages {
@@ -369,12 +393,13 @@ public enum Listings {
         else { return }
         HTTPReplyHead.writeField("Content-Encoding", coding.name, into: &writer)
         listing.heldBytes = ListingPage.bytesMax
-        listing.coded = CompressedReply(coding)
+        listing.compressor = CompressedReply(coding)
     }
 
     /// Sends the text that was collected for a compressed list.
-    private static func sendCoded(
-        _ connection: Connection, _ listing: Listing, _ reply: CompressedReply, endsReply: Bool,
+    private static func sendCompressed(
+        _ connection: Connection, listing: Listing, compressor reply: CompressedReply,
+        endsReply: Bool,
         on shard: inout Shard
     ) -> Bool {
         let text = listing.gathered
@@ -383,29 +408,30 @@ public enum Listings {
     }
 
     private static func sendPart(
-        _ connection: Connection, _ listing: Listing, _ bytes: RawSpan, _ long: SharedBytes? = nil,
+        _ connection: Connection, listing: Listing, bytes: RawSpan, longText: SharedBytes? = nil,
         on shard: inout Shard
     ) -> Bool {
         if bytes.isEmpty { return true }
         if listing.stage == .collecting {
             listing.gathered.append(bytes)
-            if let long { listing.gathered.append(LongPart(long)) }
+            if let longText { listing.gathered.append(LongPart(longText)) }
             return true
         }
-        if let reply = listing.coded {
+        if let reply = listing.compressor {
             listing.gathered.append(bytes)
-            if let long { listing.gathered.append(LongPart(long)) }
+            if let longText { listing.gathered.append(LongPart(longText)) }
             return listing.gathered.count < ListingPage.bytesMax
-                || sendCoded(connection, listing, reply, endsReply: false, on: &shard)
+                || sendCompressed(
+                    connection, listing: listing, compressor: reply, endsReply: false, on: &shard)
         }
         let isFramed = !connection.flags.contains(.unframed)
         if isFramed {
             var head = unsafe shard.outputWriter(for: connection)
-            HTTPChunkWriter.writeChunkHead(bytes.count + (long?.count ?? 0), into: &head)
+            HTTPChunkWriter.writeChunkHead(bytes.count + (longText?.count ?? 0), into: &head)
             shard.commitOutput(connection, from: head)
         }
         guard shard.appendOutput(connection, bytes) else { return false }
-        if let long, !shard.appendOutput(connection, part: LongPart(long)) { return false }
+        if let longText, !shard.appendOutput(connection, part: LongPart(longText)) { return false }
         guard isFramed else { return true }
         let tail: StaticString = "\r\n"
         return shard.appendOutput(connection, tail.bytes)
@@ -415,14 +441,16 @@ public enum Listings {
         _ connection: Connection, _ listing: Listing, on shard: inout Shard
     ) {
         let closing: StaticString = listing.withRecords ? "}" : "]"
-        if let reply = listing.coded {
+        if let reply = listing.compressor {
             listing.gathered.append(closing.bytes[0])
-            if !sendCoded(connection, listing, reply, endsReply: true, on: &shard) {
+            if !sendCompressed(
+                connection, listing: listing, compressor: reply, endsReply: true, on: &shard)
+            {
                 return shard.close(connection)
             }
             return dropListing(connection, on: &shard)
         }
-        guard sendPart(connection, listing, closing.bytes, on: &shard) else {
+        guard sendPart(connection, listing: listing, bytes: closing.bytes, on: &shard) else {
             return shard.close(connection)
         }
         if listing.stage == .collecting {
@@ -446,19 +474,20 @@ public enum Listings {
             receiver(&shard, .success(KeyPage(json: listing.gathered.text, last: last)))
             return true
         }
-        let shape = listing.shape
+        let format = listing.format
         let count = listing.gathered.count
-        let isCoded =
-            listing.isCompressible && shape.coding != .identity
+        let isCompressed =
+            listing.isCompressible && format.coding != .identity
             && count >= ShardSettings.compressedListBytesMin
-        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
+        var writer = unsafe connection.beginReply(format, .ok, on: &shard)
         HTTPReplyHead.writeField("Content-Type", "application/json", into: &writer)
-        HTTPReplyHead.writeFramingField(isCoded ? .chunked : .length(UInt64(count)), into: &writer)
+        HTTPReplyHead.writeFramingField(
+            isCompressed ? .chunked : .length(UInt64(count)), into: &writer)
         if listing.isCompressible {
             HTTPReplyHead.writeField("Vary", "Accept-Encoding", into: &writer)
         }
-        if isCoded {
-            HTTPReplyHead.writeField("Content-Encoding", shape.coding.name, into: &writer)
+        if isCompressed {
+            HTTPReplyHead.writeField("Content-Encoding", format.coding.name, into: &writer)
         }
         if listing.nextSource != nil {
             HTTPReplyHead.writeFieldName("Link", into: &writer)
@@ -468,10 +497,11 @@ public enum Listings {
         }
         HTTPReplyHead.writeEnd(into: &writer)
         shard.commitOutput(connection, from: writer)
-        if shape.contains(.headOnly) { return true }
-        if isCoded {
-            return sendCoded(
-                connection, listing, CompressedReply(shape.coding), endsReply: true, on: &shard)
+        if format.contains(.headOnly) { return true }
+        if isCompressed {
+            return sendCompressed(
+                connection, listing: listing, compressor: CompressedReply(format.coding),
+                endsReply: true, on: &shard)
         }
         return shard.appendOutput(connection, text: listing.gathered)
     }
@@ -492,19 +522,19 @@ public enum Listings {
 
     /// Whether a listing is in progress and has sent nothing yet.
     @inline(never)
-    static func owesListHead(_ connection: Connection, on shard: inout Shard) -> Bool {
+    static func isReplyHeadPending(_ connection: Connection, on shard: inout Shard) -> Bool {
         guard let listing = Self.listing(of: connection, on: shard) else { return false }
         return listing.stage != .streaming
     }
 
     /// Replies with 503 to a listing that has waited too long for memory.
-    static func refuseListing(_ connection: Connection, on shard: inout Shard) {
-        guard let shape = listing(of: connection, on: shard)?.shape else {
+    static func refuseTimedOutListing(_ connection: Connection, on shard: inout Shard) {
+        guard let format = listing(of: connection, on: shard)?.format else {
             return shard.close(connection)
         }
         dropListing(connection, on: &shard)
         connection.replyError(
-            shape, .serviceUnavailable, ErrorText(Outcome.outOfClientMemory), on: &shard)
+            format, .serviceUnavailable, message: ErrorText(Outcome.outOfClientMemory), on: &shard)
     }
 
     /// Ends a listing, whether it is complete or its client has gone.
@@ -532,7 +562,7 @@ public enum Listings {
         of groups: GroupSet? = nil, on shard: inout Shard
     ) -> ListingPage? {
         guard shard.replyMemory.admits(ListingPage.bytesMax) else { return nil }
-        let isAsked = unsafe groups.map { unsafe shard.store.recordFilter(for: $0, in: table) }
+        let isRequested = unsafe groups.map { unsafe shard.store.recordFilter(for: $0, in: table) }
         let access = shard.store.readAccess(to: table, for: caller)
         var page = ListingPage()
         page.tableCount = shard.store.keyspace.recordCount(of: table)
@@ -542,25 +572,26 @@ public enum Listings {
         while !page.isFull,
             let record = unsafe shard.store.keyspace.nextRecord(&scan, at: shard.turn.wallMs)
         {
-            if unsafe isAsked?(record) != false, unsafe access.permits(record),
-                unsafe !add(record, of: table, withRecords: withRecords, to: &page, on: &shard)
+            if unsafe isRequested?(record) != false, unsafe access.permits(record),
+                unsafe !addRecord(
+                    record, of: table, withRecords: withRecords, to: &page, on: &shard)
             {
                 // These records are sent now. The next page brings the rest.
                 guard !page.isEmpty, let last = unsafe last else { return nil }
-                unsafe page.end(after: last.key.bytes)
-                page.hold(countedIn: shard.clientMemory)
+                unsafe page.setLastKey(last.key.bytes)
+                page.countMemory(in: shard.clientMemory)
                 return page
             }
             unsafe last = record
         }
         page.isLast = scan.isAtEnd
-        if let last = unsafe scan.last { unsafe page.end(after: last.key.bytes) }
-        page.hold(countedIn: shard.clientMemory)
+        if let last = unsafe scan.last { unsafe page.setLastKey(last.key.bytes) }
+        page.countMemory(in: shard.clientMemory)
         return page
     }
 
     /// False: there is no memory for its text.
-    private static func add(
+    private static func addRecord(
         _ record: Record, of table: TableNumber, withRecords: Bool, to page: inout ListingPage,
         on shard: inout Shard
     ) -> Bool {
@@ -583,7 +614,8 @@ public enum Listings {
                 unsafe textCount += RecordText.byteCount(record, owner: owner, detail)
             }
         }
-        unsafe page.add(record.key.bytes, textCount: textCount, long) { [long, detail] writer in
+        unsafe page.add(record.key.bytes, textCount: textCount, longText: long) {
+            [long, detail] writer in
             unsafe LossyJSONString.write(record.key.bytes, into: &writer)
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
@@ -594,15 +626,15 @@ public enum Listings {
         return true
     }
 
-    private static func waitForPage(
+    private static func queuePageUntilMemoryIsFree(
         _ connection: Connection, _ listing: Listing, after: [UInt8], on shard: inout Shard
     ) {
-        listing.isAsked[shard.shardIndex] = true
+        listing.isRequested[shard.shardIndex] = true
         let message = pageRequest(connection, listing, after: after, on: &shard)
         shard.queueUntilMemoryIsFree(message.view, from: shard.shardIndex)
     }
 
-    private static func postList(
+    private static func postPageRequest(
         _ connection: Connection, _ listing: Listing, after: [UInt8], to target: Int,
         on shard: inout Shard
     ) -> Bool {
@@ -618,15 +650,16 @@ public enum Listings {
             connection: connection.number, serial: listing.serial, table: listing.table,
             withRecords: listing.withRecords,
             caller: listing.credential.caller(atMs: shard.turn.wallMs),
-            payer: shard.tenant(of: connection), prefixCount: UInt32(listing.prefix.count),
+            tenant: shard.tenant(of: connection), prefixCount: UInt32(listing.prefix.count),
             afterCount: UInt32(after.count))
         let names = listing.prefix + after
         return OwnedMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
     }
 
-    static func receiveList(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+    static func receivePageRequest(_ message: MessageView, from sender: Int, on shard: inout Shard)
+    {
         let head = message.head(as: Message.List.self)
-        shard.replyMemory.tenant = head.payer
+        shard.replyMemory.tenant = head.tenant
         var body = message.body(after: head)
         let prefix = body.read(count: head.prefixCount)
         let after = body.read(count: head.afterCount)
@@ -640,7 +673,7 @@ public enum Listings {
             head.table, prefix: Array(prefix), after: Array(after), withRecords: head.withRecords,
             caller: head.caller, on: &shard)
         guard let page = made else { return shard.queueUntilMemoryIsFree(message, from: sender) }
-        shard.run(onShard: sender, for: head.payer) { [number = shard.shardIndex] in
+        shard.run(onShard: sender, for: head.tenant) { [number = shard.shardIndex] in
             receivePage(page, for: head, from: number, on: &$0)
         }
     }
@@ -674,7 +707,8 @@ public enum Listings {
         for connection: Connection, on shard: inout Shard, then: @escaping KeyPage.Receiver
     ) {
         beginListing(
-            connection, [], table, path: [], withRecords: false, credential, query, for: then,
+            connection, format: [], table: table, path: [], withRecords: false,
+            credential: credential, query: query, for: then,
             name: name, on: &shard)
     }
 

@@ -11,7 +11,7 @@ final class ManyKeysItems {
 
     let body: [UInt8]
     private let start: ManyKeysParser
-    private var walk: ManyKeysParser
+    private var parser: ManyKeysParser
     /// Nil once the whole body has been checked.
     private var check: ManyKeysValidator?
     private var isOverridden: [Bool] = []
@@ -23,7 +23,7 @@ final class ManyKeysItems {
     init(_ start: ManyKeysParser, copying body: RawSpan) {
         self.body = Array(body)
         self.start = start
-        walk = start
+        parser = start
         check = ManyKeysValidator(start)
         // The body was copied, and `keys` may have parsed it.
         stepWork = body.count
@@ -45,9 +45,9 @@ final class ManyKeysItems {
 
     func beginStep() { stepWork = 0 }
 
-    /// Goes on reading the whole body, and finds the repeated keys. Call it until `isChecked`,
+    /// Continues reading the whole body, and finds the repeated keys. Call it until `isChecked`,
     /// before `next`.
-    func continueCheck(hashing: KeyHash, scratch: ByteWriter) -> ManyKeysParser.Refusal? {
+    func continueValidation(hashing: KeyHash, scratch: ByteWriter) -> ManyKeysParser.Refusal? {
         // While it is taken out, its arrays have one owner and are not copied.
         guard var check = self.check.take() else { return nil }
         let body = body
@@ -77,13 +77,13 @@ final class ManyKeysItems {
         let body = body
         let bytes = body.bytes
         while !mustPause {
-            let workBefore = walk.work
-            guard case .item(let key, let value) = walk.next(in: bytes, scratch: scratch) else {
+            let workBefore = parser.work
+            guard case .item(let key, let value) = parser.next(in: bytes, scratch: scratch) else {
                 isAtEnd = true
                 break
             }
-            stepWork += walk.work - workBefore
-            if isOverridden[walk.count - 1] { continue }
+            stepWork += parser.work - workBefore
+            if isOverridden[parser.count - 1] { continue }
             // A list of keys has no values.
             return (Array(key), bytes.byteOffsets(of: value) ?? 0..<0)
         }
@@ -94,7 +94,7 @@ final class ManyKeysItems {
     func putBack(_ item: Item) { returned = item }
 
     func restart() {
-        walk = start
+        parser = start
         isAtEnd = false
     }
 }

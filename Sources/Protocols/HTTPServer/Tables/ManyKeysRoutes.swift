@@ -18,7 +18,7 @@ import Wire
     /// the slots for pending replies that one request takes.
     static let windowMax = 256
     /// The longest reply. Beyond it, an error asks the client to request fewer keys.
-    static let answerBytesMax = 64 << 20
+    static let replyBytesMax = 64 << 20
 
     let kind: Kind
     /// The connection's slot for the reply.
@@ -38,7 +38,7 @@ import Wire
     var failure: (status: HTTPStatus, error: ErrorText)? = nil
     /// The text for each key in flight, in order.
     var window: [LongText] = []
-    var answer = LongText()
+    var reply = LongText()
     /// The bytes counted in `ClientMemory`: the body, and the reply's own text.
     let held: HeldBytes
     /// The name of a spread table that this node does not know. `work.table` is then not set.
@@ -53,35 +53,38 @@ import Wire
         self.items = items
         self.held = held
         isChecking = kind == .store
-        if kind == .read { answer.append(UInt8(ascii: "{")) }
+        if kind == .read { reply.append(UInt8(ascii: "{")) }
     }
 }
 
 /// `POST /{t}/keys`, `POST /{t}/store` and `POST /`.
 enum ManyKeysRoutes {
-    static func routeMany(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    static func serve(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         kind: ManyKeysRequest.Kind, table name: RawSpan, on shard: inout Shard
     ) {
-        let sender = KeyRoute.identify(request, on: &shard)
+        let sender = KeyRoute.authenticatedCaller(of: request, on: &shard)
         var work = unsafe TableWork(kind: kind == .read ? .get : .check, caller: sender ?? .nobody)
         if kind == .store, sender == nil {
             return connection.replyError(
-                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
+                on: &shard)
         }
         if kind == .store, let refusal = shard.writeRefusal {
-            return unsafe connection.replyOutcome(shape, refusal, on: &shard)
+            return unsafe connection.replyOutcome(format, refusal, on: &shard)
         }
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
-            return connection.replyError(shape, .unsupportedMediaType, .notSentAsJSON, on: &shard)
+            return connection.replyError(
+                format, .unsupportedMediaType, message: .notSentAsJSON, on: &shard)
         }
         guard let consistency = request.consistency else {
-            return connection.replyError(shape, .badRequest, .badConsistency, on: &shard)
+            return connection.replyError(format, .badRequest, message: .badConsistency, on: &shard)
         }
         switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .duration(let milliseconds): work.ttlMs = milliseconds
-        case .malformed: return connection.replyError(shape, .badRequest, .badTTL, on: &shard)
+        case .malformed:
+            return connection.replyError(format, .badRequest, message: .badTTL, on: &shard)
         }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
@@ -90,26 +93,29 @@ enum ManyKeysRoutes {
         guard table != nil || unknownTable.map({ shard.isTableSpread(named: $0) }) == true else {
             return unsafe kind == .store
                 ? connection.replyOutcome(
-                    shape, shard.store.tableCreationRefusal(name, caller: work.caller), on: &shard)
-                : connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
+                    format, shard.store.tableCreationRefusal(name, caller: work.caller), on: &shard)
+                : connection.replyError(format, .notFound, message: .noSuchTable, on: &shard)
         }
         work.table = table ?? 0
-        let shape = unsafe shard.needsConsensus(work) ? shape.union(.committed) : shape
-        unsafe Authorization.addLocalRights(&work, connection, request, on: &shard)
+        let format = unsafe shard.needsConsensus(work) ? format.union(.committed) : format
+        unsafe Authorization.addLocalRights(
+            to: &work, for: connection, request: request, on: &shard)
         let held = HeldBytes(countedIn: shard.clientMemory, for: shard.tenant(of: connection))
         shard.replyMemory.dropUnusedTexts(for: request.bodySpan.count)
         guard held.tryGrow(by: request.bodySpan.count) else {
             shard.replyMemory.signalMemoryPressure()
             return connection.replyError(
-                shape, .serviceUnavailable, ErrorText(Outcome.outOfClientMemory), on: &shard)
+                format, .serviceUnavailable, message: ErrorText(Outcome.outOfClientMemory),
+                on: &shard)
         }
-        let walk: ManyKeysParser =
+        let parser: ManyKeysParser =
             kind == .read ? .forKeys(request.bodySpan) : .forRecords(request.bodySpan)
-        let items = ManyKeysItems(walk, copying: request.bodySpan)
-        let replyShape = shard.store.isInCluster && kind == .store ? shape.union(.withToken) : shape
+        let items = ManyKeysItems(parser, copying: request.bodySpan)
+        let replyFormat =
+            shard.store.isInCluster && kind == .store ? format.union(.withToken) : format
         guard
             let ticket = shard.enqueuePendingReplyOrRefuse(
-                connection, format: replyShape, pauses: true)
+                connection, format: replyFormat, pauses: true)
         else {
             return
         }
@@ -117,18 +123,18 @@ enum ManyKeysRoutes {
             kind, ticket: ticket, work: work, items: items, held: held)
         many.unknownTable = unknownTable
         if shard.store.mapView != nil { many.token = shard.consistencyToken(of: connection) }
-        checkManyKeys(
+        validateBody(
             many, memory: HeldBytes(countedIn: shard.clientMemory, for: held.tenant), on: &shard)
     }
 
     /// Reads the whole body before any key is touched. A long body takes several turns, and
     /// `memory` counts what the check holds between them.
-    private static func checkManyKeys(
+    private static func validateBody(
         _ request: ManyKeysRequest, memory: HeldBytes, on shard: inout Shard
     ) {
         let items = request.items
         let bytesBefore = memory.count
-        if let refusal = items.continueCheck(
+        if let refusal = items.continueValidation(
             hashing: shard.store.keyspace.hasher, scratch: shard.requestScratch)
         {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
@@ -136,17 +142,17 @@ enum ManyKeysRoutes {
             request.refusal = (status, refusal.errorText(in: body.bytes))
             return finish(request, on: &shard)
         }
-        if items.isChecked { return continueManyKeys(request, on: &shard) }
+        if items.isChecked { return submitNextKeys(request, on: &shard) }
         guard memory.tryGrow(by: items.checkBytes - bytesBefore) else {
             shard.replyMemory.signalMemoryPressure()
             request.refusal = (.serviceUnavailable, ErrorText(Outcome.outOfClientMemory))
             return finish(request, on: &shard)
         }
-        pause(request, on: &shard) { checkManyKeys(request, memory: memory, on: &$0) }
+        yieldTurn(request, on: &shard) { validateBody(request, memory: memory, on: &$0) }
     }
 
-    /// Goes on with `step` in the turn of the request's tenant.
-    private static func pause(
+    /// Continues with `step` in the turn of the request's tenant.
+    private static func yieldTurn(
         _ request: ManyKeysRequest, on shard: inout Shard,
         then step: @escaping (inout Shard) -> Void
     ) {
@@ -155,30 +161,30 @@ enum ManyKeysRoutes {
     }
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
-    private static func continueManyKeys(_ request: ManyKeysRequest, on shard: inout Shard) {
+    private static func submitNextKeys(_ request: ManyKeysRequest, on shard: inout Shard) {
         shard.replyMemory.tenant = request.held.tenant
         while true {
             while !request.items.isAtEnd, request.refusal == nil,
                 request.window.count < ManyKeysRequest.windowMax
             {
                 guard let item = request.items.next() else { break }
-                guard ask(request, for: item, on: &shard) else {
+                guard submitKey(of: request, item: item, on: &shard) else {
                     request.items.putBack(item)
                     if request.inFlight == 0 {
-                        shard.scheduleRetry { continueManyKeys(request, on: &$0) }
+                        shard.scheduleRetry { submitNextKeys(request, on: &$0) }
                     }
                     return
                 }
             }
             guard request.inFlight == 0 else { return }
             for text in request.window where text.count > 0 {
-                if request.answer.count > 1 {
-                    request.answer.append(UInt8(ascii: ","))
+                if request.reply.count > 1 {
+                    request.reply.append(UInt8(ascii: ","))
                 }
-                request.answer.append(text)
+                request.reply.append(text)
             }
             request.window.removeAll(keepingCapacity: true)
-            if request.answer.count > ManyKeysRequest.answerBytesMax {
+            if request.reply.count > ManyKeysRequest.replyBytesMax {
                 request.refusal = (
                     .contentTooLarge,
                     "The records are too large for one reply: ask for fewer keys at a time"
@@ -186,7 +192,7 @@ enum ManyKeysRoutes {
             }
             if request.refusal != nil { return finish(request, on: &shard) }
             if request.items.mustPause {
-                return pause(request, on: &shard) { continueManyKeys(request, on: &$0) }
+                return yieldTurn(request, on: &shard) { submitNextKeys(request, on: &$0) }
             }
             guard request.items.isAtEnd else { continue }
             guard request.isChecking else { return finish(request, on: &shard) }
@@ -196,18 +202,19 @@ enum ManyKeysRoutes {
     }
 
     /// False: the key's shard can't take the request now.
-    private static func ask(
-        _ request: ManyKeysRequest, for item: ManyKeysItems.Item, on shard: inout Shard
+    private static func submitKey(
+        of request: ManyKeysRequest, item: ManyKeysItems.Item, on shard: inout Shard
     ) -> Bool {
         let key = item.key
         let body = request.items.body
         // The work refers to both.
         defer { extendLifetime((key, body)) }
-        return ask(request, key: key.bytes, value: body.bytes.extracting(item.value), on: &shard)
+        return submitKey(
+            of: request, key: key.bytes, value: body.bytes.extracting(item.value), on: &shard)
     }
 
-    private static func ask(
-        _ request: ManyKeysRequest, key: RawSpan, value: RawSpan, on shard: inout Shard
+    private static func submitKey(
+        of request: ManyKeysRequest, key: RawSpan, value: RawSpan, on shard: inout Shard
     ) -> Bool {
         var work = unsafe request.work
         if request.kind == .store {
@@ -229,26 +236,27 @@ enum ManyKeysRoutes {
         guard request.inFlight == 0 || shard.replySlots.hasFreeSlots(.request),
             let reservation = shard.replySlots.reserveOrSpare(for: .request)
         else { return false }
-        if shard.store.isInCluster, unsafe isPassed(work, of: request, on: &shard) {
-            request.window.append(LongText(Self.text(request, key)))
-            let ticket = Self.awaitPart(slot, of: request, in: reservation, on: &shard)
+        if shard.store.isInCluster, unsafe mustForward(work, of: request, on: &shard) {
+            request.window.append(LongText(Self.jsonKeyPrefix(for: request, key: key)))
+            let ticket = Self.makePartTicket(slot, of: request, in: reservation, on: &shard)
             unsafe shard.forwardWork(
                 work, inUnknownTable: request.unknownTable, token: request.token, ticket: ticket)
             return true
         }
         if shard.store.isInCluster, unsafe shard.needsConsensus(work) {
-            request.window.append(LongText(Self.text(request, key)))
+            request.window.append(LongText(Self.jsonKeyPrefix(for: request, key: key)))
             unsafe shard.proposeWork(
-                work, ticket: Self.awaitPart(slot, of: request, in: reservation, on: &shard))
+                work, ticket: Self.makePartTicket(slot, of: request, in: reservation, on: &shard))
             return true
         }
         guard target != shard.shardIndex else {
-            request.window.append(LongText(Self.text(request, key)))
+            request.window.append(LongText(Self.jsonKeyPrefix(for: request, key: key)))
             if shard.hasLocks, shard.mustWaitForLock(work.hash) {
-                // The answer arrives like one from another shard, once the transaction has unlocked
+                // The reply arrives like one from another shard, once the transaction has unlocked
                 // the key.
                 unsafe shard.queueUntilUnlocked(
-                    work, ticket: Self.awaitPart(slot, of: request, in: reservation, on: &shard))
+                    work,
+                    ticket: Self.makePartTicket(slot, of: request, in: reservation, on: &shard))
                 return true
             }
             var outcome = unsafe shard.runWork(work)
@@ -256,31 +264,36 @@ enum ManyKeysRoutes {
                 outcome = unsafe shard.addingKeyToRefusal(of: work, outcome)
             }
             if outcome.mustWait {
-                // The answer comes as from another shard, once there is memory for it.
+                // The reply comes as from another shard, once there is memory for it.
                 unsafe shard.queueUntilMemoryIsFree(
-                    work, ticket: Self.awaitPart(slot, of: request, in: reservation, on: &shard))
+                    work,
+                    ticket: Self.makePartTicket(slot, of: request, in: reservation, on: &shard))
                 return true
             }
             request.position = max(request.position, outcome.position)
             let count = unsafe outcome.bodyByteCount(shard.store.owners)
             if work.kind == .get, let long = unsafe shard.sharedText(outcome, count: count) {
-                partReplied(request, slot, outcome.status, nil, long.span, long, on: &shard)
+                recordPartReply(
+                    for: request, slot: slot, status: outcome.status, error: nil, body: long.span,
+                    sharedBody: long, on: &shard)
                 return true
             }
             let body = unsafe outcome.copyBody(shard.store.owners, count: count)
-            unsafe partReplied(
-                request, slot, outcome.status, outcome.error, body.bytes, nil, on: &shard)
+            unsafe recordPartReply(
+                for: request, slot: slot, status: outcome.status, error: outcome.error,
+                body: body.bytes, sharedBody: nil, on: &shard)
             return true
         }
         guard let space = unsafe shard.reserveMail(for: work, to: target) else { return false }
         unsafe shard.postWork(
-            work, in: space, ticket: Self.awaitPart(slot, of: request, in: reservation, on: &shard))
-        request.window.append(LongText(Self.text(request, key)))
+            work, in: space,
+            ticket: Self.makePartTicket(slot, of: request, in: reservation, on: &shard))
+        request.window.append(LongText(Self.jsonKeyPrefix(for: request, key: key)))
         return true
     }
 
-    /// The ticket for a key whose answer comes later.
-    private static func awaitPart(
+    /// The ticket for a key whose reply comes later.
+    private static func makePartTicket(
         _ slot: Int, of request: ManyKeysRequest, in reservation: consuming SlotReservation,
         on shard: inout Shard
     ) -> UInt64 {
@@ -291,7 +304,7 @@ enum ManyKeysRoutes {
     }
 
     @inline(never)
-    private static func isPassed(
+    private static func mustForward(
         _ work: TableWork, of request: ManyKeysRequest, on shard: inout Shard
     ) -> Bool {
         if unsafe request.unknownTable != nil || shard.mustForward(work) { return true }
@@ -301,27 +314,29 @@ enum ManyKeysRoutes {
     }
 
     /// The `"key":` that precedes a record in the reply to a read. Empty for a store.
-    private static func text(_ request: ManyKeysRequest, _ key: RawSpan) -> [UInt8] {
+    private static func jsonKeyPrefix(for request: ManyKeysRequest, key: RawSpan) -> [UInt8] {
         guard request.kind == .read else { return [] }
         return LossyJSONString.quoted(Array(key)) + [UInt8(ascii: ":")]
     }
 
     /// Another shard has answered the request for one key.
-    @unsafe static func manyKeysReplied(
-        _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: WorkReply, _ long: SharedBytes?,
+    @unsafe static func receivePartReply(
+        for id: SlotID<ManyKeysRequest>, slot: Int, result: WorkReply,
+        sharedBody long: SharedBytes?,
         on shard: inout Shard
     ) {
         let request = shard[.http].awaitedKeys.remove(id)
         invariant(request.inFlight > 0, "an answer for a key that was not asked for")
         request.inFlight -= 1
-        unsafe partReplied(
-            request, slot, answer.status, answer.error, answer.body.bytes, long, on: &shard)
-        continueManyKeys(request, on: &shard)
+        unsafe recordPartReply(
+            for: request, slot: slot, status: result.status, error: result.error,
+            body: result.body.bytes, sharedBody: long, on: &shard)
+        submitNextKeys(request, on: &shard)
     }
 
-    private static func partReplied(
-        _ request: ManyKeysRequest, _ slot: Int, _ status: HTTPStatus,
-        _ error: @autoclosure () -> ErrorText?, _ body: RawSpan, _ long: SharedBytes?,
+    private static func recordPartReply(
+        for request: ManyKeysRequest, slot: Int, status: HTTPStatus,
+        error: @autoclosure () -> ErrorText?, body: RawSpan, sharedBody long: SharedBytes?,
         on shard: inout Shard
     ) {
         switch (request.kind, status) {
@@ -329,7 +344,7 @@ enum ManyKeysRoutes {
             if let long {
                 request.held.charge(for: long)
                 request.window[slot].append(LongPart(long))
-            } else if count(request, 2 * body.count, on: &shard) {
+            } else if reserveReplyMemory(for: request, bytes: 2 * body.count, on: &shard) {
                 // Counted twice: the text grows by doubling, or is copied once more to be sent.
                 request.window[slot].append(body)
             }
@@ -350,7 +365,9 @@ enum ManyKeysRoutes {
 
     /// Counts text of the reply. False: the node may not hold more for clients, and the reply will
     /// say so.
-    private static func count(_ request: ManyKeysRequest, _ bytes: Int, on shard: inout Shard)
+    private static func reserveReplyMemory(
+        for request: ManyKeysRequest, bytes: Int, on shard: inout Shard
+    )
         -> Bool
     {
         shard.replyMemory.dropUnusedTexts(for: bytes)
@@ -368,9 +385,9 @@ enum ManyKeysRoutes {
         let failure = request.stored == 0 ? request.failure : nil
         let refusal = request.refusal ?? failure
         if request.kind == .store {
-            request.answer = LongText(Array("{\"stored\":\(request.stored)}".utf8))
+            request.reply = LongText(Array("{\"stored\":\(request.stored)}".utf8))
         } else {
-            request.answer.append(UInt8(ascii: "}"))
+            request.reply.append(UInt8(ascii: "}"))
         }
         // The reply reveals this shard's own writes, which may still wait for the disk.
         if unsafe request.work.needsSync { shard.store.holdRepliesUntilSynced() }
@@ -386,21 +403,23 @@ enum ManyKeysRoutes {
             }
         } else if shard.store.commitPoint.mustDelayReply(revealing: position) {
             shard.holdReplyUntilCommitted(
-                status: .ok, body: request.answer, revealing: position, ticket: ticket)
+                status: .ok, body: request.reply, revealing: position, ticket: ticket)
         } else {
             if unsafe shard.store.isSpread(request.work.table) {
                 shard.peers.forwarding.replyToken = Stamp(rawValue: 0)
             }
             defer { shard.peers.forwarding.replyToken = nil }
-            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
+            shard.deliverReplyInOrder(ticket) { shard, connection, format in
                 if position > 0 { connection.revealedTurn = shard.turn.number }
                 guard let (status, error) = refusal else {
-                    return connection.replyText(shape, .ok, request.answer, on: &shard)
+                    return connection.replyText(
+                        format, status: .ok, text: request.reply, on: &shard)
                 }
                 let work = unsafe request.work
                 let topic = shard.store.displayText(in: work.table, key: [], isKey: false)
                 shard.describePendingRefusal(of: work.caller, topic: topic, on: connection)
-                connection.replyBody(shape, status, .none, .error(error), on: &shard)
+                connection.replyBody(
+                    format, status: status, extras: .none, body: .error(error), on: &shard)
             }
         }
 

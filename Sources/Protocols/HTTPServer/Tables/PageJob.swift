@@ -43,11 +43,12 @@ struct GatheredPage: GatherResult {
         }
     }
 
-    init(from read: inout Unpacker) {
-        entries = (0..<read.readCount(bytesMin: 8)).map { _ in (read.readBytes(), read.readBytes())
+    init(from unpacker: inout Unpacker) {
+        entries = (0..<unpacker.readCount(bytesMin: 8)).map { _ in
+            (unpacker.readBytes(), unpacker.readBytes())
         }
-        end = read.readFlag() ? read.readBytes() : nil
-        tableCount = read.read(Int.self)
+        end = unpacker.readFlag() ? unpacker.readBytes() : nil
+        tableCount = unpacker.read(Int.self)
     }
 
     func pack(into packer: inout Packer) {
@@ -62,15 +63,15 @@ struct GatheredPage: GatherResult {
     }
 
     /// The caller must release the page.
-    func page(countedIn memory: ClientMemory) -> ListingPage {
+    func makeListingPage(countedIn memory: ClientMemory) -> ListingPage {
         var page = ListingPage()
         for (key, text) in entries {
             page.add(key.bytes, textCount: text.count) { $0.write(text.bytes) }
         }
-        if let end { page.end(after: end.bytes) }
+        if let end { page.setLastKey(end.bytes) }
         page.isLast = end == nil
         page.tableCount = tableCount
-        page.hold(countedIn: memory)
+        page.countMemory(in: memory)
         return page
     }
 }
@@ -102,12 +103,12 @@ struct PageJob: GatherJob {
         packer.put(withRecords)
     }
 
-    static func unpack(from read: inout Unpacker, flow: Flow, on shard: inout Shard) -> Self? {
-        guard let table = shard.unpackTable(from: &read, adding: true),
-            let caller = shard.unpackCaller(from: &read, for: flow)
+    static func unpack(from unpacker: inout Unpacker, flow: Flow, on shard: inout Shard) -> Self? {
+        guard let table = shard.unpackTable(from: &unpacker, adding: true),
+            let caller = shard.unpackCaller(from: &unpacker, for: flow)
         else { return nil }
         return Self(
-            table: table, caller: caller, prefix: read.readBytes(), after: read.readBytes(),
-            withRecords: read.readFlag())
+            table: table, caller: caller, prefix: unpacker.readBytes(), after: unpacker.readBytes(),
+            withRecords: unpacker.readFlag())
     }
 }

@@ -11,27 +11,28 @@ import Wire
 /// `GET /{t}/count` and `DELETE /{t}/keys`: every shard goes through its own records with the prefix.
 /// For a spread table, the shards of one replica of each group do.
 enum PrefixRoutes {
-    /// Addresses are cheap, so clients without a token must leave some places to those with one.
-    private static func placesForStrangers(on shard: borrowing Shard) -> Int {
+    /// Addresses are cheap, so clients without a token must leave some slots to those with one.
+    private static func anonymousRequestsMax(on shard: borrowing Shard) -> Int {
         shard.settings.capacities.prefixRequests / 4 * 3
     }
 
     @inline(never)
-    static func routePrefix(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ path: TablePath, on shard: inout Shard
+    static func serve(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath, on shard: inout Shard
     ) {
         let deletes = request.method == .delete
         // Read before the token is checked, so that no revocation falls between the two.
-        let endsSeen = shard.accounts.authenticator.revocationCursor
+        let revocationsSeen = shard.accounts.authenticator.revocationCursor
         let credential = Authorization.credential(connection, request, token: nil, on: &shard)
         let caller = credential.caller(atMs: shard.turn.wallMs)
         if deletes, !caller.isSignedIn {
             return connection.replyError(
-                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
+                on: &shard)
         }
         guard let consistency = request.consistency else {
-            return connection.replyError(shape, .badRequest, .badConsistency, on: &shard)
+            return connection.replyError(format, .badRequest, message: .badConsistency, on: &shard)
         }
         // The query is decoded into the memory that has the table's name.
         let table = shard.store.table(path.table, adding: false)
@@ -41,52 +42,58 @@ enum PrefixRoutes {
         switch ListQuery.parse(request.queryItems, in: request.span, scratch: shard.requestScratch)
         {
         case .malformed(let message):
-            return connection.replyError(shape, .badRequest, ErrorText(message), on: &shard)
+            return connection.replyError(
+                format, .badRequest, message: ErrorText(message), on: &shard)
         case .query(let parsed): query = parsed
         }
         if let table,
-            let (status, why) = TableRoutes.refusal(
-                ofPrefix: query.prefix, in: table, to: caller, deletes: deletes, on: &shard)
+            let (status, reason) = TableRoutes.accessRefusal(
+                forPrefix: query.prefix, in: table, caller: caller, deletes: deletes, on: &shard)
         {
             let topic = shard.store.displayText(in: table, key: Array(query.prefix), isKey: false)
             return connection.replyError(
-                shape, status,
-                caller.isSignedIn
-                    ? ErrorText(why).addingTopic(topic)
+                format, status,
+                message: caller.isSignedIn
+                    ? ErrorText(reason).addingTopic(topic)
                     : Authorization.tokenRefusal(request, on: &shard), on: &shard)
         }
         if deletes, !query.hasPrefix {
             return connection.replyError(
-                shape, .badRequest,
-                "Say which keys to delete with ?prefix=P: an empty prefix is the whole table",
+                format, .badRequest,
+                message:
+                    "Say which keys to delete with ?prefix=P: an empty prefix is the whole table",
                 on: &shard)
         }
         let isStrong = shard.needsConsensus(table: table, requested: consistency, isRead: !deletes)
         if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : shard.writeRefusal {
-            return unsafe connection.replyOutcome(shape, refusal, on: &shard)
+            return unsafe connection.replyOutcome(format, refusal, on: &shard)
         }
         let address = shard.clientAddress(of: request, on: connection)
-        let payer = Tenant(caller, network: address.network)
-        guard caller.isSignedIn || shard.mail.prefixRequests.count < placesForStrangers(on: shard),
+        let tenant = Tenant(caller, network: address.network)
+        guard
+            caller.isSignedIn || shard.mail.prefixRequests.count < anonymousRequestsMax(on: shard),
             let slot = shard.replySlots.reserve(for: .request),
-            shard.mail.prefixRequests.tryAcquire(1, for: payer)
-        else { return connection.replyError(shape, .serviceUnavailable, .tooBusy, on: &shard) }
+            shard.mail.prefixRequests.tryAcquire(1, for: tenant)
+        else {
+            return connection.replyError(format, .serviceUnavailable, message: .tooBusy, on: &shard)
+        }
         // Later requests of the connection must see the result.
         let ticket = shard.enqueuePendingReply(
             connection,
-            format: shard.store.isInCluster && deletes ? shape.union(.withToken) : shape,
+            format: shard.store.isInCluster && deletes ? format.union(.withToken) : format,
             in: slot,
             pauses: true
         )
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
-            shard.mail.prefixRequests.release(1, from: payer)
+            shard.mail.prefixRequests.release(1, from: tenant)
             replyPrefixResult(
                 PrefixResult(result), as: deletes ? "deleted" : "count", ticket: ticket, on: &shard)
         }
         let prefix = Array(query.prefix)
         let hasToken = request.value(of: .xNeedletailToken) != nil
-        let freshness = Listings.freshness(
-            of: table, deletes ? .eventual : consistency, hasToken: hasToken, on: &shard)
+        let freshness = Listings.requiredFreshness(
+            of: table, consistency: deletes ? .eventual : consistency, hasToken: hasToken,
+            on: &shard)
         let run = { (shard: inout Shard, table: TableNumber) in
             let walk = PrefixWalk(table, prefix: prefix)
             guard deletes else {
@@ -95,7 +102,7 @@ enum PrefixRoutes {
                 return shard.gather(job, in: table, having: freshness, then: finish)
             }
             let job = PrefixDeletion(
-                walk, credential, endsSeen: endsSeen, needsSync: consistency == .strong)
+                walk, credential, endsSeen: revocationsSeen, needsSync: consistency == .strong)
             shard.gather(job, in: table, having: freshness, then: finish)
         }
         if let table { return run(&shard, table) }
@@ -104,10 +111,10 @@ enum PrefixRoutes {
             guard case .success(let table?) = result else {
                 return finish(&shard, result.map { _ in PrefixResult(count: 0) })
             }
-            let refusal = TableRoutes.refusal(
-                ofPrefix: prefix.bytes, in: table, to: caller, deletes: deletes, on: &shard)
-            guard let (status, why) = refusal else { return run(&shard, table) }
-            unsafe finish(&shard, .success(PrefixResult(.error(status, why))))
+            let refusal = TableRoutes.accessRefusal(
+                forPrefix: prefix.bytes, in: table, caller: caller, deletes: deletes, on: &shard)
+            guard let (status, reason) = refusal else { return run(&shard, table) }
+            unsafe finish(&shard, .success(PrefixResult(.error(status, reason))))
         }
     }
 
@@ -116,13 +123,14 @@ enum PrefixRoutes {
     ) {
         let count = result.count
         let failure = result.failure
-        shard.deliverReplyInOrder(ticket) { shard, connection, shape in
+        shard.deliverReplyInOrder(ticket) { shard, connection, format in
             guard let (status, message) = failure else {
                 return connection.replyText(
-                    shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)), on: &shard)
+                    format, status: .ok, text: LongText(Array("{\"\(name)\":\(count)}".utf8)),
+                    on: &shard)
             }
             let warning = name == "deleted" ? " (some of the records may have been deleted)" : ""
-            connection.replyError(shape, status, ErrorText(message + warning), on: &shard)
+            connection.replyError(format, status, message: ErrorText(message + warning), on: &shard)
         }
     }
 }

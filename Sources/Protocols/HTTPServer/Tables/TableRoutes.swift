@@ -10,26 +10,27 @@ import Wire
 /// The table API for more than one key: lists, many keys at once, a table's settings.
 public enum TableRoutes {
     /// Lists a table's keys, or its records.
-    static func routeListing(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ path: TablePath, withRecords: Bool, on shard: inout Shard
+    static func serveListing(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath, withRecords: Bool, on shard: inout Shard
     ) {
         let table = shard.store.table(path.table, adding: false)
         let name =
             table == nil && shard.mayTableExistElsewhere(path.table) ? Array(path.table) : nil
         listTable(
-            connection, request, shape, table, withRecords: withRecords, name: name, on: &shard)
+            connection, request: request, format: format, table: table, withRecords: withRecords,
+            name: name, on: &shard)
     }
 
-    /// `isOwn`: the table is the user's private space, which exists even if it is empty.
+    /// `isPrivate`: the table is the user's private space, which exists even if it is empty.
     static func listTable(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ table: TableNumber?, withRecords: Bool, isOwn: Bool = false, name: [UInt8]? = nil,
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        table: TableNumber?, withRecords: Bool, isPrivate: Bool = false, name: [UInt8]? = nil,
         on shard: inout Shard
     ) {
-        let shape = request.addingCompression(to: shape)
+        let format = request.addingCompression(to: format)
         guard let consistency = request.consistency else {
-            return connection.replyError(shape, .badRequest, .badConsistency, on: &shard)
+            return connection.replyError(format, .badRequest, message: .badConsistency, on: &shard)
         }
         let credential = Authorization.credential(connection, request, token: nil, on: &shard)
         let caller = credential.caller(atMs: shard.turn.wallMs)
@@ -37,63 +38,68 @@ public enum TableRoutes {
         switch ListQuery.parse(request.queryItems, in: request.span, scratch: shard.requestScratch)
         {
         case .malformed(let message):
-            if isOwn { shard.countUsage(by: caller, isServed: false) }
-            connection.replyError(shape, .badRequest, ErrorText(message), on: &shard)
+            if isPrivate { shard.countUsage(by: caller, isServed: false) }
+            connection.replyError(format, .badRequest, message: ErrorText(message), on: &shard)
         case .query(let query):
             if let table,
                 unsafe !shard.store.readAccess(to: table, for: caller).mayList(prefix: query.prefix)
             {
-                if isOwn { shard.countUsage(by: caller, isServed: false) }
+                if isPrivate { shard.countUsage(by: caller, isServed: false) }
                 return caller.isSignedIn
                     ? connection.replyError(
-                        shape, .forbidden,
-                        shard.readDeniedError(
+                        format, .forbidden,
+                        message: shard.readDeniedError(
                             in: table, key: Array(query.prefix), isKey: false, caller: caller),
                         on: &shard)
                     : connection.replyError(
-                        shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard),
+                        format, .unauthorized,
+                        message: Authorization.tokenRefusal(request, on: &shard),
                         on: &shard)
             }
-            if isOwn { shard.countUsage(by: caller, isServed: true) }
+            if isPrivate { shard.countUsage(by: caller, isServed: true) }
             Listings.beginListing(
-                connection, shape, table, path: Array(request.path), withRecords: withRecords,
-                credential, query, exists: isOwn, consistency: consistency,
+                connection, format: format, table: table, path: Array(request.path),
+                withRecords: withRecords,
+                credential: credential, query: query, exists: isPrivate, consistency: consistency,
                 hasToken: request.value(of: .xNeedletailToken) != nil, name: name, on: &shard)
         }
     }
 
     /// `/{t}`: shows a table's settings, and lets the admin change them.
-    static func routeSettings(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ path: TablePath, on shard: inout Shard
+    static func serveSettings(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath, on shard: inout Shard
     ) {
         guard request.method == .put else {
             guard let table = shard.store.table(path.table, adding: false) else {
                 return shard.mayTableExistElsewhere(path.table)
-                    ? replySettings(connection, shape, ofUnknown: Array(path.table), on: &shard)
-                    : connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
+                    ? replySettings(
+                        connection, format: format, ofUnknownTable: Array(path.table), on: &shard)
+                    : connection.replyError(format, .notFound, message: .noSuchTable, on: &shard)
             }
-            return replySettings(connection, shape, table, on: &shard)
+            return replySettings(connection, format: format, table: table, on: &shard)
         }
         switch TableSettingsBody.parse(request.bodySpan) {
         case .refused(let refusal):
             connection.replyError(
-                shape, .badRequest, refusal.errorText(in: request.bodySpan), on: &shard)
+                format, .badRequest, message: refusal.errorText(in: request.bodySpan), on: &shard)
         case .settings(var settings):
             guard let table = shard.store.table(path.table, adding: true) else {
                 return connection.replyError(
-                    shape, .insufficientStorage, .tooManyTables, on: &shard)
+                    format, .insufficientStorage, message: .tooManyTables, on: &shard)
             }
             if shard.store.rules(of: table).write == .folder, settings.write ?? .owner != .owner {
                 return connection.replyError(
-                    shape, .conflict,
-                    "The write rule of files is owner: a token's write list opens other folders",
+                    format, .conflict,
+                    message:
+                        "The write rule of files is owner: a token's write list opens other folders",
                     on: &shard)
             }
             if shard.store.rules(of: table).write == .folder, settings.spread == true {
                 return connection.replyError(
-                    shape, .conflict,
-                    "File records are on every node, and file contents are spread without this rule",
+                    format, .conflict,
+                    message:
+                        "File records are on every node, and file contents are spread without this rule",
                     on: &shard)
             }
             let rule = shard.store.isSpreadByRule(of: table)
@@ -102,33 +108,36 @@ public enum TableRoutes {
             {
                 settings.spread = nil
             }
-            storeSettings(connection, shape, table, settings, on: &shard)
+            changeSettings(connection, format: format, table: table, settings: settings, on: &shard)
         }
     }
 
     private static func replySettings(
-        _ connection: Connection, _ shape: ReplyFormat, ofUnknown name: [UInt8],
+        _ connection: Connection, format: ReplyFormat, ofUnknownTable name: [UInt8],
         on shard: inout Shard
     ) {
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
         shard.findTableOnReplicas(name, having: []) { shard, result in
-            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
+            shard.deliverReplyInOrder(ticket) { shard, connection, format in
                 switch result {
-                case .success(let table?): replySettings(connection, shape, table, on: &shard)
-                case .success: connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
+                case .success(let table?):
+                    replySettings(connection, format: format, table: table, on: &shard)
+                case .success:
+                    connection.replyError(format, .notFound, message: .noSuchTable, on: &shard)
                 case .failure(let failure):
                     connection.replyError(
-                        shape, .serviceUnavailable, ErrorText(failure.message), on: &shard)
+                        format, .serviceUnavailable, message: ErrorText(failure.message), on: &shard
+                    )
                 }
             }
         }
     }
 
     /// Why a caller may not read, or delete, the keys with a prefix.
-    static func refusal(
-        ofPrefix prefix: RawSpan, in table: TableNumber, to caller: Caller, deletes: Bool = false,
+    static func accessRefusal(
+        forPrefix prefix: RawSpan, in table: TableNumber, caller: Caller, deletes: Bool = false,
         on shard: inout Shard
     ) -> (status: HTTPStatus, message: StaticString)? {
         let access =
@@ -147,25 +156,27 @@ public enum TableRoutes {
     }
 
     /// Whether the admin sent the request. If not, the error reply has been sent.
-    static func isAdmin(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    static func requireAdmin(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> Bool {
-        guard let caller = KeyRoute.identify(request, on: &shard) else {
+        guard let caller = KeyRoute.authenticatedCaller(of: request, on: &shard) else {
             connection.replyError(
-                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
+                on: &shard)
             return false
         }
         if !caller.mayAdminister {
             connection.replyError(
-                shape, .forbidden, Authorization.adminNeeded(on: shard), on: &shard)
+                format, .forbidden, message: Authorization.adminRequiredError(on: shard), on: &shard
+            )
             return false
         }
         return true
     }
 
     static func replySettings(
-        _ connection: Connection, _ shape: ReplyFormat, _ table: TableNumber, on shard: inout Shard
+        _ connection: Connection, format: ReplyFormat, table: TableNumber, on shard: inout Shard
     ) {
         var writer = shard.requestScratch
         let name =
@@ -178,20 +189,20 @@ public enum TableRoutes {
             logs: shard.store.logConsistency(of: table),
             retention: shard.store.retention(of: table),
             into: &writer)
-        connection.replyJSON(shape, writer.bytes(), on: &shard)
+        connection.replyJSON(format, writer.bytes(), on: &shard)
     }
 
     /// Stores the settings that an admin has sent for a table. They take effect, and the admin gets
     /// a reply, when they are on the disk.
-    static func storeSettings(
-        _ connection: Connection, _ shape: ReplyFormat, _ table: TableNumber,
-        _ settings: TableSettings, on shard: inout Shard
+    static func changeSettings(
+        _ connection: Connection, format: ReplyFormat, table: TableNumber,
+        settings: TableSettings, on shard: inout Shard
     ) {
         let changesLogs = settings.logs.map { $0 != shard.store.logConsistency(of: table) } ?? false
         if changesLogs, !shard.clusterNodes.allSatisfy(\.isAlive) {
-            return unsafe connection.replyOutcome(shape, Shard.needsAllNodes, on: &shard)
+            return unsafe connection.replyOutcome(format, Shard.needsAllNodes, on: &shard)
         }
-        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: shape) else {
+        guard let ticket = shard.enqueuePendingReplyOrRefuse(connection, format: format) else {
             return
         }
         let isStrong = shard.store.isStrong(table)
@@ -203,14 +214,16 @@ public enum TableRoutes {
                 guard let refusal else {
                     return storeSettings(table, settings, ticket: ticket, on: &shard)
                 }
-                shard.deliverReplyInOrder(ticket) { unsafe $1.replyOutcome($2, refusal, on: &$0) }
+                shard.deliverReplyInOrder(ticket) { shard, connection, format in
+                    unsafe connection.replyOutcome(format, refusal, on: &shard)
+                }
             }
         }
         shard.acquireLeaseFromMajority { shard, hasMajority in
             if hasMajority { return storeSettings(table, settings, ticket: ticket, on: &shard) }
-            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
+            shard.deliverReplyInOrder(ticket) { shard, connection, format in
                 connection.replyError(
-                    shape, .serviceUnavailable, ErrorText(Shard.noMajority), on: &shard)
+                    format, .serviceUnavailable, message: ErrorText(Shard.noMajority), on: &shard)
             }
         }
     }
@@ -226,26 +239,29 @@ public enum TableRoutes {
         let name = unsafe shard.store.tables.name(of: table).map { unsafe Array($0) } ?? []
         shard.pinLease()
         shard.putInternalRecord(key: name, value: value, in: ReservedTable.settings) {
-            shard, answer in
+            shard, result in
             shard.unpinLease()
-            guard let answer else { return deliverStoreBusy(ticket, on: &shard) }
-            if answer.status == .created {
-                return settingsStored(ticket, table, settings, on: &shard)
+            guard let result else { return replyStoreBusy(ticket: ticket, on: &shard) }
+            if result.status == .created {
+                return applyStoredSettings(
+                    ticket: ticket, table: table, settings: settings, on: &shard)
             }
-            shard.deliverReplyInOrder(ticket) { unsafe $1.replyAnswer($2, answer, nil, on: &$0) }
+            shard.deliverReplyInOrder(ticket) { shard, connection, format in
+                unsafe connection.replyWithResult(format, result, sharedBody: nil, on: &shard)
+            }
         }
     }
 
     /// Replies 503 to a request whose internal record was not stored.
-    public static func deliverStoreBusy(_ ticket: UInt64, on shard: inout Shard) {
-        shard.deliverReplyInOrder(ticket) {
-            $1.replyError($2, .serviceUnavailable, .tooBusy, on: &$0)
+    public static func replyStoreBusy(ticket: UInt64, on shard: inout Shard) {
+        shard.deliverReplyInOrder(ticket) { shard, connection, format in
+            connection.replyError(format, .serviceUnavailable, message: .tooBusy, on: &shard)
         }
     }
 
     /// A table's settings are on the disk, so they take effect now.
-    private static func settingsStored(
-        _ ticket: UInt64, _ table: TableNumber, _ settings: TableSettings, on shard: inout Shard
+    private static func applyStoredSettings(
+        ticket: UInt64, table: TableNumber, settings: TableSettings, on shard: inout Shard
     ) {
         let makesLogsStrong =
             settings.logs == .strong && shard.store.logConsistency(of: table) != .strong
@@ -253,19 +269,21 @@ public enum TableRoutes {
         shard.store.registry.refreshCopy(&shard.store.tables)
         // An idle shard must end the streams that the new rules deny.
         shard.nodeState.wakeAllShards()
-        let reply = { (shard: inout Shard, isKnown: Bool) in
-            shard.deliverReplyInOrder(ticket) { shard, connection, shape in
-                if isKnown { return replySettings(connection, shape, table, on: &shard) }
+        let reply = { (shard: inout Shard, isConfirmed: Bool) in
+            shard.deliverReplyInOrder(ticket) { shard, connection, format in
+                if isConfirmed {
+                    return replySettings(connection, format: format, table: table, on: &shard)
+                }
                 connection.replyError(
-                    shape, .serviceUnavailable, ErrorText(Shard.unconfirmed), on: &shard)
+                    format, .serviceUnavailable, message: ErrorText(Shard.unconfirmed), on: &shard)
             }
         }
         shard.afterReplicaAcks { shard, receipts in
-            let isKnown =
+            let isConfirmed =
                 settings.consistency == .strong || makesLogsStrong
                 ? receipts.count == receipts.others : receipts.isMajority
-            guard isKnown, shard.store.mapView != nil, let spread = settings.spread else {
-                return reply(&shard, isKnown)
+            guard isConfirmed, shard.store.mapView != nil, let spread = settings.spread else {
+                return reply(&shard, isConfirmed)
             }
             let name = unsafe Array(shard.store.tableName(table))
             shard.queryPeers(.spread(table: name, spread)) { reply(&$0, $1 != nil) }

@@ -121,7 +121,7 @@ extension Shard {
     }
 
     /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP
-    /// have `routeGeneralCommand`, and plain reads a short way of their own (`answerOrAsk`).
+    /// have `routeGeneralCommand`, and plain reads a short way of their own (`serveOrForward`).
     ///
     /// `ticket` is called only if the outcome comes later: from another shard or node, after a transaction that has
     /// locked the key, once there is memory for the reply, or once the write is durable. `connection` is the

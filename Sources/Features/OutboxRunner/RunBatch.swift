@@ -12,7 +12,7 @@ import Wire
 ///
 /// Each run is a step of the write leader or of a draft, so it follows all earlier writes of its key,
 /// on whichever node.
-final class Parcel {
+final class RunBatch {
     typealias Reply = (inout Shard, [RunResult]) -> Void
 
     private static let runsPerTurnMax = 128
@@ -29,7 +29,7 @@ final class Parcel {
     private let reply: Reply
     private var results: [RunResult]
     private var startedCount = 0
-    private var answeredCount = 0
+    private var finishedCount = 0
     private let overtakenCount: Int
 
     init(
@@ -45,65 +45,73 @@ final class Parcel {
         results = Array(repeating: RunResult(), count: runs.count)
     }
 
-    func proceed(on shard: inout Shard) {
-        if shard.turn.nowMs >= deadlineMs { return delayRest("The node is too busy", on: &shard) }
-        if let why = unsafe shard.writeRefusal?.error { return delayRest(why.string, on: &shard) }
+    func checkLeaseAndStartRuns(on shard: inout Shard) {
+        if shard.turn.nowMs >= deadlineMs {
+            return postponeRemainingRuns(because: "The node is too busy", on: &shard)
+        }
+        if let reason = unsafe shard.writeRefusal?.error {
+            return postponeRemainingRuns(because: reason.string, on: &shard)
+        }
         guard route.isStored, !route.isStrong else { return startRuns(on: &shard) }
         shard.withLease(of: route.group) { shard, block in
             guard let block else { return self.startRuns(on: &shard) }
-            self.delayRest("\(block.message)", on: &shard)
+            self.postponeRemainingRuns(because: "\(block.message)", on: &shard)
         }
     }
 
     private func startRuns(on shard: inout Shard) {
-        for place in runs.indices[startedCount...].prefix(Self.runsPerTurnMax) {
+        for index in runs.indices[startedCount...].prefix(Self.runsPerTurnMax) {
             guard shard.mayWaitForCluster, shard.hasMailCapacity() else {
-                return shard.scheduleRetry { self.proceed(on: &$0) }
+                return shard.scheduleRetry { self.checkLeaseAndStartRuns(on: &$0) }
             }
             startedCount += 1
-            start(place, on: &shard)
+            startRun(at: index, on: &shard)
         }
-        if startedCount < runs.count { shard.after(ms: 0) { self.proceed(on: &$0) } }
+        if startedCount < runs.count { shard.after(ms: 0) { self.checkLeaseAndStartRuns(on: &$0) } }
     }
 
-    private func delayRest(_ why: String, on shard: inout Shard) {
-        for place in runs.indices[startedCount...] {
-            answered(place, RunResult(delayReason: why), on: &shard)
+    private func postponeRemainingRuns(because reason: String, on shard: inout Shard) {
+        for index in runs.indices[startedCount...] {
+            finishRun(at: index, result: RunResult(delayReason: reason), on: &shard)
         }
     }
 
-    private func start(_ place: Int, on shard: inout Shard) {
-        let run = runs[place]
+    private func startRun(at index: Int, on shard: inout Shard) {
+        let run = runs[index]
         let deadlineMs = self.deadlineMs
         let output = StepOutput()
         guard let table = shard.tableNumber(named: run.table, in: .shared, adding: false) else {
-            return answered(place, RunResult(delayReason: "The table is not there yet"), on: &shard)
+            return finishRun(
+                at: index, result: RunResult(delayReason: "The table is not there yet"), on: &shard)
         }
-        guard route.isStored else { return publishNext(place, in: table, on: &shard) }
+        guard route.isStored else {
+            return publishNextMessage(ofRunAt: index, in: table, on: &shard)
+        }
         if run.kind == .entries,
             shard.mustWaitForLogRulesChange(in: table)
                 || RunRouter.route(of: run, on: &shard) != route
         {
-            return answered(
-                place, RunResult(delayReason: "The table's rule logs is changing"), on: &shard)
+            return finishRun(
+                at: index, result: RunResult(delayReason: "The table's rule logs is changing"),
+                on: &shard)
         }
         let step = unsafe LogStep { shard, work, key in
-            output.result = unsafe run.carryOut(work, key, deadlineMs: deadlineMs, on: &shard)
+            output.result = unsafe run.execute(work, key, deadlineMs: deadlineMs, on: &shard)
             return true
         }
-        let then = { (shard: inout Shard, answer: WorkReply?) in
+        let then = { (shard: inout Shard, workReply: WorkReply?) in
             withExtendedLifetime(step) {}
             var result = output.result
             // Any other status is the node's: the step did not run, or its writes are not safe.
-            if answer?.status != .ok {
+            if workReply?.status != .ok {
                 result = unsafe RunResult(
-                    delayReason: answer?.error?.string ?? "The node is too busy")
-                if answer?.status == .contentTooLarge {
+                    delayReason: workReply?.error?.string ?? "The node is too busy")
+                if workReply?.status == .contentTooLarge {
                     result.failures = [result.delayReason]
                     result.delayReason = ""
                 }
             }
-            self.answered(place, result, on: &shard)
+            self.finishRun(at: index, result: result, on: &shard)
         }
         unsafe shard.withWork(
             .logStep, form: run.kind == .entries ? .log : .record, as: .nodeComponent(.postgres),
@@ -121,40 +129,42 @@ final class Parcel {
     }
 
     /// Messages go one at a time, so that none overtakes one that is refused.
-    private func publishNext(_ place: Int, in table: TableNumber, on shard: inout Shard) {
-        let run = runs[place]
-        let sentCount = results[place].failures.count
+    private func publishNextMessage(
+        ofRunAt index: Int, in table: TableNumber, on shard: inout Shard
+    ) {
+        let run = runs[index]
+        let sentCount = results[index].failures.count
         guard sentCount < run.calls.count else {
-            return answered(place, results[place], on: &shard)
+            return finishRun(at: index, result: results[index], on: &shard)
         }
         let isInTime =
             shard.turn.nowMs < beganMs + Self.messagesMs
             && shard.turn.nowMs + Self.busyTopicMs < deadlineMs
         guard sentCount == 0 || isInTime else {
-            results[place].delayReason = "A topic has more messages than one round can send"
-            return answered(place, results[place], on: &shard)
+            results[index].delayReason = "A topic has more messages than one round can send"
+            return finishRun(at: index, result: results[index], on: &shard)
         }
         let value = run.values.bytes.extracting(run.calls[sentCount].valueRange)
         unsafe shard.withWork(
             .publish, as: .nodeComponent(.postgres), in: table, key: run.key, value: value
         ) { shard, work in
-            _ = unsafe shard.submitWork(work) { (shard: inout Shard, answer: WorkReply?) in
-                let why = unsafe answer?.error?.string ?? "The node is too busy"
-                guard let status = answer?.status, status == .accepted || status.isFinal else {
-                    self.results[place].delayReason = why
-                    return self.answered(place, self.results[place], on: &shard)
+            _ = unsafe shard.submitWork(work) { (shard: inout Shard, workReply: WorkReply?) in
+                let reason = unsafe workReply?.error?.string ?? "The node is too busy"
+                guard let status = workReply?.status, status == .accepted || status.isFinal else {
+                    self.results[index].delayReason = reason
+                    return self.finishRun(at: index, result: self.results[index], on: &shard)
                 }
-                self.results[place].failures.append(status == .accepted ? nil : why)
-                self.publishNext(place, in: table, on: &shard)
+                self.results[index].failures.append(status == .accepted ? nil : reason)
+                self.publishNextMessage(ofRunAt: index, in: table, on: &shard)
             }
         }
     }
 
-    /// After the last answer, waits for a majority of the copies, as WAIT does.
-    private func answered(_ place: Int, _ result: RunResult, on shard: inout Shard) {
-        results[place] = result
-        answeredCount += 1
-        guard answeredCount == runs.count else { return }
+    /// After the last result, waits for a majority of the copies, as WAIT does.
+    private func finishRun(at index: Int, result: RunResult, on shard: inout Shard) {
+        results[index] = result
+        finishedCount += 1
+        guard finishedCount == runs.count else { return }
         guard shard.store.isInCluster, route.isStored, !route.isStrong,
             results.contains(where: { !$0.failures.isEmpty })
         else { return reply(&shard, results) }
@@ -170,7 +180,7 @@ final class Parcel {
     }
 }
 
-/// The key's shard writes it, and the asking shard reads it after the answer.
+/// The key's shard writes it, and the requesting shard reads it after the reply.
 private final class StepOutput {
     var result = RunResult()
 }

@@ -11,23 +11,24 @@ import Wire
 /// cached. A whole pipeline is counted at once for the rate limit and for usage, because both
 /// counts are behind locks.
 ///
-/// Every other request takes the general path (`OwnRecordRoutes`), which gives the same reply.
-enum PlainOwnReads {
+/// Every other request takes the general path (`PrivateSpaceRoutes`), which gives the same reply.
+enum PlainPrivateReads {
     /// The length of `GET /v1/kv/`.
-    private static var ownKeyPlace: Int { 11 }
+    private static var keyOffset: Int { 11 }
 
     /// Whether the bytes begin with `GET /v1/kv/`.
     @inline(__always)
-    static func isOwnRead(_ bytes: UnsafeRawPointer, count: Int) -> Bool {
-        unsafe count > ownKeyPlace
+    static func isPrivateRead(_ bytes: UnsafeRawPointer, count: Int) -> Bool {
+        unsafe count > keyOffset
             && bytes.loadUnaligned(as: UInt64.self) == 0x2F31_762F_2054_4547
             && bytes.loadUnaligned(fromByteOffset: 7, as: UInt32.self) == 0x2F76_6B2F
     }
 
     /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
     @inline(never)
-    static func answerPlainOwnReads(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, on shard: inout Shard
+    static func servePipelinedGets(
+        _ connection: Connection, input bytes: UnsafePointer<UInt8>, count: Int,
+        on shard: inout Shard
     ) -> Int {
         guard
             connection.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
@@ -35,9 +36,9 @@ enum PlainOwnReads {
             !(shard.store.isInCluster
                 && (shard.store.limits.isStrongByDefault || shard.store.mapView != nil))
         else { return 0 }
-        let reads = shard[.http].aheadReads
-        let asked = unsafe parseOwnReads(connection, bytes, count: count, on: &shard)
-        guard asked > 0,
+        let reads = shard[.http].pipelinedReads
+        let parsed = unsafe parsePipeline(connection, input: bytes, count: count, on: &shard)
+        guard parsed > 0,
             let caller = shard[.http].callers.caller(
                 for: reads[0].section, nowMs: shard.turn.wallMs,
                 revocationCount: shard.accounts.authenticator.revocationCount),
@@ -47,7 +48,7 @@ enum PlainOwnReads {
         guard let table = shard.privateTable(of: user) else { return 0 }
         let access = shard.store.readAccess(to: table, for: caller)
 
-        var allowed = asked
+        var allowed = parsed
         var served = 0
         var bytesOut = 0
         while served < allowed, shard.hasBlockCapacity(connection) {
@@ -64,7 +65,7 @@ enum PlainOwnReads {
             else { break }
             if served == 0, !caller.hasNoUserLimits {
                 allowed = shard.accounts.rates.buckets.acquire(
-                    upTo: asked, for: .user(user), nowNs: shard.turn.startNs)
+                    upTo: parsed, for: .user(user), nowNs: shard.turn.startNs)
                 if allowed == 0 { break }
             }
             unsafe replyPlainValue(connection, record, on: &shard)
@@ -84,32 +85,33 @@ enum PlainOwnReads {
         return reads[served - 1].end
     }
 
-    /// Fills `aheadReads` with the first requests that have the same header fields. Returns their
-    /// number.
-    private static func parseOwnReads(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, on shard: inout Shard
+    /// Fills `pipelinedReads` with the first requests that have the same header fields. Returns
+    /// their number.
+    private static func parsePipeline(
+        _ connection: Connection, input bytes: UnsafePointer<UInt8>, count: Int,
+        on shard: inout Shard
     ) -> Int {
-        let reads = shard[.http].aheadReads
-        let askedMax = min(PlainRead.aheadMax, Int(connection.turnRequests))
-        var asked = 0
-        var at = 0
-        while asked < askedMax, unsafe isOwnRead(bytes + at, count: count &- at) {
-            let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
+        let reads = shard[.http].pipelinedReads
+        let parsedMax = min(PlainRead.batchMax, Int(connection.turnRequests))
+        var parsed = 0
+        var offset = 0
+        while parsed < parsedMax, unsafe isPrivateRead(bytes + offset, count: count &- offset) {
+            let raw = unsafe UnsafeRawBufferPointer(start: bytes + offset, count: count &- offset)
             guard
                 let (keyEnd, headEnd, section) = unsafe shard[.http].heads.parsePlainGetFromCache(
-                    raw.bytes, keyOffset: ownKeyPlace, connection: connection.number,
+                    raw.bytes, keyOffset: keyOffset, connection: connection.number,
                     limits: shard.settings.limits),
-                keyEnd > ownKeyPlace, keyEnd &- ownKeyPlace <= Key.bytesMax,
-                asked == 0 || section == reads[0].section
+                keyEnd > keyOffset, keyEnd &- keyOffset <= Key.bytesMax,
+                parsed == 0 || section == reads[0].section
             else { break }
-            reads[asked].key = at &+ ownKeyPlace
-            reads[asked].keyCount = keyEnd &- ownKeyPlace
-            reads[asked].section = section
-            at &+= headEnd
-            reads[asked].end = at
-            asked &+= 1
+            reads[parsed].key = offset &+ keyOffset
+            reads[parsed].keyCount = keyEnd &- keyOffset
+            reads[parsed].section = section
+            offset &+= headEnd
+            reads[parsed].end = offset
+            parsed &+= 1
         }
-        return asked
+        return parsed
     }
 
     /// The head of a reply with the longest content type and ETag.
@@ -123,8 +125,9 @@ enum PlainOwnReads {
     private static func replyPlainValue(
         _ connection: Connection, _ record: Record, on shard: inout Shard
     ) {
-        var writer = unsafe OwnRecordRoutes.beginValue(
-            connection, [], .ok, type: record.contentType, count: record.valueCount, on: &shard)
+        var writer = unsafe PrivateSpaceRoutes.writeValueHead(
+            connection, format: [], status: .ok, type: record.contentType, count: record.valueCount,
+            on: &shard)
         let tagBytes =
             unsafe EntityTag.fieldBytes &+ ByteWriter.decimalDigitCount(of: record.version)
         _ = unsafe EntityTag.writeField(

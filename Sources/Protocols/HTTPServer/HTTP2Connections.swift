@@ -8,7 +8,7 @@ import Synchronization
 import Wire
 
 /// HTTP/2 connections and the connections that they carry.
-enum Carriers {
+enum HTTP2Connections {
     /// False: there is no memory for the session.
     static func beginHTTP2(_ connection: Connection, on shard: inout Shard) -> Bool {
         guard shard.reserveSessionMemory(connection, bytes: MemoryCheck.Allowance.http2Session)
@@ -30,7 +30,7 @@ enum Carriers {
 
     /// Counts a session's extra memory in the share of its address. False: it does not fit. A proxy
     /// carries many clients, so its connection always stays.
-    static func countMemory(
+    static func tryChargeMemory(
         of session: HTTP2Session, for connection: Connection, on shard: inout Shard
     ) -> Bool {
         let bytes = unsafe session.extraBytes
@@ -49,13 +49,13 @@ enum Carriers {
     }
 
     /// Handles the stream events of an HTTP/2 connection.
-    static func takeStreamEvents(
-        _ carrier: Connection, _ session: HTTP2Session, on shard: inout Shard
+    static func handleStreamEvents(
+        _ parent: Connection, _ session: HTTP2Session, on shard: inout Shard
     ) {
         while let event = unsafe session.nextEvent() {
             switch unsafe event {
             case .received(let stream, let bytes):
-                guard let connection = unsafe connection(of: stream, in: carrier, on: &shard) else {
+                guard let connection = unsafe connection(of: stream, in: parent, on: &shard) else {
                     unsafe stream.close()
                     continue
                 }
@@ -83,27 +83,27 @@ enum Carriers {
     /// The connection of a stream, created when its first bytes arrive. nil: the node accepts no more
     /// connections.
     private static func connection(
-        of stream: HTTP2Stream, in carrier: Connection, on shard: inout Shard
+        of stream: HTTP2Stream, in parent: Connection, on shard: inout Shard
     ) -> Connection? {
         if let number = unsafe stream.connection { return shard.transport.connection(number) }
-        guard carrier.state == .open else { return nil }
-        carrier.turnRequests &-= 1
+        guard parent.state == .open else { return nil }
+        parent.turnRequests &-= 1
         // This head is complete, so the next one gets the full timeout.
-        if carrier.deadlineMeaning == .head {
-            shard.setDeadline(carrier, .head, after: shard.settings.headerTimeoutMs)
+        if parent.deadlineMeaning == .head {
+            shard.setDeadline(parent, .head, after: shard.settings.headerTimeoutMs)
         }
         // A stream burdens its shard as much as a socket does.
         shard.nodeState.shardConnections[shard.shardIndex].add(1, ordering: .relaxed)
         guard
             let connection = shard.admitConnection(
-                fd: shard.transport.fd(of: carrier), parentConnection: carrier)
+                fd: shard.transport.fd(of: parent), parentConnection: parent)
         else {
             return nil
         }
         unsafe shard.transport.attach(stream, to: connection)
         connection.session = .http
         connection.flags.formUnion(
-            carrier.flags.intersection([.needsTLS, .operations, .logsRefusals]))
+            parent.flags.intersection([.needsTLS, .operations, .logsRefusals]))
         return connection
     }
 
@@ -111,7 +111,7 @@ enum Carriers {
         _ connection: Connection, _ session: HTTP2Session, on shard: inout Shard
     ) {
         unsafe shard.streamServer.sendHeartbeats(in: session, on: &shard)
-        unsafe takeStreamEvents(connection, session, on: &shard)
+        unsafe handleStreamEvents(connection, session, on: &shard)
         // A write without output may still unblock a stream, so stop only after two in a row.
         var idleCalls = 0
         while connection.state == .open, connection.blockCount < ShardSettings.frameBlocksMax,
@@ -119,14 +119,14 @@ enum Carriers {
             unsafe session.hasOutput
         {
             let count = unsafe session.writeFrames(into: shard.transport.frameScratch.memory)
-            unsafe takeStreamEvents(connection, session, on: &shard)
+            unsafe handleStreamEvents(connection, session, on: &shard)
             guard count > 0 else {
                 idleCalls += 1
                 continue
             }
             idleCalls = 0
-            let room = shard.transport.frameScratch
-            let frames = room.span.extracting(0..<count)
+            let buffer = shard.transport.frameScratch
+            let frames = buffer.span.extracting(0..<count)
             guard shard.appendOutput(connection, frames) else { return shard.close(connection) }
         }
         guard connection.state == .open, unsafe !session.hasOutput else { return }

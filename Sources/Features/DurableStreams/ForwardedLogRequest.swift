@@ -8,12 +8,13 @@ import Safety
 import ShardRuntime
 import Wire
 
-/// A request, or one step of a request, that a replica of its log carries out.
+/// A request, or one step of a request, that a replica of its log executes.
 ///
 /// This node identifies the client and checks the request. A replica then serves the request on a
-/// guest, and the reply's bytes are sent on as they come. So long polls and events work unchanged.
-final class PassedLogRequest: LiveResponse {
-    /// Takes the reply's parts. The flow's end comes as a failure, or as nil if the reply is whole.
+/// proxied session, and the reply's bytes are sent on as they come. So long polls and events work
+/// unchanged.
+final class ForwardedLogRequest: LiveResponse {
+    /// A part of the reply. The flow's end comes as a failure, or as nil if the reply is whole.
     enum Part {
         case bytes([UInt8])
         case end(DurableReply?)
@@ -28,10 +29,10 @@ final class PassedLogRequest: LiveResponse {
     private var hasBytes = false
     private var isLive = false
     /// nil once the reply has ended or the client has left.
-    private var take: ((inout Shard, Part) -> Void)?
+    private var receiver: ((inout Shard, Part) -> Void)?
 
     private init(
-        _ name: KeyName, _ request: [UInt8], _ memory: HeldBytes, isWrite: Bool, at nowMs: UInt64
+        _ name: KeyName, request: [UInt8], memory: HeldBytes, isWrite: Bool, at nowMs: UInt64
     ) {
         self.name = name
         self.request = request
@@ -43,55 +44,57 @@ final class PassedLogRequest: LiveResponse {
     // MARK: The first node
 
     /// Takes over the connection, which must have no pending reply, until the reply has ended.
-    static func passLog(
-        _ call: DurableCall, _ connection: Connection, body: RawSpan, on shard: inout Shard
+    static func forward(
+        _ call: DurableCall, from connection: Connection, body: RawSpan, on shard: inout Shard
     ) {
-        let shape = call.shape
+        let format = call.format
         let live = call.request.live
         guard
             live == .no
-                || (!Shedding.takesNoStreams(on: &shard)
-                    && shard.admitSubscriber(connection, as: call.payer)),
-            let passed = passLog(
-                call, at: call.name, step: nil, Array(body),
+                || (!Shedding.refusesNewStreams(on: &shard)
+                    && shard.admitSubscriber(connection, as: call.tenant)),
+            let forwarded = startForwarding(
+                call, at: call.name, step: nil, bytes: Array(body),
                 token: shard.consistencyToken(of: connection), on: &shard)
-        else { return call.finish(.retryLater(.tooBusy), on: &shard) }
-        passed.isLive = live != .no
-        passed.take = { [unowned passed] shard, part in
+        else { return call.finish(with: .retryLater(.tooBusy), on: &shard) }
+        forwarded.isLive = live != .no
+        forwarded.receiver = { [unowned forwarded] shard, part in
             switch part {
             case .bytes(let bytes):
                 guard shard.appendOutput(connection, bytes.bytes) else {
                     return shard.close(connection)
                 }
                 if !connection.wantsOutput {
-                    passed.flow?.isPaused = true
+                    forwarded.flow?.isPaused = true
                 }
             case .end(let failure):
                 shard.endResponse(on: connection)
-                if let failure, !passed.hasBytes {
-                    LogRoute.send(failure, to: connection, shape, on: &shard)
+                if let failure, !forwarded.hasBytes {
+                    LogRoute.sendReply(failure, to: connection, format: format, on: &shard)
                 } else if failure != nil || live == .events {
                     connection.closeAfterReply()
                 }
                 shard.makeRunnable(connection)
             }
         }
-        shard.beginResponse(passed, on: connection)
+        shard.beginResponse(forwarded, on: connection)
     }
 
     /// Runs a step of a fork or a deletion at a replica of another log.
-    static func pass(
-        _ step: ForkStep, _ argument: [UInt8], at name: LogName, _ call: DurableCall,
+    static func forwardStep(
+        _ step: ForkStep, argument: [UInt8], at name: LogName, call: DurableCall,
         on shard: inout Shard, then: @escaping (inout Shard, Result<[UInt8], DurableReply>) -> Void
     ) {
         call.stepCount += 1
-        call.wait(on: &shard)
-        guard let passed = passLog(call, at: name, step: step, argument, token: nil, on: &shard)
+        call.reserveReplySlot(on: &shard)
+        guard
+            let forwarded = startForwarding(
+                call, at: name, step: step, bytes: argument, token: nil, on: &shard)
         else {
             return then(&shard, .failure(.retryLater(.tooBusy)))
         }
         var result = Unpacker([])
-        passed.take = { shard, part in
+        forwarded.receiver = { shard, part in
             switch part {
             case .bytes(let bytes): result = Unpacker(bytes)
             case .end(let failure?): then(&shard, .failure(failure))
@@ -105,10 +108,10 @@ final class PassedLogRequest: LiveResponse {
     }
 
     /// nil: there is no memory for the request.
-    private static func passLog(
-        _ call: DurableCall, at name: LogName, step: ForkStep?, _ bytes: [UInt8], token: Stamp?,
+    private static func startForwarding(
+        _ call: DurableCall, at name: LogName, step: ForkStep?, bytes: [UInt8], token: Stamp?,
         on shard: inout Shard
-    ) -> PassedLogRequest? {
+    ) -> ForwardedLogRequest? {
         var packer = Packer()
         packer.put(call.name.stored)
         shard.packCaller(call.credential.caller(atMs: shard.turn.wallMs), into: &packer)
@@ -120,21 +123,23 @@ final class PassedLogRequest: LiveResponse {
         packer.put(call.head)
         packer.put(step?.rawValue ?? 0)
         packer.put(bytes)
-        let memory = HeldBytes(countedIn: shard.clientMemory, for: call.payer)
+        let memory = HeldBytes(countedIn: shard.clientMemory, for: call.tenant)
         guard memory.tryGrow(by: packer.bytes.count) else { return nil }
-        let isWrite = step.map { $0 != .read && $0 != .look } ?? call.shape.contains(.withToken)
-        let passed = PassedLogRequest(
-            KeyName(name), packer.bytes, memory, isWrite: isWrite,
+        let isWrite = step.map { $0 != .read && $0 != .inspect } ?? call.format.contains(.withToken)
+        let forwarded = ForwardedLogRequest(
+            KeyName(name), request: packer.bytes, memory: memory, isWrite: isWrite,
             at: shard.turn.nowMs)
-        passed.open(on: &shard)
-        return passed
+        forwarded.openFlow(on: &shard)
+        return forwarded
     }
 
-    private func open(on shard: inout Shard) {
+    private func openFlow(on shard: inout Shard) {
         let group = name.group
         guard let replica = shard.chooseReplica(of: name, group: group, attempts: retry.attempts)
         else {
-            return shard.after(ms: 0) { self.end(.retryLater(ErrorText(Shard.noReplica)), on: &$0) }
+            return shard.after(ms: 0) {
+                self.finish(failure: .retryLater(ErrorText(Shard.noReplica)), on: &$0)
+            }
         }
         var packer = Packer()
         packer.put(name)
@@ -144,12 +149,12 @@ final class PassedLogRequest: LiveResponse {
             shard, _, event in
             switch event {
             case .message(let bytes, tag: Shard.endOfReplyTag):
-                var from = Unpacker(bytes)
-                shard.recordLastWrite(from.readStamp(), inGroup: group)
-                self.end(nil, on: &shard)
+                var unpacker = Unpacker(bytes)
+                shard.recordLastWrite(unpacker.readStamp(), inGroup: group)
+                self.finish(failure: nil, on: &shard)
             case .message(let bytes, _):
                 self.hasBytes = true
-                self.take?(&shard, .bytes(bytes))
+                self.receiver?(&shard, .bytes(bytes))
             case .ended(let end): self.retry(isRefused: end == .refused, on: &shard)
             case .writable: break
             }
@@ -161,16 +166,16 @@ final class PassedLogRequest: LiveResponse {
             isWrite: isWrite, mayHaveRun: !isRefused, at: shard.turn.nowMs)
         guard verdict == .again, !hasBytes else {
             let message = verdict == .unconfirmed ? Shard.replicaIsSilent : Shard.noReplica
-            return end(.retryLater(ErrorText(message)), on: &shard)
+            return finish(failure: .retryLater(ErrorText(message)), on: &shard)
         }
-        shard.after(ms: retry.pauseMs) { if self.take != nil { self.open(on: &$0) } }
+        shard.after(ms: retry.pauseMs) { if self.receiver != nil { self.openFlow(on: &$0) } }
     }
 
-    private func end(_ failure: DurableReply?, on shard: inout Shard) {
+    private func finish(failure: DurableReply?, on shard: inout Shard) {
         if let flow { shard.closeFlow(flow) }
-        let take = self.take
-        self.take = nil
-        withExtendedLifetime(self) { take?(&shard, .end(failure)) }
+        let receiver = self.receiver
+        self.receiver = nil
+        withExtendedLifetime(self) { receiver?(&shard, .end(failure)) }
     }
 
     /// The client has read some of the reply.
@@ -181,14 +186,14 @@ final class PassedLogRequest: LiveResponse {
 
     func interrupt(on shard: inout Shard) {
         guard isLive else { return }
-        let why = shard.notReadyReason?.message ?? "The node is shutting down"
-        end(.retryLater(ErrorText(why)), on: &shard)
+        let reason = shard.notReadyReason?.message ?? "The node is shutting down"
+        finish(failure: .retryLater(ErrorText(reason)), on: &shard)
     }
 
     func cancel(for connection: Connection, on shard: inout Shard) {
         shard.endResponse(on: connection)
-        take = nil
-        end(nil, on: &shard)
+        receiver = nil
+        finish(failure: nil, on: &shard)
     }
 }
 

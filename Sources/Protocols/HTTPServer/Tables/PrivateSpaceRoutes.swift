@@ -7,25 +7,26 @@ import Storage
 import Wire
 
 /// `/v1/kv`: keys and raw values in the user's private space.
-public enum OwnRecordRoutes {
+public enum PrivateSpaceRoutes {
     /// The user who sent the request. nil: the request is not authenticated, and the error reply
     /// has been sent.
-    public static func tenant(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    public static func requireUser(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) -> (user: Identifier, caller: Caller)? {
-        guard let caller = KeyRoute.identify(request, on: &shard) else {
+        guard let caller = KeyRoute.authenticatedCaller(of: request, on: &shard) else {
             connection.replyError(
-                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+                format, .unauthorized, message: Authorization.tokenRefusal(request, on: &shard),
+                on: &shard)
             return nil
         }
         return (shard.store.owners.identifier(of: caller.principal.rawValue), caller)
     }
 
     /// `/v1/kv/{key}`
-    static func routeOwnKey(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
-        _ path: TablePath, on shard: inout Shard
+    static func serveKey(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
+        path: TablePath, on shard: inout Shard
     ) {
         var work = unsafe TableWork(kind: .get, form: .value, key: path.key.unsafeBuffer)
         switch request.method {
@@ -33,29 +34,36 @@ public enum OwnRecordRoutes {
         case .put: work.kind = .put
         default: work.kind = .delete
         }
-        let shape = shard.store.isInCluster && work.kind != .get ? shape.union(.withToken) : shape
-        guard let (user, caller) = tenant(connection, request, shape, on: &shard) else { return }
+        let format =
+            shard.store.isInCluster && work.kind != .get ? format.union(.withToken) : format
+        guard
+            let (user, caller) = requireUser(
+                connection, request: request, format: format, on: &shard)
+        else { return }
         work.caller = caller
         unsafe work.ifMatch = request.field(.ifMatch)
         unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
-        if let refusal = unsafe prepareValue(&work, request, on: &shard) {
+        if let refusal = unsafe prepareWork(&work, from: request, on: &shard) {
             shard.countUsage(by: work.caller, isServed: false)
-            return connection.replyError(shape, refusal.status, refusal.message, on: &shard)
+            return connection.replyError(
+                format, refusal.status, message: refusal.message, on: &shard)
         }
         guard let table = shard.privateTable(of: user) else {
-            return connection.replyError(shape, .insufficientStorage, .tooManyTables, on: &shard)
+            return connection.replyError(
+                format, .insufficientStorage, message: .tooManyTables, on: &shard)
         }
         unsafe work.setTable(table, hashing: shard.store.keyspace.hasher)
-        work.isHead = shape.contains(.headOnly)
+        work.isHead = format.contains(.headOnly)
         let submitted = unsafe shard.submitWork(
             work, from: connection,
-            ticket: { $0.enqueuePendingReply(connection, format: shape, in: $1) })
-        unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
+            ticket: { $0.enqueuePendingReply(connection, format: format, in: $1) })
+        unsafe KeyRoute.replyUnlessPending(
+            connection, format: format, submitted: submitted, on: &shard)
     }
 
     /// Checks the query, the size and the consistency, which needs no record. nil: all are valid.
-    private static func prepareValue(
-        _ work: inout TableWork, _ request: borrowing Request, on shard: inout Shard
+    private static func prepareWork(
+        _ work: inout TableWork, from request: borrowing Request, on shard: inout Shard
     ) -> (status: HTTPStatus, message: ErrorText)? {
         guard let consistency = request.consistency else { return (.badRequest, .badConsistency) }
         work.consistency = consistency
@@ -97,11 +105,11 @@ public enum OwnRecordRoutes {
     /// Writes the head of a reply whose body is user data. The data comes from our origin, so
     /// browsers must neither run it as one of our pages nor sniff its type.
     @unsafe @_lifetime(immortal)
-    static func beginValue(
-        _ connection: Connection, _ shape: ReplyFormat, _ status: HTTPStatus, type: UInt16,
+    static func writeValueHead(
+        _ connection: Connection, format: ReplyFormat, status: HTTPStatus, type: UInt16,
         count: Int, on shard: inout Shard
     ) -> ByteWriter {
-        var writer = unsafe connection.beginReply(shape, status, on: &shard)
+        var writer = unsafe connection.beginReply(format, status, on: &shard)
         HTTPReplyHead.writeFieldName("Content-Type", into: &writer)
         writer.write(shard.store.contentTypes.text(of: type))
         HTTPReplyHead.writeField("X-Content-Type-Options", "nosniff", into: &writer)
@@ -112,20 +120,23 @@ public enum OwnRecordRoutes {
     }
 
     /// `GET /v1/kv`: lists the user's keys.
-    static func routeOwnKeys(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyFormat,
+    static func serveKeyList(
+        _ connection: Connection, request: borrowing Request, format: ReplyFormat,
         on shard: inout Shard
     ) {
         // The rate limiter recognises only a literal `/v1/`, so a percent-encoded one is refused.
         guard request.path.begins(with: "/v1/") else {
             return connection.replyError(
-                shape, .notFound, "There is nothing at this path: try /v1/kv", on: &shard)
+                format, .notFound, message: "There is nothing at this path: try /v1/kv", on: &shard)
         }
-        guard let (user, _) = tenant(connection, request, shape, on: &shard) else { return }
+        guard let (user, _) = requireUser(connection, request: request, format: format, on: &shard)
+        else { return }
         guard let table = shard.privateTable(of: user) else {
-            return connection.replyError(shape, .insufficientStorage, .tooManyTables, on: &shard)
+            return connection.replyError(
+                format, .insufficientStorage, message: .tooManyTables, on: &shard)
         }
         TableRoutes.listTable(
-            connection, request, shape, table, withRecords: false, isOwn: true, on: &shard)
+            connection, request: request, format: format, table: table, withRecords: false,
+            isPrivate: true, on: &shard)
     }
 }

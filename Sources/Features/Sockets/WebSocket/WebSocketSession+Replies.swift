@@ -7,24 +7,24 @@ import Safety
 import ShardRuntime
 import Wire
 
-/// The answers to the operations on `/ws`.
+/// The replies to the operations on `/ws`.
 extension WebSocketSession {
-    /// `long` contains the answer's body, if that is sent from shared memory.
+    /// `sharedBody` contains the reply's body, if that is sent from shared memory.
     func send(
-        _ answer: SocketReply, error: @autoclosure () -> ErrorText?, long: SharedBytes? = nil,
+        _ reply: SocketReply, error: @autoclosure () -> ErrorText?, sharedBody: SharedBytes? = nil,
         on shard: inout Shard
     ) {
-        if answer.status.isReportable {
-            shard.recordRefusal(connection, status: answer.status, error: error())
+        if reply.status.isReportable {
+            shard.recordRefusal(connection, status: reply.status, error: error())
         }
         if connection.logsRefusals {
             shard.logOperationIfRefused(
-                id: answer.id, on: connection, status: answer.status, error: error())
+                id: reply.id, on: connection, status: reply.status, error: error())
         }
         var writer = unsafe shard.outputWriter(for: connection)
-        WebSocketFrame.writeHead(.text, payloadCount: answer.byteCount, into: &writer)
-        answer.writeHead(into: &writer)
-        let rest = answer.rest
+        WebSocketFrame.writeHead(.text, payloadCount: reply.byteCount, into: &writer)
+        reply.writeHead(into: &writer)
+        let rest = reply.rest
         if writer.hasCapacity(rest.count + 1) {
             writer.write(rest)
             writer.write(SocketReply.tail)
@@ -33,8 +33,8 @@ extension WebSocketSession {
         shard.commitOutput(connection, from: writer)
         let tail = SocketReply.tail
         let isSent: Bool
-        if let long, !rest.isEmpty, let place = long.span.byteOffsets(of: rest) {
-            isSent = shard.appendOutput(connection, part: LongPart(long, place))
+        if let sharedBody, !rest.isEmpty, let range = sharedBody.span.byteOffsets(of: rest) {
+            isSent = shard.appendOutput(connection, part: LongPart(sharedBody, range))
         } else {
             isSent = shard.appendOutput(connection, rest)
         }
@@ -49,9 +49,9 @@ extension WebSocketSession {
     @unsafe func send(_ outcome: Outcome, id: RawSpan, on shard: inout Shard) {
         // The request's decoded text is no longer needed, so the scratch memory can be reused.
         unsafe shard.withBody(of: outcome) { shard, body, long in
-            let answer = SocketReply(
+            let reply = SocketReply(
                 id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
-            unsafe send(answer, error: outcome.error, long: long, on: &shard)
+            unsafe send(reply, error: outcome.error, sharedBody: long, on: &shard)
         }
     }
 
@@ -65,14 +65,14 @@ extension WebSocketSession {
 
     /// Sends the error for a topic that the client may not read.
     func sendRefusal(
-        id: RawSpan, of topic: Streams.Wanted, to caller: Caller, on shard: inout Shard
+        id: RawSpan, of topic: Streams.RequestedTopic, to caller: Caller, on shard: inout Shard
     ) {
         guard caller.isSignedIn else {
             return sendError(id: id, .unauthorized, tokenRefusal, on: &shard)
         }
-        let why = shard.readDeniedError(
+        let reason = shard.readDeniedError(
             in: topic.table, key: topic.key, isKey: topic.isKey, caller: caller)
-        sendError(id: id, .forbidden, why, on: &shard)
+        sendError(id: id, .forbidden, reason, on: &shard)
     }
 
     /// A page of keys: `{"id":1,"status":200,"keys":["a"],"cursor":"…"}`.

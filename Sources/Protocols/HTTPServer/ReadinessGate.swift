@@ -1,0 +1,48 @@
+public import Cluster
+public import HTTPAPI
+import Live
+public import ShardRuntime
+import Wire
+
+/// The requests that a node refuses while it is not ready to serve.
+public enum ReadinessGate {
+    /// True: the request is answered.
+    @inline(never)
+    static func refuseIfNotReady(
+        _ route: Route, for connection: Connection, request: borrowing Request, format: ReplyFormat,
+        on shard: inout Shard
+    ) -> Bool {
+        guard let reason = shard.notReadyReason else { return false }
+        switch route {
+        case .publish: break
+        // A WebSocket is opened and then closed, as in a drain.
+        case .health, .page, .join, .socket: return false
+        case .home where request.method != .post: return false
+        case .subscribe, .subscribeKey, .subscribeTable, .privateStream, .privateStreams:
+            guard request.webSocketHandshake == .none else { return false }
+            Interruptions.disconnectParentConnection(of: connection, on: &shard)
+            SubscribeRoutes.refuseStreamForNow(
+                connection, format: format, status: .serviceUnavailable,
+                reason: ErrorText(reason.message), on: &shard)
+            return true
+        default: if reason != .wrongData || route.isForOperators { return false }
+        }
+        replyNotReady(reason, to: connection, format: format, on: &shard)
+        return true
+    }
+
+    /// Ends the connection, so that a load balancer gives the client's next attempt to another node.
+    public static func replyNotReady(
+        _ reason: NotReadyReason, to connection: Connection, format: ReplyFormat,
+        on shard: inout Shard
+    ) {
+        Interruptions.disconnectParentConnection(of: connection, on: &shard)
+        connection.flags.insert(.closeAfterReply)
+        let format = format.union(.closes)
+        var writer = unsafe connection.beginReply(format, .serviceUnavailable, on: &shard)
+        HTTPReplyHead.writeField("Retry-After", "1", into: &writer)
+        connection.finishErrorReply(
+            format, .serviceUnavailable, message: ErrorText(reason.message), writer: writer,
+            on: &shard)
+    }
+}
