@@ -19,8 +19,8 @@ import Testing
         var report = Report(command: "get", target: "", label: "")
         report.add(Report.Latency("latency", histogram { _ in replyMs }))
         for (name, ms) in latencies { report.add(Report.Latency(name, histogram { _ in ms })) }
-        for (name, value) in figures { report.add(name, value, .percent, "") }
-        return Bottleneck.find(in: report, settings: settings).map(\.text).joined()
+        for (name, value) in figures { report.add(name, value, unit: .percent, note: "") }
+        return Bottleneck.findAll(in: report, settings: settings).map(\.text).joined()
     }
 
     @Test func `a slow server is no limit of the generator`() {
@@ -46,7 +46,8 @@ import Testing
     @Test func `a generator that was the limit says so first, and gives no verdict`() {
         let line = Verdicts.Line.push(slow, bottlenecks: [.lateness(ns: 70e6)])
         let verdicts = Verdicts(command: .measure, lines: [line])
-        #expect(verdicts.answer.hasPrefix("NO VERDICT: the load generator was the limit for push."))
+        #expect(
+            verdicts.conclusion.hasPrefix("NO VERDICT: the load generator was the limit for push."))
         #expect(!verdicts.text(isVerbose: true).contains("FAIL") && verdicts.exitCode == 2)
     }
 

@@ -17,7 +17,7 @@ import Testing
     @Test func `three results of measure make one table and one chart`() {
         let comparison = Comparison([result("a", ms: 90), result("b", ms: 0.5), result("", ms: 2)])
         #expect(
-            comparison.answer
+            comparison.conclusion
                 == "b is the fastest: 99 % of its pushes arrive within 0.50 ms. a needs 90 ms.")
         let rows = comparison.text.split(separator: "\n").map {
             $0.split(separator: " ").joined(separator: " ")
@@ -32,8 +32,8 @@ import Testing
     @Test func `neither noise nor a limited generator decides which is faster`() {
         let limited = result("c", ms: 900, bottlenecks: [.lateness(ns: 800e6)])
         let comparison = Comparison([result("a", ms: 1), result("a", ms: 1.1), limited])
-        #expect(comparison.answer.hasPrefix("a 1 and a 2 are about equally fast"))
-        #expect(comparison.answer.hasSuffix("c can't be ranked."))
+        #expect(comparison.conclusion.hasPrefix("a 1 and a 2 are about equally fast"))
+        #expect(comparison.conclusion.hasSuffix("c can't be ranked."))
         #expect(comparison.text.contains("NO VERDICT: the load generator was the limit"))
     }
 
@@ -42,16 +42,16 @@ import Testing
     {
         var report = Report(command: "get", target: "h:1", label: label)
         report.add(Report.Latency("latency", histogram { _ in ms }))
-        report.add("requests", failed, "")
+        report.add("requests", failed, note: "")
         report.load = load
         return SavedResult(report.json, fileName: "")
     }
 
     @Test func `a run wins neither by a lighter load nor by failing fast`() {
         let lighter = Comparison([requests("a", ms: 1, load: "less"), requests("b", ms: 5)])
-        #expect(lighter.answer.hasPrefix("These runs had different loads"))
+        #expect(lighter.conclusion.hasPrefix("These runs had different loads"))
         let failing = Comparison([requests("a", ms: 1, failed: 9), requests("b", ms: 5)])
-        #expect(failing.answer == "The figures of 2 runs. a can't be ranked.")
+        #expect(failing.conclusion == "The figures of 2 runs. a can't be ranked.")
         #expect(Page(failing).text.contains("9 requests failed."))
     }
 

@@ -12,7 +12,7 @@ import Testing
         for piece in pieces {
             var used = 0
             while used < piece.count {
-                let step = reader.next(piece.bytes.extracting(droppingFirst: used))
+                let step = reader.parse(piece.bytes.extracting(droppingFirst: used))
                 switch step.kind {
                 case .violation: return (words + ["violation"], data, flow)
                 case .other: break

@@ -22,7 +22,7 @@ import func TestClient.requireInTime
         for option in ["--timeout", "--drain"] where !arguments.contains(option) {
             arguments += [option, "\(patienceMs)ms"]
         }
-        guard case .run(let settings) = try Invocation.read(arguments + ["--quiet"]) else {
+        guard case .run(let settings) = try Invocation.parse(arguments + ["--quiet"]) else {
             throw UsageError("not a run")
         }
         return settings
@@ -31,7 +31,7 @@ import func TestClient.requireInTime
     private func run(_ words: String, _ faults: Faults) throws -> (Report, Injected) {
         let server = try FaultyServer(faults)
         defer { server.stop() }
-        let report = try Bench.report(try settings(words, port: server.port))
+        let report = try Bench.runWorkload(try settings(words, port: server.port))
         return (report, server.injected)
     }
 
@@ -45,20 +45,20 @@ import func TestClient.requireInTime
             "mixed --requests 3000 --connections 8 --threads 2 --keys 50 --driver \(driver) "
                 + "--pipeline \(pipeline)", Faults())
         #expect(injected.requests == 3000)
-        #expect(report.figure("requests") == 3000)
-        #expect(report.figure("replies_2xx") == 3000)
+        #expect(report.metric("requests") == 3000)
+        #expect(report.metric("replies_2xx") == 3000)
         #expect(
             (report.latency("read")?.count ?? 0) + (report.latency("write")?.count ?? 0) == 3000)
         for trouble in ["timed_out", "lost", "unfinished", "disconnects", "violations"] {
-            #expect(report.figure(trouble) == nil, "\(trouble)")
+            #expect(report.metric(trouble) == nil, "\(trouble)")
         }
     }
 
     @Test func `by the end of a timed run every request is answered or accounted for`() throws {
         let (report, _) = try run("get --duration 1s --warmup 100ms --connections 30", Faults())
-        let requests = try #require(report.figure("requests"))
+        let requests = try #require(report.metric("requests"))
         #expect(requests > 0)
-        #expect(report.figure("replies_2xx") == requests)
+        #expect(report.metric("replies_2xx") == requests)
         #expect(report.latency("latency")?.count == UInt64(requests))
     }
 
@@ -71,10 +71,10 @@ import func TestClient.requireInTime
             let (report, injected) = try run(
                 "get --requests 1000 --connections 4 --timeout 300ms", faults)
             // On a busy machine, other requests may time out too.
-            try requireInTime(report.count("timed_out") <= 10)
+            try requireInTime(report.metricOrZero("timed_out") <= 10)
             if isMeasuring { #expect(injected.unanswered == 10) }
-            #expect(report.count("timed_out") >= 10)
-            #expect(report.count("timed_out") + report.count("replies_2xx") == 1000)
+            #expect(report.metricOrZero("timed_out") >= 10)
+            #expect(report.metricOrZero("timed_out") + report.metricOrZero("replies_2xx") == 1000)
             #expect((report.latency("latency")?.maximum ?? 0) >= 300_000_000)
         }
     }
@@ -84,9 +84,9 @@ import func TestClient.requireInTime
         faults.closedEvery = 50
         let (report, injected) = try run("put --requests 1000 --connections 4", faults)
         #expect(injected.closed == 20)
-        #expect(report.figure("lost") == 20)
-        #expect(report.figure("disconnects") == 20)
-        #expect(report.figure("replies_2xx") == 980)
+        #expect(report.metric("lost") == 20)
+        #expect(report.metric("disconnects") == 20)
+        #expect(report.metric("replies_2xx") == 980)
     }
 
     @Test func `refusals are counted by their status`() throws {
@@ -94,8 +94,8 @@ import func TestClient.requireInTime
         faults.refusedEvery = 4
         let (report, injected) = try run("get --requests 400 --connections 3", faults)
         #expect(injected.refused == 100)
-        #expect(report.figure("replies_5xx") == 100)
-        #expect(report.figure("replies_2xx") == 300)
+        #expect(report.metric("replies_5xx") == 100)
+        #expect(report.metric("replies_2xx") == 300)
     }
 
     @Test(.alsoMeasures) func `injected delays are what is measured`() throws {
@@ -145,8 +145,8 @@ import func TestClient.requireInTime
         #expect(latency.count == 200)
         #expect(latency.maximum > 900_000_000)
         #expect((report.latency("connection wait")?.maximum ?? 0) > 500_000_000)
-        #expect(!report.bottlenecks.isEmpty || report.answer.hasPrefix("Replies were so slow"))
-        #expect(report.figure("unfinished") == nil)
+        #expect(!report.bottlenecks.isEmpty || report.conclusion.hasPrefix("Replies were so slow"))
+        #expect(report.metric("unfinished") == nil)
     }
 
     @Test func `what is never answered in an open loop is not left out`() throws {
@@ -156,7 +156,7 @@ import func TestClient.requireInTime
         let (report, _) = try run(
             "get --duration 500ms --warmup 0 --connections 2 --rate 100 --arrivals even "
                 + "--drain 200ms", faults)
-        #expect(report.figure("unfinished") == 50)
+        #expect(report.metric("unfinished") == 50)
         #expect(report.latency("latency")?.count == 50)
         #expect((report.latency("latency")?.minimum ?? 0) > 150_000_000)
     }
@@ -177,11 +177,11 @@ import func TestClient.requireInTime
             push + "--duration 1s --rate 100 --listeners 12 --threads 2 --keys 3 --stale 60s "
                 + words, faults)
         #expect(injected.events == 100)
-        #expect(report.figure("events") == 100)
-        #expect(report.figure("events_heard_by_all") == 100)
-        #expect(report.figure("deliveries") == Double(injected.deliveries))
+        #expect(report.metric("events") == 100)
+        #expect(report.metric("events_heard_by_all") == 100)
+        #expect(report.metric("deliveries") == Double(injected.deliveries))
         for fault in ["missed", "duplicates", "out_of_order", "stale", "behind_at_end"] {
-            #expect(report.figure(fault) == 0, "\(fault)")
+            #expect(report.metric(fault) == 0, "\(fault)")
         }
         #expect(injected.pongs == (words == "--ws" ? 12 : 0))
         #expect(report.latency("delivery")?.count == UInt64(injected.deliveries))
@@ -202,12 +202,12 @@ import func TestClient.requireInTime
         #expect(injected.dropped == 60)
         #expect(injected.doubled > 0)
         #expect(injected.swapped > 0)
-        #expect(report.figure("missed") == Double(injected.dropped))
-        #expect(report.figure("duplicates") == Double(injected.doubled))
-        #expect(report.figure("out_of_order") == Double(injected.swapped))
-        #expect(report.figure("deliveries") == Double(injected.deliveries - injected.doubled))
-        #expect(report.figure("events") == 100)
-        #expect(report.figure("events_heard_by_all") == 90)
+        #expect(report.metric("missed") == Double(injected.dropped))
+        #expect(report.metric("duplicates") == Double(injected.doubled))
+        #expect(report.metric("out_of_order") == Double(injected.swapped))
+        #expect(report.metric("deliveries") == Double(injected.deliveries - injected.doubled))
+        #expect(report.metric("events") == 100)
+        #expect(report.metric("events_heard_by_all") == 90)
     }
 
     @Test(.alsoMeasures) func `events held back too long are reported as stale`() throws {
@@ -217,10 +217,10 @@ import func TestClient.requireInTime
             faults.heldMs = 200
             let (report, injected) = try run(
                 push + "--duration 2s --rate 3 --listeners 5 --stale 120ms", faults)
-            try requireInTime(report.figure("stale") ?? 0 <= 10)
+            try requireInTime(report.metric("stale") ?? 0 <= 10)
             #expect(injected.held == 2)
-            #expect(report.count("stale") >= 10)
-            #expect(report.figure("missed") == 0)
+            #expect(report.metricOrZero("stale") >= 10)
+            #expect(report.metric("missed") == 0)
             #expect((report.latency("delivery")?.maximum ?? 0) >= 200_000_000)
             #expect((report.latency("last listener")?.maximum ?? 0) >= 199_000_000)
         }
@@ -238,10 +238,10 @@ import func TestClient.requireInTime
                 + words, faults)
         #expect(injected.cut > 0)
         #expect(injected.resumed > 0)
-        #expect(report.figure("resumed") == Double(injected.resumed))
-        #expect(report.figure("deliveries") == 200)
+        #expect(report.metric("resumed") == Double(injected.resumed))
+        #expect(report.metric("deliveries") == 200)
         for fault in ["missed", "duplicates", "out_of_order", "behind_at_end"] {
-            #expect(report.figure(fault) == 0, "\(fault)")
+            #expect(report.metric(fault) == 0, "\(fault)")
         }
     }
 
@@ -254,8 +254,8 @@ import func TestClient.requireInTime
             push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s",
             faults)
         #expect(injected.resumed > 0)
-        #expect(report.figure("duplicates") == Double(injected.resumed))
-        #expect(report.figure("missed") == 0)
+        #expect(report.metric("duplicates") == Double(injected.resumed))
+        #expect(report.metric("missed") == 0)
     }
 
     @Test(arguments: ["", "--ws"])
@@ -268,12 +268,12 @@ import func TestClient.requireInTime
             push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s "
                 + words, faults)
         #expect(injected.resumed > 0)
-        #expect(report.figure("resets") == Double(injected.resumed))
-        #expect(report.figure("missed") == 0)
-        #expect(report.figure("behind_at_end") == 0)
+        #expect(report.metric("resets") == Double(injected.resumed))
+        #expect(report.metric("missed") == 0)
+        #expect(report.metric("behind_at_end") == 0)
         #expect(
-            (report.figure("conflated") ?? 0) + (report.figure("deliveries") ?? 0) == 150)
-        #expect((report.figure("conflated") ?? 0) > 0)
+            (report.metric("conflated") ?? 0) + (report.metric("deliveries") ?? 0) == 150)
+        #expect((report.metric("conflated") ?? 0) > 0)
     }
 
     @Test func `what is left out in silence after a stream has ended was missed`() throws {
@@ -285,9 +285,9 @@ import func TestClient.requireInTime
             push + "--duration 1s --rate 50 --listeners 3 --connections 1 --stale 60s" + shortDrain,
             faults)
         #expect(injected.resumed > 0)
-        #expect((report.figure("missed") ?? 0) > 0)
-        #expect(report.figure("conflated") == nil)
-        #expect((report.figure("missed") ?? 0) + (report.figure("deliveries") ?? 0) == 150)
+        #expect((report.metric("missed") ?? 0) > 0)
+        #expect(report.metric("conflated") == nil)
+        #expect((report.metric("missed") ?? 0) + (report.metric("deliveries") ?? 0) == 150)
     }
 
     @Test(arguments: ["", "--ws"])
@@ -297,10 +297,10 @@ import func TestClient.requireInTime
         let (report, injected) = try run(
             push + "--duration 1s --rate 100 --listeners 4 --stale 60s " + words, faults)
         #expect(injected.lagged > 0)
-        #expect(report.figure("lagged") == Double(injected.lagged))
-        #expect(report.figure("skipped_said") == Double(injected.lagged))
-        #expect(report.figure("conflated") == Double(injected.lagged))
-        #expect(report.figure("missed") == 0)
+        #expect(report.metric("lagged") == Double(injected.lagged))
+        #expect(report.metric("skipped_said") == Double(injected.lagged))
+        #expect(report.metric("conflated") == Double(injected.lagged))
+        #expect(report.metric("missed") == 0)
     }
 
     @Test func `the last event left out leaves a listener behind`() throws {
@@ -309,8 +309,8 @@ import func TestClient.requireInTime
         let (report, _) = try run(
             push + "--duration 1s --rate 100 --listeners 4 --connections 1 --stale 60s"
                 + shortDrain, faults)
-        #expect(report.figure("missed") == 4)
-        #expect(report.figure("behind_at_end") == 4)
+        #expect(report.metric("missed") == 4)
+        #expect(report.metric("behind_at_end") == 4)
     }
 
     @Test func `listeners that stop reading read on after the last event`() throws {
@@ -318,13 +318,13 @@ import func TestClient.requireInTime
             push + "--duration 1s --rate 100 --listeners 6 --stopped 2 --threads 2 --stale 60s",
             Faults())
         #expect(injected.deliveries == 600)
-        #expect(report.figure("deliveries") == 400)
-        #expect(report.figure("stopped.deliveries") == 200)
-        #expect(report.figure("stopped.missed") == 0)
-        #expect(report.figure("stopped.behind_at_end") == 0)
+        #expect(report.metric("deliveries") == 400)
+        #expect(report.metric("stopped.deliveries") == 200)
+        #expect(report.metric("stopped.missed") == 0)
+        #expect(report.metric("stopped.behind_at_end") == 0)
         // What they heard late is in no latency.
         #expect(report.latency("delivery")?.count == 400)
-        #expect(report.figure("events_heard_by_all") == 100)
+        #expect(report.metric("events_heard_by_all") == 100)
     }
 
     @Test(.alsoMeasures)
@@ -349,10 +349,10 @@ import func TestClient.requireInTime
         var faults = Faults()
         faults.tellsState = true
         let (report, _) = try run(drops + "--drain 30s", faults)
-        #expect((report.figure("outages") ?? 0) >= 4)
-        #expect((report.figure("deliveries") ?? 0) + (report.figure("conflated") ?? 0) == 400)
+        #expect((report.metric("outages") ?? 0) >= 4)
+        #expect((report.metric("deliveries") ?? 0) + (report.metric("conflated") ?? 0) == 400)
         for fault in ["missed", "duplicates", "out_of_order", "behind_at_end"] {
-            #expect(report.figure(fault) == 0, "\(fault)")
+            #expect(report.metric(fault) == 0, "\(fault)")
         }
     }
 
@@ -378,10 +378,10 @@ import func TestClient.requireInTime
             var faults = Faults()
             faults.resumption = .silence
             let (report, _) = try run(drops + shortDrain, faults)
-            try requireInTime(report.figure("missed") ?? 0 > 0)
-            let deliveries = try #require(report.figure("deliveries"))
-            #expect((deliveries < 400) == (report.count("missed") > 0))
-            #expect(report.figure("arrived") == deliveries / 400 * 100)
+            try requireInTime(report.metric("missed") ?? 0 > 0)
+            let deliveries = try #require(report.metric("deliveries"))
+            #expect((deliveries < 400) == (report.metricOrZero("missed") > 0))
+            #expect(report.metric("arrived") == deliveries / 400 * 100)
         }
     }
 
@@ -393,11 +393,13 @@ import func TestClient.requireInTime
         let (report, _) = try run(
             "busy --flood --warmup 0 --duration 1s --listeners 3 --timeout 30s --drain 30s "
                 + words, faults)
-        let (deliveries, conflated) = (report.count("deliveries"), report.count("conflated"))
-        #expect(deliveries + conflated == report.count("events") * 3)
-        #expect(conflated > 0 && conflated == report.count("lagged"))
-        #expect(report.count("duplicates") > 0)
-        #expect(report.figure("foreign") == nil && report.figure("stream_violations") == nil)
+        let (deliveries, conflated) = (
+            report.metricOrZero("deliveries"), report.metricOrZero("conflated")
+        )
+        #expect(deliveries + conflated == report.metricOrZero("events") * 3)
+        #expect(conflated > 0 && conflated == report.metricOrZero("lagged"))
+        #expect(report.metricOrZero("duplicates") > 0)
+        #expect(report.metric("foreign") == nil && report.metric("stream_violations") == nil)
     }
 
     @Test func `a write that is refused for good stops the run, with the reason`() throws {
@@ -411,10 +413,10 @@ import func TestClient.requireInTime
     @Test(.alsoMeasures) func `idle streams are held and counted`() throws {
         try inOneOfSeveralTries {
             let (report, _) = try run("hold --listeners 40 --duration 200ms --warmup 0", Faults())
-            #expect(report.figure("streams") == 40)
-            try requireInTime(report.figure("comments") ?? 0 >= 40)
-            #expect(report.count("comments") <= 40)
-            #expect(report.figure("stream_disconnects") == nil)
+            #expect(report.metric("streams") == 40)
+            try requireInTime(report.metric("comments") ?? 0 >= 40)
+            #expect(report.metricOrZero("comments") <= 40)
+            #expect(report.metric("stream_disconnects") == nil)
         }
     }
 
@@ -422,7 +424,7 @@ import func TestClient.requireInTime
 
     @Test func `it says so when nothing listens there`() throws {
         #expect(throws: RunError.self) {
-            try Bench.report(try settings("get --requests 1", port: freePort()))
+            try Bench.runWorkload(try settings("get --requests 1", port: freePort()))
         }
     }
 
@@ -436,10 +438,11 @@ import func TestClient.requireInTime
 
     @Test func `the quiet topic beside a busy one has its own key in a payload too`() throws {
         let settings = try settings("busy --peer centrifugo", port: 1)
-        let (peer, maker) = try Bench.reach(settings)
-        let busy = BusyRun(run: PushRun(settings: settings, peer: peer, maker: maker, headers: []))
+        let (peer, maker) = try Bench.resolveTarget(settings)
+        let busy = BusyRun(
+            pushRun: PushRun(settings: settings, peer: peer, factory: maker, headers: []))
         #expect(busy.quietTopic.payload?.contains(#""{key}-quiet""#) == true)
-        #expect(busy.quietTopic.listenPath.contains("{key}-quiet"))
+        #expect(busy.quietTopic.effectiveSubscribePath.contains("{key}-quiet"))
     }
 
     @Test func `a reply that never ends holds up no run`() throws {
@@ -449,15 +452,17 @@ import func TestClient.requireInTime
         let server = try FaultyServer(faults)
         defer { server.stop() }
         let peer = try Peer.resolve(host: "127.0.0.1", port: server.port, sources: 1)
-        #expect(try Exchange.run("GET", "/", peer: peer, host: "h", timeoutSeconds: 1).status == 0)
+        #expect(
+            try HTTPExchange.perform("GET", "/", peer: peer, host: "h", timeoutSeconds: 1).status
+                == 0)
     }
 
     @Test func `a server that closes after each reply loses no request`() throws {
         var faults = Faults()
         faults.closesAfterReply = true
         let (report, _) = try run("get --requests 300 --connections 3", faults)
-        #expect(report.figure("replies_2xx") == 300)
-        #expect(report.figure("lost") == nil && report.figure("disconnects") == nil)
+        #expect(report.metric("replies_2xx") == 300)
+        #expect(report.metric("lost") == nil && report.metric("disconnects") == nil)
     }
 
     @Test func `connections that are opened side by side all carry their listener`() throws {
@@ -468,8 +473,8 @@ import func TestClient.requireInTime
         var idle = Histogram()
         idle.record(1_000_000)
         settings.network = Network(idle: idle)
-        let report = try Bench.report(settings)
-        #expect(report.figure("deliveries") == 1300)
-        #expect(report.figure("publish_connect_failures") == nil)
+        let report = try Bench.runWorkload(settings)
+        #expect(report.metric("deliveries") == 1300)
+        #expect(report.metric("publish_connect_failures") == nil)
     }
 }

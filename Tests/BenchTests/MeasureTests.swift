@@ -7,12 +7,15 @@ import Testing
 @Suite("Histograms") struct HistogramTests {
     /// Shapes that latencies take, among them those that lie on bucket borders.
     static let shapes: [(name: String, value: @Sendable (inout Random) -> UInt64)] = [
-        ("small", { UInt64($0.below(300)) }),
-        ("uniform", { UInt64($0.below(50_000_000)) }),
-        ("long tail", { UInt64(20_000 / (1.0000001 - $0.unit())) }),
-        ("two humps", { ($0.below(10) == 0 ? 40_000_000 : 90_000) + UInt64($0.below(2_000)) }),
-        ("powers of two", { 1 << UInt64($0.below(40)) }),
-        ("one below them", { (1 << UInt64($0.below(40))) - 1 }),
+        ("small", { UInt64($0.next(below: 300)) }),
+        ("uniform", { UInt64($0.next(below: 50_000_000)) }),
+        ("long tail", { UInt64(20_000 / (1.0000001 - $0.nextFraction())) }),
+        (
+            "two humps",
+            { ($0.next(below: 10) == 0 ? 40_000_000 : 90_000) + UInt64($0.next(below: 2_000)) }
+        ),
+        ("powers of two", { 1 << UInt64($0.next(below: 40)) }),
+        ("one below them", { (1 << UInt64($0.next(below: 40))) - 1 }),
         ("all the same", { _ in 123_456_789 }),
     ]
 
@@ -48,7 +51,7 @@ import Testing
         for _ in 0..<10_000 {
             let value = random.next() >> 30
             whole.record(value)
-            let part = Int(random.below(2))
+            let part = Int(random.next(below: 2))
             parts[part]! += 1
             if part == 0 { first.record(value) } else { second.record(value) }
         }
@@ -145,7 +148,7 @@ import Testing
 
     @Test func `uniform keys are all asked for, about as often`() {
         var random = Random(seed: 8)
-        var choice = KeyChoice(.uniform, count: 10, exponent: 1, thread: 0, threads: 1)
+        var choice = KeyPicker(.uniform, count: 10, exponent: 1, thread: 0, threads: 1)
         var counts = [Int](repeating: 0, count: 10)
         for _ in 0..<100_000 { counts[Int(choice.next(&random))] += 1 }
         #expect(counts.allSatisfy { abs($0 - 10_000) < 500 })
@@ -155,7 +158,7 @@ import Testing
         var random = Random(seed: 8)
         var seen = [Int](repeating: 0, count: 12)
         for thread in 0..<3 {
-            var choice = KeyChoice(.sequential, count: 12, exponent: 1, thread: thread, threads: 3)
+            var choice = KeyPicker(.sequential, count: 12, exponent: 1, thread: thread, threads: 3)
             for _ in 0..<4 { seen[Int(choice.next(&random))] += 1 }
         }
         #expect(seen.allSatisfy { $0 == 1 })
@@ -181,9 +184,9 @@ import Testing
     }
 
     private func letters(_ events: [(UInt32, UInt32)]) -> String {
-        var heard = Heard()
+        var heard = SequenceWindow()
         let letters = events.map { number, settled -> Character in
-            switch heard.noteEvent(number, settled: settled) {
+            switch heard.recordEvent(number, acknowledgedUpTo: settled) {
             case .new: "n"
             case .overtaken: "v"
             case .outOfOrder: "o"
@@ -196,24 +199,25 @@ import Testing
 
 @Suite("The account of a listener") struct AccountTests {
     /// Events by number, each answered before the next; `s` marks the present state.
-    private func account(_ words: String) -> (Account, verdicts: String) {
-        var account = Account()
-        account.connected(isResuming: false)
+    private func account(_ words: String) -> (DeliveryTracker, verdicts: String) {
+        var account = DeliveryTracker()
+        account.didConnect(isResuming: false)
         var verdicts = ""
         for word in words.split(separator: " ") {
             switch word {
-            case "reset": account.reset()
-            case "connect": account.connected(isResuming: false)
-            case "resume": account.connected(isResuming: true)
+            case "reset": account.didReset()
+            case "connect": account.didConnect(isResuming: false)
+            case "resume": account.didConnect(isResuming: true)
             case _ where word.hasPrefix("lagged"):
-                account.lagged(skipped: UInt32(word.dropFirst(6)) ?? 0)
+                account.didLag(skipped: UInt32(word.dropFirst(6)) ?? 0)
             default:
                 let isState = word.hasPrefix("s")
                 let number = UInt32(isState ? word.dropFirst() : word) ?? 0
                 let stamp = Stamp(
-                    run: 1, event: number - 1, key: 0, sequence: number, settled: number - 1,
+                    run: 1, event: number - 1, key: 0, sequence: number,
+                    acknowledgedUpTo: number - 1,
                     sentNs: 1)
-                switch account.noteEvent(stamp, isState: isState, isMeasured: true) {
+                switch account.recordEvent(stamp, isState: isState, isMeasured: true) {
                 case .new: verdicts += "n"
                 case .overtaken: verdicts += "v"
                 case .outOfOrder: verdicts += "o"
@@ -242,28 +246,30 @@ import Testing
     ) {
         let (account, got) = account(words)
         #expect(got == verdicts)
-        #expect(account.unheard(of: 3) == (missed, conflated), "\(words)")
+        #expect(account.missingEvents(of: 3) == (missed, conflated), "\(words)")
     }
 
     @Test func `who has the last event, or one written beside it, is at the truth`() {
         let log = EventLog(run: 1, keys: 2)
         for number: UInt32 in 0..<3 {
-            _ = log.next(key: 0, sentNs: 1)
-            log.answered(number, isSuccess: true)
+            _ = log.recordPublish(key: 0, sentNs: 1)
+            log.recordReply(forEvent: number, isSuccess: true)
         }
-        #expect(!log.isFinal(2, ofKey: 0) && log.isFinal(3, ofKey: 0))
+        #expect(!log.hasFinalValue(highest: 2, ofKey: 0) && log.hasFinalValue(highest: 3, ofKey: 0))
         // Nothing was written to the other key.
-        #expect(log.isFinal(0, ofKey: 1))
+        #expect(log.hasFinalValue(highest: 0, ofKey: 1))
         // Two under way together: either may be what stays.
-        _ = log.next(key: 0, sentNs: 1)
-        _ = log.next(key: 0, sentNs: 1)
-        log.answered(4, isSuccess: true)
-        log.answered(3, isSuccess: true)
-        #expect(!log.isFinal(3, ofKey: 0) && log.isFinal(4, ofKey: 0) && log.isFinal(5, ofKey: 0))
+        _ = log.recordPublish(key: 0, sentNs: 1)
+        _ = log.recordPublish(key: 0, sentNs: 1)
+        log.recordReply(forEvent: 4, isSuccess: true)
+        log.recordReply(forEvent: 3, isSuccess: true)
+        #expect(
+            !log.hasFinalValue(highest: 3, ofKey: 0) && log.hasFinalValue(highest: 4, ofKey: 0)
+                && log.hasFinalValue(highest: 5, ofKey: 0))
         // One that the server refused is nobody's truth.
-        _ = log.next(key: 0, sentNs: 1)
-        log.answered(5, isSuccess: false)
-        #expect(log.isFinal(5, ofKey: 0))
+        _ = log.recordPublish(key: 0, sentNs: 1)
+        log.recordReply(forEvent: 5, isSuccess: false)
+        #expect(log.hasFinalValue(highest: 5, ofKey: 0))
     }
 }
 
@@ -271,7 +277,7 @@ import Testing
     private func text(_ count: Int, seed: UInt64) -> String {
         var bytes = [UInt8](repeating: 0, count: count)
         var room = bytes.mutableSpan
-        Words.shared.fill(&room, at: 0, count: count, seed: seed)
+        ProseGenerator.shared.fill(&room, at: 0, count: count, seed: seed)
         return String(decoding: bytes, as: UTF8.self)
     }
 
@@ -294,7 +300,7 @@ import Testing
     }
 
     @Test func `a request carries the words of its key`() {
-        let value = RequestTemplate.value(size: 100, isStamped: false, isWords: true)
+        let value = RequestTemplate.makeValue(size: 100, isStamped: false, isProse: true)
         let request = RequestTemplate.http(
             method: "PUT", path: "/t/key/{key}", host: "h", headers: [], body: value)
         let bytes = request.bytes(key: 42)

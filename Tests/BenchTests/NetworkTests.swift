@@ -23,7 +23,9 @@ import Testing
         func times(count: Int, _ random: inout Random, server: (Double) -> Double) -> Histogram {
             var times = Histogram()
             for _ in 0..<count {
-                let ms = roundTrip(random.unit(), random.unit()) + server(random.unit())
+                let ms =
+                    roundTrip(random.nextFraction(), random.nextFraction())
+                    + server(random.nextFraction())
                 times.record(UInt64(ms * 1e6))
             }
             return times
@@ -42,7 +44,7 @@ import Testing
             let network = Network(idle: idle, pausedShare: pausesWhenIdle ? 0.6 : 0)
             let loaded = link.times(count: 3000, &random, server: server)
             let line = Verdicts.Line.push(loaded, network: network)
-            return Verdicts(lines: [line]).verdict(line)
+            return Verdicts(lines: [line]).verdict(for: line)
         }
         return Set(words)
     }
@@ -65,15 +67,15 @@ import Testing
     @Test func `one hiccup of the idle link excuses no delay of all events`() {
         let network = Network(idle: histogram { $0 < 0.97 ? 25 : 400 })
         let line = Verdicts.Line.push(histogram { _ in 75 }, network: network)
-        #expect(Verdicts(lines: [line]).verdict(line) == .fail)
+        #expect(Verdicts(lines: [line]).verdict(for: line) == .fail)
     }
 
     @Test func `a link that gets worse during the run fails no healthy server`() throws {
         let idle = try #require(Network(idle: histogram { _ in 25 }))
         let later = histogram { $0 < 0.97 ? 25 : 200 }
-        let network = idle.during(handshakes: Report.Latency("", later), retransmittedShare: 0)
-        #expect(Verdicts(lines: [.push(later, network: network)]).hold)
-        #expect(!Verdicts(lines: [.push(later, network: idle)]).hold)
+        let network = idle.adjusted(forHandshakes: Report.Latency("", later), retransmittedShare: 0)
+        #expect(Verdicts(lines: [.push(later, network: network)]).allPromisesKept)
+        #expect(!Verdicts(lines: [.push(later, network: idle)]).allPromisesKept)
     }
 
     @Test func `steady handshakes show that an idle server's rare pauses are no jitter`() throws {
@@ -81,8 +83,8 @@ import Testing
         let idle = try #require(Network(idle: times))
         func holds(handshakeMs: Double) -> Bool {
             let handshakes = Report.Latency("", histogram { _ in handshakeMs })
-            let network = idle.during(handshakes: handshakes, retransmittedShare: 0)
-            return Verdicts(lines: [.push(times, network: network)]).hold
+            let network = idle.adjusted(forHandshakes: handshakes, retransmittedShare: 0)
+            return Verdicts(lines: [.push(times, network: network)]).allPromisesKept
         }
         #expect(!holds(handshakeMs: 25))
         // They end at a proxy, and know nothing about the rest of the way.
@@ -92,9 +94,13 @@ import Testing
     @Test func `lost packets fail no healthy server, and excuse no frequent pauses`() throws {
         let steady = histogram { _ in 25 }
         let network = try #require(Network(idle: steady))
-            .during(handshakes: Report.Latency("", steady), retransmittedShare: 0.005)
-        #expect(Verdicts(lines: [.push(histogram { $0 < 0.98 ? 25 : 256 }, network: network)]).hold)
-        #expect(!Verdicts(lines: [.push(histogram { $0 < 0.8 ? 25 : 90 }, network: network)]).hold)
+            .adjusted(forHandshakes: Report.Latency("", steady), retransmittedShare: 0.005)
+        #expect(
+            Verdicts(lines: [.push(histogram { $0 < 0.98 ? 25 : 256 }, network: network)])
+                .allPromisesKept)
+        #expect(
+            !Verdicts(lines: [.push(histogram { $0 < 0.8 ? 25 : 90 }, network: network)])
+                .allPromisesKept)
     }
 
     @Test func `nothing is taken off on loopback, however busy the machine is`() {
@@ -106,7 +112,7 @@ import Testing
         func answer(jitterMs: Double) -> String {
             let times = histogram { $0 < 0.9 ? 100 : 100 + jitterMs }
             let line = Verdicts.Line.push(times, network: Network(idle: times))
-            return Verdicts(command: .measure, lines: [line]).answer
+            return Verdicts(command: .measure, lines: [line]).conclusion
         }
         #expect(answer(jitterMs: 3) == "PASS: this node keeps the promise for push.")
         #expect(answer(jitterMs: 10).hasSuffix("is 5 ms, or 20 ms if only a few are delayed."))
@@ -115,11 +121,11 @@ import Testing
     @Test func `a rate gets the connections that the round trip needs, unless they are given`() {
         var settings = Settings()
         settings.network = Network(idle: histogram { _ in 150 })
-        settings.usePromisedPush(listeners: 1)
+        settings.usePromisedPush(subscribers: 1)
         #expect(settings.connections == 128)
         settings.given = ["connections"]
         settings.connections = 1
-        settings.usePromisedPush(listeners: 1)
+        settings.usePromisedPush(subscribers: 1)
         #expect(settings.connections == 1)
     }
 }

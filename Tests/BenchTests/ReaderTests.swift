@@ -16,13 +16,13 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
     /// What came out: each reply as its status and body.
     private func read(_ pieces: [[UInt8]]) -> (replies: [String], isViolated: Bool) {
         var reader = HTTPReplyReader()
-        var known = KnownHead()
+        var known = ReplyHeadCache()
         var replies: [String] = []
         var body: [UInt8] = []
         for piece in pieces {
             var used = 0
             while used < piece.count {
-                let step = reader.next(piece.bytes.extracting(droppingFirst: used), known: &known)
+                let step = reader.parse(piece.bytes.extracting(droppingFirst: used), cache: &known)
                 body += piece[(used + step.bodyStart)..<(used + step.bodyStart + step.bodyCount)]
                 used += step.consumed
                 switch step.kind {
@@ -102,7 +102,7 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
         for piece in pieces {
             var used = 0
             while used < piece.count {
-                let step = reader.next(piece.bytes.extracting(droppingFirst: used))
+                let step = reader.parse(piece.bytes.extracting(droppingFirst: used))
                 used += step.consumed
                 switch step.kind {
                 case .reply: letters += reader.isError ? "e" : reader.isNil ? "n" : "v"
@@ -111,7 +111,7 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
                 }
             }
         }
-        return reader.isAtRest ? letters : letters + "…"
+        return reader.isBetweenReplies ? letters : letters + "…"
     }
 
     /// v a value, n nil, e an error, ! no RESP, … unfinished.
@@ -144,8 +144,8 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
             var used = 0
             while used < piece.count {
                 let rest = Array(piece[used...])
-                let step = reader.next(rest.bytes)
-                let source = step.gathered ?? rest
+                let step = reader.parse(rest.bytes)
+                let source = step.assembled ?? rest
                 used += step.consumed
                 switch step.kind {
                 case .event:
@@ -186,8 +186,8 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
                 var used = 0
                 while used < piece.count {
                     let rest = Array(piece[used...])
-                    let step = reader.next(rest.bytes)
-                    let source = step.gathered ?? rest
+                    let step = reader.parse(rest.bytes)
+                    let source = step.assembled ?? rest
                     used += step.consumed
                     if let retryMs = step.retryMs { found.append("retry \(retryMs)") }
                     if let id = step.id {
@@ -217,8 +217,8 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
             var used = 0
             while used < piece.count {
                 let rest = Array(piece[used...])
-                let step = reader.next(rest.bytes)
-                let source = step.gathered ?? rest
+                let step = reader.parse(rest.bytes)
+                let source = step.assembled ?? rest
                 used += step.consumed
                 let data = source[step.data]
                 let text = String(decoding: data, as: UTF8.self)
@@ -286,13 +286,13 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
 
 @Suite("What a listener asks for and is told") struct SubscriptionTests {
     @Test func `a stream is gone on with as a browser does it`() {
-        let events = SubscriptionText(
+        let events = SubscribeRequest(
             path: "/t/subscribe/k", host: "h", headers: [], isWebSocket: false)
         let first = Array("GET /t/subscribe/k HTTP/1.1\r\nHost: h\r\n\r\n".utf8)
         #expect(
             String(decoding: events.resuming(first, from: Array("a:7".utf8)), as: UTF8.self)
                 == "GET /t/subscribe/k HTTP/1.1\r\nHost: h\r\nLast-Event-ID: a:7\r\n\r\n")
-        let messages = SubscriptionText(
+        let messages = SubscribeRequest(
             path: "/t/subscribe/k", host: "h", headers: [], isWebSocket: true)
         #expect(
             String(decoding: messages.resuming(first, from: Array("a:7".utf8)), as: UTF8.self)
@@ -324,7 +324,8 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
 
     @Test func `a stamp is found again in whatever is put around it`() {
         let stamp = Stamp(
-            run: 0xdead_beef, event: 7, key: 99, sequence: 0xffff_ffff, settled: 0x1234_5678,
+            run: 0xdead_beef, event: 7, key: 99, sequence: 0xffff_ffff,
+            acknowledgedUpTo: 0x1234_5678,
             sentNs: 1 << 62)
         var bytes = [UInt8](repeating: 0x2E, count: Stamp.byteCount)
         var room = bytes.mutableSpan

@@ -18,7 +18,9 @@ extension Verdicts.Line {
         report.network = network
         report.bottlenecks = bottlenecks
         report.counters = counters
-        for (name, count) in figures { report.add(name, count, "") }
-        return Verdicts.Line(.push, report, ["push"], { $0["p99"] }, report.faults.first)
+        for (name, count) in figures { report.add(name, count, note: "") }
+        return Verdicts.Line(
+            .push, report: report, latencyNames: ["push"], metric: { $0["p99"] },
+            fault: report.faults.first)
     }
 }

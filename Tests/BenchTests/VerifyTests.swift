@@ -11,15 +11,15 @@ import Testing
         _ name: String, _ measured: Double?, isWhole: Bool = true, judgesFigures: Bool = true
     ) throws -> Bool {
         let line = Verdicts.Line(
-            promise: try promise(name), measured: measured, remark: "", isWhole: isWhole)
-        return Verdicts(lines: [line], judgesFigures: judgesFigures).hold
+            promise: try promise(name), measured: measured, remark: "", isComplete: isWhole)
+        return Verdicts(lines: [line], checksThresholds: judgesFigures).allPromisesKept
     }
 
     @Test(arguments: Promise.table.indices)
     func `ours are harder than those of what is replaced`(_ index: Int) {
         let promise = Promise.table[index]
         guard let promised = promise.promised else { return }
-        #expect(promise.unit == .percent ? promise.ours == 100 : promise.ours < promised)
+        #expect(promise.unit == .percent ? promise.aim == 100 : promise.aim < promised)
     }
 
     @Test func `the promised figure decides, and our own aim does not`() throws {
@@ -33,19 +33,20 @@ import Testing
     @Test func `one lost entry in a million fails, and does not read as all of them`() throws {
         #expect(try holds("drops", 100))
         #expect(try !holds("drops", 99.9999))
-        #expect(Verdicts.value(99.9999, .percent) == "99.99 %")
+        #expect(Verdicts.formatted(99.9999, unit: .percent) == "99.99 %")
         #expect(try holds("storm", 5000))
         #expect(try !holds("storm", 5001))
     }
 
     @Test func `a storm with fewer listeners than promised neither passes nor fails`() throws {
-        #expect(VerifyRun.listenersMax(files: 20_000) >= Promise.stormListeners)
-        #expect(VerifyRun.listenersMax(files: 1024) < 700)
-        #expect(VerifyRun.listenersMax(files: 64) == 1)
+        #expect(VerifyRun.subscribersMax(files: 20_000) >= Promise.stormSubscribers)
+        #expect(VerifyRun.subscribersMax(files: 1024) < 700)
+        #expect(VerifyRun.subscribersMax(files: 64) == 1)
         let line = Verdicts.Line(
-            promise: try promise("storm"), measured: 80, remark: "", isWhole: true, isPartial: true)
+            promise: try promise("storm"), measured: 80, remark: "", isComplete: true,
+            isPartial: true)
         let verdicts = Verdicts(lines: [line])
-        #expect(verdicts.hold)
+        #expect(verdicts.allPromisesKept)
         #expect(verdicts.table.hasSuffix("PART\n\n0 passed, 0 failed, 1 measured in part\n"))
         #expect(Page(verdicts).text.contains("keeps 0 of 1 promises"))
     }
@@ -58,8 +59,8 @@ import Testing
         _ ms: Double, _ isPartial: Bool, _ start: String
     ) {
         let line = Verdicts.Line(
-            promise: .push, measured: ms, remark: "", isWhole: true, isPartial: isPartial)
-        #expect(Verdicts(command: .measure, lines: [line]).answer.hasPrefix(start))
+            promise: .push, measured: ms, remark: "", isComplete: true, isPartial: isPartial)
+        #expect(Verdicts(command: .measure, lines: [line]).conclusion.hasPrefix(start))
     }
 
     @Test func `a smoke run passes however slow it is`() throws {
@@ -68,9 +69,9 @@ import Testing
 
     @Test func `a smoke run names its true counts, and no promise as kept`() throws {
         var push = try promise("push")
-        push.listeners = 50
-        let line = Verdicts.Line(promise: push, measured: 9.86, remark: "", isWhole: true)
-        let table = Verdicts(lines: [line], judgesFigures: false).table
+        push.subscribers = 50
+        let line = Verdicts.Line(promise: push, measured: 9.86, remark: "", isComplete: true)
+        let table = Verdicts(lines: [line], checksThresholds: false).table
         #expect(table.contains("p99, 50 listeners") && table.hasSuffix("9.86 ms  ran\n"))
         #expect(!table.contains("PASS") && !table.contains("5.00 ms"))
     }
@@ -83,16 +84,16 @@ import Testing
 
     @Test func `one promise that is not kept decides, and the table and JSON say which`() throws {
         var verdicts = Verdicts()
-        #expect(!verdicts.hold)
+        #expect(!verdicts.allPromisesKept)
         let memory = try promise("memory")
         let get = try promise("get")
         verdicts.lines = [
-            Verdicts.Line(promise: memory, measured: 54.9e6, remark: "", isWhole: true)
+            Verdicts.Line(promise: memory, measured: 54.9e6, remark: "", isComplete: true)
         ]
-        #expect(verdicts.hold)
+        #expect(verdicts.allPromisesKept)
         verdicts.lines.append(
-            Verdicts.Line(promise: get, measured: 25, remark: "why", isWhole: true))
-        #expect(!verdicts.hold)
+            Verdicts.Line(promise: get, measured: 25, remark: "why", isComplete: true))
+        #expect(!verdicts.allPromisesKept)
         let lines = verdicts.table.split(separator: "\n")
         #expect(lines.contains { $0.hasPrefix("memory ") && $0.hasSuffix("54.9 MB  PASS") })
         #expect(lines.contains { $0.hasPrefix("get ") && $0.hasSuffix("25 ms  FAIL  why") })
@@ -109,14 +110,14 @@ import Testing
 
     @Test func `a node that does not start is said to be the reason`() throws {
         guard
-            case .run(let settings) = try Invocation.read(
+            case .run(let settings) = try Invocation.parse(
                 ["verify", "--needletail", "/bin/false", "--quiet"])
         else {
             Issue.record("not a run")
             return
         }
         do throws(RunError) {
-            _ = try VerifyRun(settings: settings).verdicts()
+            _ = try VerifyRun(settings: settings).run()
             Issue.record("it ran")
         } catch {
             #expect(error.description.contains("exited before it was ready"))

@@ -8,7 +8,7 @@ private struct Typist {
     var keys = KeyReader()
     var last: LineEditor.Action?
 
-    init(history: [String] = []) { editor.begin(history: history) }
+    init(history: [String] = []) { editor.beginLine(history: history) }
 
     /// `splitAt` hands the bytes over one by one.
     mutating func type(_ text: String, inPieces: Bool = false) {
@@ -16,7 +16,7 @@ private struct Typist {
         for piece in inPieces ? bytes.map({ [$0] }) : [bytes] {
             keys.feed(piece)
             while let key = keys.next() {
-                last = editor.press(key) { text in
+                last = editor.handleKey(key) { text in
                     ["get", "getrange", "getset"].filter { $0.hasPrefix(text) && !text.isEmpty }
                 }
             }
@@ -111,7 +111,7 @@ private let down = "\u{1B}[B"
         keys.feed([0x1B])
         #expect(keys.next() == nil)
         #expect(keys.isPending)
-        #expect(keys.settle() == .escape)
+        #expect(keys.flushPendingEscape() == .escape)
         #expect(!keys.isPending)
     }
 
@@ -139,7 +139,7 @@ private let down = "\u{1B}[B"
         #expect(grid.cursor == (0, 5))
         grid.feed(screen.draw(prompt: "> ", line: Array("a\nb"), cursor: 3, hint: "", columns: 10))
         #expect(grid.text == "> a\nb")
-        grid.feed(screen.leave(prompt: "> ", line: Array("a\nb"), columns: 10))
+        grid.feed(screen.finishLine(prompt: "> ", line: Array("a\nb"), columns: 10))
         #expect(grid.cursor == (2, 0))
     }
 

@@ -6,8 +6,8 @@ import Wire
 @Suite("Replies as text") struct ReplyTextTests {
     private func bulk(_ text: String) -> RESPValue { .bulk(Array(text.utf8)) }
 
-    private func text(_ value: RESPValue, _ form: ReplyText.Form) -> String {
-        String(decoding: ReplyText.render(value, form), as: UTF8.self)
+    private func text(_ value: RESPValue, _ form: ReplyText.Format) -> String {
+        String(decoding: ReplyText.render(value, as: form), as: UTF8.self)
     }
 
     @Test func `people see types, quotes and rows`() {
@@ -97,11 +97,13 @@ import Wire
 }
 
 @Suite("Command line of needletail-cli") struct SettingsTests {
-    private func read(_ words: String..., environment: [String: String] = [:]) -> Settings.Reading {
-        Settings.read(words.map { Array($0.utf8) }) { environment[$0] }
+    private func read(_ words: String..., environment: [String: String] = [:])
+        -> Settings.ParseResult
+    {
+        Settings.parse(words.map { Array($0.utf8) }) { environment[$0] }
     }
 
-    private func settings(_ change: (inout Settings) -> Void) -> Settings.Reading {
+    private func settings(_ change: (inout Settings) -> Void) -> Settings.ParseResult {
         var settings = Settings()
         change(&settings)
         return .run(settings)
@@ -112,16 +114,16 @@ import Wire
             read("-h", "::1", "-p", "7000", "-n", "3", "-3", "--raw", "get", "-h")
                 == settings {
                     ($0.host, $0.port, $0.database) = ("::1", 7000, 3)
-                    ($0.protocolVersion, $0.form) = (3, .raw)
+                    ($0.protocolVersion, $0.format) = (3, .raw)
                     $0.namesServer = true
-                    $0.words = [Array("get".utf8), Array("-h".utf8)]
+                    $0.command = [Array("get".utf8), Array("-h".utf8)]
                 })
         #expect(read("-r", "-1", "-i", "0.25") == settings { ($0.times, $0.pauseMs) = (-1, 250) })
         #expect(
             read("set", "a", environment: ["NEEDLETAILCLI_AUTH": "s", "REDISCLI_AUTH": "t"])
                 == settings {
                     $0.password = "s"
-                    $0.words = [Array("set".utf8), [97]]
+                    $0.command = [Array("set".utf8), [97]]
                 })
         #expect(read(environment: ["REDISCLI_AUTH": "t"]) == settings { $0.password = "t" })
     }
@@ -155,7 +157,7 @@ import Wire
     ])
     func `what can't be meant is refused by name`(_ words: [String], _ why: String) {
         guard
-            case .refused(let said) = Settings.read(
+            case .refused(let said) = Settings.parse(
                 words.map { Array($0.utf8) }, environment: { _ in nil })
         else {
             Issue.record("was not refused")
@@ -167,9 +169,9 @@ import Wire
     @Test func `passwords are not kept in the history`() {
         for line in [
             "AUTH secret", "hello 3 AUTH a b", "config set requirepass x", "acl setuser a >b",
-        ] { #expect(History.isSecret(line)) }
+        ] { #expect(History.mayContainPassword(line)) }
         for line in ["get auth", "hello 3", "config get requirepass", "set a b"] {
-            #expect(!History.isSecret(line))
+            #expect(!History.mayContainPassword(line))
         }
     }
 }
@@ -204,7 +206,7 @@ import Wire
         let text = ChangeText(
             filters: filters.compactMap { ChangeText.Filter(Array($0.utf8)) },
             isForPeople: isForPeople)
-        return text.line(event, time: "12:00:00").map { String(decoding: $0, as: UTF8.self) }
+        return text.formatLine(event, time: "12:00:00").map { String(decoding: $0, as: UTF8.self) }
     }
 
     @Test func `programs get the event, where its members are as wanted`() {
@@ -221,7 +223,7 @@ import Wire
         #expect(shown.contains("12:00:00") && shown.contains("t/k"))
         #expect(shown.hasSuffix(#"{"state":"late","at":{"gate":4}}"# + "\n"))
         let gone = Array(#"{"event":"Deleted","table":"t","key":"a\u001b[2Jb","version":2}"#.utf8)
-        let told = try #require(ChangeText(isForPeople: true).line(gone, time: ""))
+        let told = try #require(ChangeText(isForPeople: true).formatLine(gone, time: ""))
         #expect(String(decoding: told, as: UTF8.self).contains("t/a[2Jb"))
         #expect(String(decoding: told, as: UTF8.self).contains("deleted"))
     }

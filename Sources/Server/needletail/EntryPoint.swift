@@ -9,7 +9,7 @@ import Glibc
 /// none if a preloaded library (such as a monitoring agent) has moved the environment with
 /// `setenv`.
 @c(needletail_main)
-public func begin(
+public func processMain(
     _ count: Int32, _ argv: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
 ) -> Int32 {
     // Exit instead of returning, so that unfinished work (a shard that a drain cut short) ends with

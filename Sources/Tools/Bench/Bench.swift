@@ -8,7 +8,7 @@ public enum Bench {
         // If the server closes during a send, count the disconnect instead of dying of SIGPIPE.
         signal(SIGPIPE, SIG_IGN)
         do throws(UsageError) {
-            switch try Invocation.read(arguments) {
+            switch try Invocation.parse(arguments) {
             case .print(let text): Output.print(text)
             case .compare(let paths, let htmlPath):
                 return show(try Comparison.read(paths), htmlPath: htmlPath)
@@ -16,34 +16,36 @@ public enum Bench {
             }
             return 0
         } catch {
-            Output.error("\(error)\n")
+            Output.printError("\(error)\n")
             return UsageError.exitCode
         }
     }
 
     private static func run(_ settings: Settings) -> Int32 {
-        Interrupt.listen()
+        Interrupt.installHandler()
         do throws(RunError) {
             switch settings.command {
-            case .verify: return try show(VerifyRun(settings: settings).verdicts(), settings)
+            case .verify: return try show(VerifyRun(settings: settings).run(), settings: settings)
             case .measure:
-                return try show(MeasureRun(target: Target(settings)).verdicts(), settings)
-            case .storm: return try show(report(settings), settings)
+                return try show(MeasureRun(target: Target(settings)).run(), settings: settings)
+            case .storm: return try show(runWorkload(settings), settings: settings)
             default:
                 let target = try Target(settings)
                 if target.needsOwnKeys {
-                    try target.requireRoom(forValues: target.storedValues, ofBytes: settings.size)
+                    try target.requireCapacity(
+                        forValues: target.storedValues, ofBytes: settings.size)
                 }
                 var report =
                     target.needsOwnKeys
-                    ? try target.withOwnKeys(Bench.report) : try Bench.report(target.settings)
+                    ? try target.withOwnKeys(Bench.runWorkload)
+                    : try Bench.runWorkload(target.settings)
                 if settings.htmlPath != nil {
-                    report.version = (try? target.metrics())?["version"]?.string
+                    report.version = (try? target.fetchMetrics())?["version"]?.string
                 }
-                return try show(report, settings)
+                return try show(report, settings: settings)
             }
         } catch {
-            Output.error("\(error)\n")
+            Output.printError("\(error)\n")
             return 1
         }
     }
@@ -54,50 +56,52 @@ public enum Bench {
             if let htmlPath { try Output.save(Page(comparison).text, at: htmlPath) }
             return 0
         } catch {
-            Output.error("\(error)\n")
+            Output.printError("\(error)\n")
             return 1
         }
     }
 
-    private static func show(_ verdicts: Verdicts, _ settings: Settings) throws(RunError) -> Int32 {
+    private static func show(_ verdicts: Verdicts, settings: Settings) throws(RunError) -> Int32 {
         Output.print(
             settings.isJSON
                 ? verdicts.json.text + "\n" : verdicts.text(isVerbose: settings.isVerbose))
-        if settings.isJSON, !settings.isQuiet { Output.error(verdicts.answer + "\n") }
+        if settings.isJSON, !settings.isQuiet { Output.printError(verdicts.conclusion + "\n") }
         if let path = settings.htmlPath {
             try Output.save(Page(verdicts).text, at: path)
         }
         return verdicts.exitCode
     }
 
-    private static func show(_ report: Report, _ settings: Settings) throws(RunError) -> Int32 {
+    private static func show(_ report: Report, settings: Settings) throws(RunError) -> Int32 {
         Output.print(
             settings.isJSON ? report.json.text + "\n" : report.text(isVerbose: settings.isVerbose))
-        if settings.isJSON, !settings.isQuiet { Output.error(report.answer + "\n") }
+        if settings.isJSON, !settings.isQuiet { Output.printError(report.conclusion + "\n") }
         if let path = settings.htmlPath { try Output.save(Page(report).text, at: path) }
         let didNothing = settings.command != .get && report.cautions.contains(Report.onlyFailures)
         return didNothing || !report.refusals.isEmpty ? 1 : 0
     }
 
-    static func report(_ settings: Settings) throws(RunError) -> Report {
+    static func runWorkload(_ settings: Settings) throws(RunError) -> Report {
         raiseDescriptorLimit()
-        if settings.command == .storm { return try VerifyRun(settings: settings).stormReport() }
-        let (peer, maker) = try reach(settings)
-        let headers = try settings.headers + authorization(settings, peer)
+        if settings.command == .storm { return try VerifyRun(settings: settings).runStorm() }
+        let (peer, factory) = try resolveTarget(settings)
+        let headers = try settings.headers + authorizationHeaders(settings, peer: peer)
         guard settings.publishes || settings.command == .hold else {
-            return try RequestRun(settings: settings, peer: peer, maker: maker, headers: headers)
-                .report()
+            return try RequestRun(
+                settings: settings, peer: peer, factory: factory, headers: headers
+            )
+            .run()
         }
-        let run = PushRun(settings: settings, peer: peer, maker: maker, headers: headers)
-        return try settings.command == .busy ? BusyRun(run: run).report() : run.report()
+        let run = PushRun(settings: settings, peer: peer, factory: factory, headers: headers)
+        return try settings.command == .busy ? BusyRun(pushRun: run).run() : run.run()
     }
 
-    static func reach(_ settings: Settings) throws(RunError) -> (Peer, DriverMaker) {
-        try orFail { (try peer(settings), try DriverMaker(settings.driver)) }
+    static func resolveTarget(_ settings: Settings) throws(RunError) -> (Peer, DriverFactory) {
+        try withRunError { (try resolvePeer(settings), try DriverFactory(settings.driver)) }
     }
 
-    static func peer(_ settings: Settings) throws(RunError) -> Peer {
-        var peer = try orFail {
+    static func resolvePeer(_ settings: Settings) throws(RunError) -> Peer {
+        var peer = try withRunError {
             try Peer.resolve(host: settings.host, port: settings.port, sources: settings.sources)
         }
         if settings.network != nil { peer.batchSize = Peer.batchSizeOverNetwork }
@@ -105,14 +109,15 @@ public enum Bench {
         return peer
     }
 
-    static func authorization(
-        _ settings: Settings, _ peer: Peer
+    static func authorizationHeaders(
+        _ settings: Settings, peer: Peer
     ) throws(RunError) -> [String] {
         guard let user = settings.user else { return [] }
         guard let secret = SystemInfo.environment("NEEDLETAIL_BENCH_SECRET") else {
             throw RunError("--user \(user): set the secret in NEEDLETAIL_BENCH_SECRET")
         }
-        let token = try SignIn.token(user: user, secret: secret, peer: peer, host: settings.target)
+        let token = try SignIn.fetchToken(
+            user: user, secret: secret, peer: peer, host: settings.target)
         return ["Authorization: Bearer \(token)"]
     }
 

@@ -3,47 +3,57 @@
 struct BusyRun {
     private typealias SideRun = BackgroundTask<Result<Report, RunError>>
 
-    let run: PushRun
+    let pushRun: PushRun
 
     /// Requests a second of each of the other clients. They cost a server about 1 % of a processor.
     private static let othersRate = 100.0
 
-    func report() throws(RunError) -> Report {
+    func run() throws(RunError) -> Report {
         var quiet: SideRun?
         var reader: SideRun?
-        var report = try run.report {
-            quiet = Self.start(quietTopic)
-            reader = Self.start(reads)
+        var report = try pushRun.run {
+            quiet = Self.startSideRun(quietTopic)
+            reader = Self.startSideRun(reads)
         }
-        if let user = report.figure("server.cpu_user"),
-            let system = report.figure("server.cpu_system")
+        if let user = report.metric("server.cpu_user"),
+            let system = report.metric("server.cpu_system")
         {
-            report.add("server.cpu_delivery", (user + system) * 1000, .ns, "a delivery, in all")
+            report.add(
+                "server.cpu_delivery", (user + system) * 1000, unit: .ns, note: "a delivery, in all"
+            )
         }
-        let heard = try Self.report(of: quiet)
-        let read = try Self.report(of: reader)
-        report.add(heard.latency("by the kernel") ?? heard.latency("delivery"), as: "quiet topic")
-        report.add(read.latency("latency"), as: "GET")
-        report.refusals += (heard.refusals + read.refusals).map { "beside the busy topic, \($0)" }
-        let lost = heard.count("publish_requests") - heard.count("deliveries")
-        report.add("quiet_lost", lost, .count, "events of the quiet topic that did not arrive")
-        let failed = read.count("requests") - read.count("replies_2xx")
-        report.add("get_failed", failed, .count, "GETs that were not answered with 200")
+        let quietReport = try Self.waitForReport(of: quiet)
+        let readReport = try Self.waitForReport(of: reader)
+        report.add(
+            quietReport.latency("by the kernel") ?? quietReport.latency("delivery"),
+            as: "quiet topic")
+        report.add(readReport.latency("latency"), as: "GET")
+        report.refusals += (quietReport.refusals + readReport.refusals).map {
+            "beside the busy topic, \($0)"
+        }
+        let lost =
+            quietReport.metricOrZero("publish_requests") - quietReport.metricOrZero("deliveries")
+        report.add(
+            "quiet_lost", lost, unit: .count, note: "events of the quiet topic that did not arrive")
+        let failed = readReport.metricOrZero("requests") - readReport.metricOrZero("replies_2xx")
+        report.add("get_failed", failed, unit: .count, note: "GETs that were not answered with 200")
         return report
     }
 
-    private static func start(_ settings: Settings) -> SideRun {
-        SideRun(name: "beside") { Result { () throws(RunError) in try Bench.report(settings) } }
+    private static func startSideRun(_ settings: Settings) -> SideRun {
+        SideRun(name: "beside") {
+            Result { () throws(RunError) in try Bench.runWorkload(settings) }
+        }
     }
 
-    private static func report(of run: SideRun?) throws(RunError) -> Report {
+    private static func waitForReport(of run: SideRun?) throws(RunError) -> Report {
         guard let result = run?.wait() else { throw RunError("no thread could be started") }
         return try result.get()
     }
 
-    private var others: Settings {
-        var settings = run.settings
-        settings.headers = run.headers
+    private var sideSettings: Settings {
+        var settings = pushRun.settings
+        settings.headers = pushRun.headers
         settings.user = nil
         settings.pid = nil
         settings.cgroup = nil
@@ -57,29 +67,29 @@ struct BusyRun {
         settings.given = []
         settings.crossesLink = false
         settings.counterSource = nil
-        settings.fitConnectionsToRate()
+        settings.scaleConnectionsToRate()
         return settings
     }
 
-    /// One listener, on a key whose name ends otherwise.
+    /// One subscriber, on a key whose name ends otherwise.
     var quietTopic: Settings {
-        func quiet(_ text: String) -> String {
+        func withQuietKey(_ text: String) -> String {
             let key = RequestTemplate.keyPlaceholder
-            return RequestTemplate.parts(of: text, around: key).joined(separator: key + "-quiet")
+            return RequestTemplate.split(text, around: key).joined(separator: key + "-quiet")
         }
-        var settings = others
+        var settings = sideSettings
         settings.command = .push
-        settings.listeners = 1
+        settings.subscribers = 1
         settings.stopped = 0
-        settings.subscribePath = quiet(settings.listenPath)
-        settings.publishPath = quiet(settings.publishPath ?? settings.keyPath)
-        settings.payload = settings.payload.map(quiet)
+        settings.subscribePath = withQuietKey(settings.effectiveSubscribePath)
+        settings.publishPath = withQuietKey(settings.publishPath ?? settings.keyPath)
+        settings.payload = settings.payload.map(withQuietKey)
         return settings
     }
 
     /// Reads the target's path, or else a record that it writes first. Other servers have no records.
     private var reads: Settings {
-        var settings = others
+        var settings = sideSettings
         settings.command = .get
         if settings.preset != nil { settings.path = settings.path ?? NetworkProbe.path }
         settings.fills = settings.path == nil

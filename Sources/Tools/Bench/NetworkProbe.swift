@@ -31,8 +31,8 @@ struct NetworkProbe {
     }
 
     /// nil if the server is local, or answers none of the requests.
-    func measure() throws(RunError) -> Network? {
-        let trial = try Self.send(settings)
+    func measureRoundTrip() throws(RunError) -> Network? {
+        let trial = try Self.sendProbeRequests(settings)
         guard trial.replied > 0,
             let estimate = Network(idle: trial.reads, crossesLink: settings.crossesLink)
         else { return nil }
@@ -42,11 +42,11 @@ struct NetworkProbe {
         steady.rate = Self.requestsPerSecond
         steady.arrivals = .even
         steady.requests = Self.requests
-        steady.fitConnectionsToRate()
+        steady.scaleConnectionsToRate()
         var progress = Progress(settings)
         progress.show("measuring the round trip")
         defer { progress.clear() }
-        let stats = try Self.send(steady)
+        let stats = try Self.sendProbeRequests(steady)
         guard !Self.hasReconnected(stats), stats.replied > 0 else { return estimate }
         let pausedShare = Double(stats.pausedNs) / Double(stats.endNs - stats.startNs)
         return Network(
@@ -54,16 +54,16 @@ struct NetworkProbe {
     }
 
     /// A reconnect holds up the requests behind it, which would look like jitter.
-    private static func hasReconnected(_ stats: ThreadStats) -> Bool {
+    private static func hasReconnected(_ stats: SenderStats) -> Bool {
         stats.disconnects + stats.timedOut + stats.closedAfterReply > 0
     }
 
-    private static func send(_ settings: Settings) throws(RunError) -> ThreadStats {
-        let (peer, maker) = try Bench.reach(settings)
+    private static func sendProbeRequests(_ settings: Settings) throws(RunError) -> SenderStats {
+        let (peer, factory) = try Bench.resolveTarget(settings)
         let run = RequestRun(
-            settings: settings, peer: peer, maker: maker, headers: settings.headers)
-        let stats = try run.send(run.plan(thread: 0))
-        guard !Interrupt.hasCome else { throw RunError("interrupted") }
+            settings: settings, peer: peer, factory: factory, headers: settings.headers)
+        let stats = try run.runSingleThread(run.makePlan(thread: 0))
+        guard !Interrupt.wasReceived else { throw RunError("interrupted") }
         return stats
     }
 }

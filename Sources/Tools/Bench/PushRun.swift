@@ -2,28 +2,29 @@ import Glibc
 import Machine
 import Synchronization
 
-/// Runs `push`, `busy`, `drops` and `hold`. All open listening streams, and all but `hold` write.
+/// Runs `publishEvents`, `busy`, `drops` and `holdStreams`. All open subscriber streams, and all
+/// but `holdStreams` write.
 struct PushRun {
     let settings: Settings
     let peer: Peer
-    let maker: DriverMaker
+    let factory: DriverFactory
     let headers: [String]
 
     static let pollUs: UInt32 = 2_000
 
     /// `whenOpen` runs between opening the streams and the first write.
-    func report(whenOpen: () -> Void = {}) throws(RunError) -> Report {
+    func run(whenOpen: () -> Void = {}) throws(RunError) -> Report {
         let isPush = settings.publishes
         let before = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
         let log = isPush ? EventLog(run: runNumber, keys: settings.keys) : nil
         let control = RunControl()
-        var listeners = try open(log, control)
+        var subscribers = try openStreams(log: log, control: control)
         let held = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
         var report = Report(
             command: settings.command.rawValue, target: settings.shownTarget,
             label: settings.label)
         report.conditions = conditions
-        if let refusal = refusal(of: listeners.merged()) { report.refusals.append(refusal) }
+        if let refusal = refusalText(for: subscribers.merged()) { report.refusals.append(refusal) }
         if let preset = settings.preset, !preset.wasRun {
             report.cautions.append(
                 "--peer \(preset.rawValue) follows that server's documentation; we have not run it")
@@ -31,140 +32,152 @@ struct PushRun {
         whenOpen()
         let idle =
             isPush
-            ? try push(&listeners, log, control, before, &report)
-            : hold(&listeners, control, before, &report)
+            ? try publishEvents(
+                to: &subscribers, log: log, control: control, before: before, into: &report)
+            : holdStreams(of: &subscribers, control: control, before: before, into: &report)
         guard settings.command != .busy else { return report }
-        let connected = listeners.merged().connected
-        report.add(held: idle, before: before, listeners: connected)
-        report.add(opened: held, before: before, listeners: connected)
+        let connected = subscribers.merged().connected
+        report.addIdleMemoryPerStream(held: idle, before: before, subscribers: connected)
+        report.addOpeningMemoryPerStream(opened: held, before: before, subscribers: connected)
         return report
     }
 
-    /// Starts the listening threads, and returns when their streams are open.
-    func open(_ log: EventLog?, _ control: RunControl) throws(RunError) -> Listeners {
-        var listeners: Listeners
+    /// Starts the subscriber threads, and returns when their streams are open.
+    func openStreams(log: EventLog?, control: RunControl) throws(RunError) -> SubscriberThreads {
+        var subscribers: SubscriberThreads
         do throws(SystemError) {
-            listeners = try Listeners.start(
-                plans: plans(), peer: peer, log: log, request: subscription, cpus: settings.cpus,
+            subscribers = try SubscriberThreads.start(
+                plans: makeThreadPlans(), peer: peer, log: log, request: subscription,
+                cpus: settings.cpus,
                 control: control)
         } catch {
             throw RunError("\(error)")
         }
         var progress = Progress(settings)
         while control.ready.load(ordering: .acquiring) < settings.threads {
-            progress.show("opening", listeners.progress, of: settings.listeners, "streams")
+            progress.show(
+                "opening", done: subscribers.progress, of: settings.subscribers, unit: "streams")
             usleep(Self.pollUs)
         }
         progress.clear()
-        if let failure = listeners.failure {
+        if let failure = subscribers.failure {
             control.startNs.store(.max, ordering: .releasing)
-            listeners.join()
+            subscribers.join()
             throw RunError(failure)
         }
-        guard listeners.connectedSoFar > 0 else {
+        guard subscribers.connectedSoFar > 0 else {
             control.startNs.store(.max, ordering: .releasing)
-            listeners.join()
-            throw RunError(refusal(of: listeners.merged()) ?? "no stream was opened")
+            subscribers.join()
+            throw RunError(refusalText(for: subscribers.merged()) ?? "no stream was opened")
         }
-        return listeners
+        return subscribers
     }
 
-    /// Says why streams are missing after the opening; nil if the server has taken them all.
-    private func refusal(of heard: ListenerStats) -> String? {
-        let missing = UInt64(settings.listeners) - heard.connected
-        if heard.closedAtOnce > 0 {
+    /// Says why streams are missing after the opening; nil if the server has accepted them all.
+    private func refusalText(for received: SubscriberStats) -> String? {
+        let missing = UInt64(settings.subscribers) - received.connected
+        if received.closedAtOnce > 0 {
             // Browsers would not come back after another status.
-            let why = Array("closed at once, as when a node is full or its --rate is exceeded".utf8)
-            return Refusal(status: Int(subscription.status), body: why).text(
-                count: heard.closedAtOnce, of: "stream")
+            let reason = Array(
+                "closed at once, as when a node is full or its --rate is exceeded".utf8)
+            return Refusal(status: Int(subscription.status), body: reason).text(
+                count: received.closedAtOnce, of: "stream")
         }
-        guard missing > 0, !Interrupt.hasCome else { return nil }
-        if let refusal = heard.refusal { return refusal.text(count: missing, of: "stream") }
+        guard missing > 0, !Interrupt.wasReceived else { return nil }
+        if let refusal = received.refusal { return refusal.text(count: missing, of: "stream") }
         // HTTP/2's statuses are not decoded, so one more request asks for the reason.
-        let reply = try? Exchange.run(
-            "GET", settings.listenPath, headers: headers, peer: peer, host: settings.target,
+        let reply = try? HTTPExchange.perform(
+            "GET", settings.effectiveSubscribePath, headers: headers, peer: peer,
+            host: settings.target,
             timeoutSeconds: 5, isStream: true)
         if let reply, reply.status >= 300 {
             return reply.refusal.text(count: missing, of: "stream")
         }
-        return "\(Cells.counted(Double(missing), "stream")) could not be opened"
+        return "\(TextFormat.counted(Double(missing), "stream")) could not be opened"
     }
 
     /// Writes the events. Returns the server's resource usage after the warm-up.
-    private func push(
-        _ listeners: inout Listeners, _ log: EventLog?, _ control: RunControl,
-        _ before: ServerStats, _ report: inout Report
+    private func publishEvents(
+        to subscribers: inout SubscriberThreads, log: EventLog?, control: RunControl,
+        before: ServerStats, into report: inout Report
     ) throws(RunError) -> ServerStats {
         var writing = settings
         writing.port = settings.publishPort ?? settings.port
         let texts = RequestTexts(settings: writing, headers: headers, isStamped: true)
         let run = RequestRun(
-            settings: writing, peer: peer.with(port: writing.port), maker: maker, headers: headers)
+            settings: writing, peer: peer.with(port: writing.port), factory: factory,
+            headers: headers)
         let plans = (0..<settings.writers).map { thread in
-            var plan = run.plan(thread: thread)
+            var plan = run.makePlan(thread: thread)
             plan.threads = settings.writers
             plan.pacingThreads = settings.isFlood ? nil : settings.threads
-            plan.connections = RequestRun.share(settings.connections, thread, settings.writers)
+            plan.connections = RequestRun.share(
+                of: settings.connections, forThread: thread, among: settings.writers)
             return plan
         }
         control.ready.store(0, ordering: .releasing)
-        var senders = try run.start(plans, texts, log, control)
+        var senders = try run.startSenders(plans, texts: texts, events: log, control: control)
         if let failure = senders.failure {
             control.startNs.store(.max, ordering: .releasing)
             senders.join()
-            listeners.join()
+            subscribers.join()
             throw RunError(failure)
         }
-        var watch = Watch(settings: settings, peer: peer)
-        watch.run(control, threads: settings.writers) { listeners.progress }
+        var monitor = RunMonitor(settings: settings, peer: peer)
+        monitor.run(control, threads: settings.writers) { subscribers.progress }
         senders.join()
-        listeners.join()
+        subscribers.join()
         if let failure = senders.failure { throw RunError(failure) }
         let sent = senders.merged()
-        let heard = listeners.merged()
-        report.add(heard, log: log, listeners: listeners, settings: settings)
+        let received = subscribers.merged()
+        report.addDeliveryMetrics(received, log: log, subscribers: subscribers, settings: settings)
         report.add(sent, settings: settings)
-        // A busy topic's events may be long under way, so its time is divided by what arrived in it.
-        let done = settings.command == .busy ? watch.done : heard.deliveries
-        let seconds = settings.command == .busy ? watch.seconds : Double(settings.durationMs) / 1000
-        report.add("delivery_rate", Double(done) / max(seconds, 0.001), .perSecond, "deliveries")
-        report.add(server: watch, before: before, each: (done, "a delivery"))
-        report.addGenerator(senders, sent)
-        report.addListening(heard, busiest: listeners.busiest)
-        report.addSurroundings(watch, settings: settings)
+        // A busy topic's events may be long in flight, so its time is divided by what arrived in
+        // it.
+        let done = settings.command == .busy ? monitor.done : received.deliveries
+        let seconds =
+            settings.command == .busy ? monitor.seconds : Double(settings.durationMs) / 1000
+        report.add(
+            "delivery_rate", Double(done) / max(seconds, 0.001), unit: .perSecond,
+            note: "deliveries")
+        report.addServerUsage(from: monitor, before: before, each: (done, "a delivery"))
+        report.addGeneratorMetrics(of: senders, stats: sent)
+        report.addSubscriberThreadMetrics(received, busiest: subscribers.busiest)
+        report.addEnvironment(monitor, settings: settings)
         if let log, log.count + settings.pipeline >= EventLog.eventsMax {
             report.cautions.append(
                 "only \(EventLog.eventsMax) events can be followed: shorten the run")
         }
-        return watch.first
+        return monitor.first
     }
 
     /// Holds the streams open. Returns the server's resource usage after they have idled through
     /// the warm-up.
-    private func hold(
-        _ listeners: inout Listeners, _ control: RunControl,
-        _ before: ServerStats, _ report: inout Report
+    private func holdStreams(
+        of subscribers: inout SubscriberThreads, control: RunControl,
+        before: ServerStats, into report: inout Report
     ) -> ServerStats {
-        var watch = Watch(settings: settings, peer: peer)
-        watch.run(control, threads: settings.threads) { listeners.progress }
-        listeners.join()
-        let heard = listeners.merged()
-        report.add("seconds", watch.seconds, .seconds, "measured")
-        report.addStreams(heard, asked: settings.listeners)
-        report.add(server: watch, before: before, each: (0, ""))
-        report.addListening(heard, busiest: listeners.busiest)
-        report.addSurroundings(watch, settings: settings)
-        return watch.first
+        var monitor = RunMonitor(settings: settings, peer: peer)
+        monitor.run(control, threads: settings.threads) { subscribers.progress }
+        subscribers.join()
+        let received = subscribers.merged()
+        report.add("seconds", monitor.seconds, unit: .seconds, note: "measured")
+        report.addStreamMetrics(received, requested: settings.subscribers)
+        report.addServerUsage(from: monitor, before: before, each: (0, ""))
+        report.addSubscriberThreadMetrics(received, busiest: subscribers.busiest)
+        report.addEnvironment(monitor, settings: settings)
+        return monitor.first
     }
 
     // MARK: Plans
 
-    private func plans() -> [ListenerLoop.Plan] {
+    private func makeThreadPlans() -> [SubscriberLoop.Plan] {
         (0..<settings.threads).map { thread in
-            var plan = ListenerLoop.Plan()
+            var plan = SubscriberLoop.Plan()
             plan.thread = thread
             plan.threads = settings.threads
-            plan.listeners = RequestRun.share(settings.listeners, thread, settings.threads)
+            plan.subscribers = RequestRun.share(
+                of: settings.subscribers, forThread: thread, among: settings.threads)
             plan.keys = settings.keys
             plan.warmupNs = UInt64(settings.warmupMs) * 1_000_000
             plan.durationNs = UInt64(settings.durationMs) * 1_000_000
@@ -173,9 +186,9 @@ struct PushRun {
             plan.writers = settings.publishes ? settings.writers : 0
             plan.isWebSocket = settings.isWebSocket
             plan.isBusy = settings.command == .busy
-            plan.stoppedFrom = settings.listeners - settings.stopped
+            plan.stoppedFrom = settings.subscribers - settings.stopped
             plan.http2Streams = settings.http2Streams
-            plan.hearsMessages = settings.sendsMessages
+            plan.receivesMessages = settings.sendsMessages
             plan.followsLog = settings.followsLog
             plan.outageNs = settings.command == .drops ? UInt64(settings.outageMs) * 1_000_000 : 0
             plan.isStorm = settings.command == .storm
@@ -183,9 +196,9 @@ struct PushRun {
         }
     }
 
-    private var subscription: SubscriptionText {
-        SubscriptionText(
-            path: settings.listenPath,
+    private var subscription: SubscribeRequest {
+        SubscribeRequest(
+            path: settings.effectiveSubscribePath,
             host: settings.target, headers: headers, isWebSocket: settings.isWebSocket,
             isHTTP2: settings.http2Streams != nil, usesTLS: settings.usesTLS)
     }
@@ -196,34 +209,35 @@ struct PushRun {
     }
 
     var conditions: [String] {
-        var words = ["\(settings.listeners) listeners", "\(settings.threads) threads"]
-        if let preset = settings.preset { words.insert(preset.rawValue, at: 0) }
-        if settings.isWebSocket { words.append("WebSocket") }
-        if let streams = settings.http2Streams { words.append("HTTP/2, \(streams) on a socket") }
-        if settings.usesTLS { words.append("TLS") }
-        if settings.followsLog { words.append("logs") }
-        if settings.sendsMessages { words.append("messages") }
+        var parts = ["\(settings.subscribers) listeners", "\(settings.threads) threads"]
+        if let preset = settings.preset { parts.insert(preset.rawValue, at: 0) }
+        if settings.isWebSocket { parts.append("WebSocket") }
+        if let streams = settings.http2Streams { parts.append("HTTP/2, \(streams) on a socket") }
+        if settings.usesTLS { parts.append("TLS") }
+        if settings.followsLog { parts.append("logs") }
+        if settings.sendsMessages { parts.append("messages") }
         if settings.command == .drops {
-            words.append("outages of \(Cells.decimals(Double(settings.outageMs) / 1000, 1)) s")
+            parts.append(
+                "outages of \(TextFormat.decimal(Double(settings.outageMs) / 1000, digits: 1)) s")
         }
-        if settings.stopped > 0 { words.append("\(settings.stopped) of them stop reading") }
-        if settings.sources > 1 { words.append("\(settings.sources) source addresses") }
+        if settings.stopped > 0 { parts.append("\(settings.stopped) of them stop reading") }
+        if settings.sources > 1 { parts.append("\(settings.sources) source addresses") }
         if settings.command == .busy {
-            words.append(
+            parts.append(
                 "\(settings.connections * settings.pipeline) writes of \(settings.size) B in flight"
             )
-            words.append(settings.isFlood ? "flood" : "paced")
+            parts.append(settings.isFlood ? "flood" : "paced")
         } else if settings.publishes {
-            words.append(
-                "\(Cells.decimals(settings.rate ?? 0, 1)) events/s (\(settings.arrivals.rawValue)) "
+            parts.append(
+                "\(TextFormat.decimal(settings.rate ?? 0, digits: 1)) events/s (\(settings.arrivals.rawValue)) "
                     + "over \(settings.connections) connections of \(settings.writers) threads")
-            words.append("\(settings.keys) keys (\(settings.distribution.rawValue))")
-            words.append("values of \(settings.size) B")
+            parts.append("\(settings.keys) keys (\(settings.distribution.rawValue))")
+            parts.append("values of \(settings.size) B")
         }
-        guard settings.command != .storm else { return words }
-        words.append(
-            "\(Cells.decimals(Double(settings.durationMs) / 1000, 1)) s after "
-                + "\(Cells.decimals(Double(settings.warmupMs) / 1000, 1)) s of warm-up")
-        return words
+        guard settings.command != .storm else { return parts }
+        parts.append(
+            "\(TextFormat.decimal(Double(settings.durationMs) / 1000, digits: 1)) s after "
+                + "\(TextFormat.decimal(Double(settings.warmupMs) / 1000, digits: 1)) s of warm-up")
+        return parts
     }
 }

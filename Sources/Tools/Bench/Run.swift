@@ -5,7 +5,7 @@ import Synchronization
 struct RequestRun {
     let settings: Settings
     let peer: Peer
-    let maker: DriverMaker
+    let factory: DriverFactory
     let headers: [String]
 
     /// The delay from the last thread being ready to the start, so that all threads see the start
@@ -14,11 +14,11 @@ struct RequestRun {
     /// Keys are written this many at a time to fill the table.
     private static let fillPipeline = 16
 
-    func report() throws(RunError) -> Report {
-        if settings.fills { try fill() }
+    func run() throws(RunError) -> Report {
+        if settings.fills { try prefillKeys() }
         let texts = RequestTexts(settings: settings, headers: headers)
         let before = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
-        return try measure(plans(), texts, before)
+        return try measure(makeThreadPlans(), texts: texts, before: before)
     }
 
     // MARK: Plans
@@ -37,16 +37,17 @@ struct RequestRun {
         }
     }
 
-    private func plans() -> [LoadPlan] {
-        (0..<settings.threads).map { plan(thread: $0) }
+    private func makeThreadPlans() -> [LoadPlan] {
+        (0..<settings.threads).map { makePlan(thread: $0) }
     }
 
-    func plan(thread: Int) -> LoadPlan {
+    func makePlan(thread: Int) -> LoadPlan {
         var plan = LoadPlan()
-        plan.language = settings.command == .resp ? .resp : .http
+        plan.wireProtocol = settings.command == .resp ? .resp : .http
         plan.thread = thread
         plan.threads = settings.threads
-        plan.connections = Self.share(settings.connections, thread, settings.threads)
+        plan.connections = Self.share(
+            of: settings.connections, forThread: thread, among: settings.threads)
         plan.pipeline = settings.pipeline
         plan.usesAllConnections = settings.network != nil
         plan.readShare = readShare
@@ -59,7 +60,7 @@ struct RequestRun {
         plan.warmupNs = UInt64(settings.warmupMs) * 1_000_000
         plan.durationNs = UInt64(settings.durationMs) * 1_000_000
         plan.requestsMax = settings.requests.map {
-            UInt64(Self.share($0, thread, settings.threads))
+            UInt64(Self.share(of: $0, forThread: thread, among: settings.threads))
         }
         plan.timeoutNs = UInt64(settings.timeoutMs) * 1_000_000
         plan.drainNs = UInt64(settings.drainMs) * 1_000_000
@@ -67,12 +68,12 @@ struct RequestRun {
     }
 
     /// One thread's even share of `whole`. The first threads take the remainder.
-    static func share(_ whole: Int, _ thread: Int, _ threads: Int) -> Int {
+    static func share(of whole: Int, forThread thread: Int, among threads: Int) -> Int {
         whole / threads + (thread < whole % threads ? 1 : 0)
     }
 
-    private func fill() throws(RunError) {
-        var plan = plan(thread: 0)
+    private func prefillKeys() throws(RunError) {
+        var plan = makePlan(thread: 0)
         plan.threads = 1
         // A few batches for each connection. All keys at once would choke a slow link.
         plan.connections = min(
@@ -83,7 +84,7 @@ struct RequestRun {
         plan.distribution = .sequential
         plan.requestsMax = UInt64(settings.keys)
         plan.warmupNs = 0
-        let stats = try send(plan)
+        let stats = try runSingleThread(plan)
         guard stats.statuses[2] == UInt64(settings.keys) else {
             throw RunError(
                 stats.refusedWrites.text(of: "write")
@@ -93,11 +94,11 @@ struct RequestRun {
     }
 
     /// Runs one thread to its end, without a report.
-    func send(_ plan: LoadPlan) throws(RunError) -> ThreadStats {
+    func runSingleThread(_ plan: LoadPlan) throws(RunError) -> SenderStats {
         let texts = RequestTexts(settings: settings, headers: headers)
         let control = RunControl()
-        var senders = try start([plan], texts, nil, control)
-        Self.begin(control)
+        var senders = try startSenders([plan], texts: texts, events: nil, control: control)
+        Self.signalStart(control)
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
         return senders.merged()
@@ -105,12 +106,12 @@ struct RequestRun {
 
     // MARK: Measuring
 
-    func start(
-        _ plans: [LoadPlan], _ texts: RequestTexts, _ events: EventLog?, _ control: RunControl
-    ) throws(RunError) -> Senders {
+    func startSenders(
+        _ plans: [LoadPlan], texts: RequestTexts, events: EventLog?, control: RunControl
+    ) throws(RunError) -> SenderThreads {
         do throws(SystemError) {
-            let senders = try Senders.start(
-                plans: plans, texts: texts, peer: peer, maker: maker, events: events,
+            let senders = try SenderThreads.start(
+                plans: plans, texts: texts, peer: peer, factory: factory, events: events,
                 cpus: settings.cpus, control: control)
             control.waitUntilReady(plans.count)
             return senders
@@ -120,24 +121,24 @@ struct RequestRun {
     }
 
     @discardableResult
-    static func begin(_ control: RunControl) -> UInt64 {
+    static func signalStart(_ control: RunControl) -> UInt64 {
         let startNs = Clock.monotonicNs() + leadNs
         control.startNs.store(startNs, ordering: .releasing)
         return startNs
     }
 
     private func measure(
-        _ plans: [LoadPlan], _ texts: RequestTexts, _ before: ServerStats
+        _ plans: [LoadPlan], texts: RequestTexts, before: ServerStats
     ) throws(RunError) -> Report {
         let control = RunControl()
-        var senders = try start(plans, texts, nil, control)
+        var senders = try startSenders(plans, texts: texts, events: nil, control: control)
         if let failure = senders.failure {
             control.startNs.store(.max, ordering: .releasing)
             senders.join()
             throw RunError(failure)
         }
-        var watch = Watch(settings: settings, peer: peer)
-        watch.run(control, threads: plans.count) { senders.progress }
+        var monitor = RunMonitor(settings: settings, peer: peer)
+        monitor.run(control, threads: plans.count) { senders.progress }
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
         let stats = senders.merged()
@@ -146,37 +147,38 @@ struct RequestRun {
             label: settings.label)
         report.conditions = conditions
         report.add(stats, settings: settings)
-        report.add(server: watch, before: before, each: (stats.replied, "a reply"))
-        report.addGenerator(senders, stats)
-        report.addSurroundings(watch, settings: settings)
+        report.addServerUsage(from: monitor, before: before, each: (stats.replied, "a reply"))
+        report.addGeneratorMetrics(of: senders, stats: stats)
+        report.addEnvironment(monitor, settings: settings)
         return report
     }
 
     private var conditions: [String] {
-        var words = [
+        var parts = [
             settings.rate.map {
-                "open loop at \(Cells.decimals($0, 0))/s (\(settings.arrivals.rawValue))"
+                "open loop at \(TextFormat.decimal($0, digits: 0))/s (\(settings.arrivals.rawValue))"
             } ?? "closed loop",
-            "\(settings.connections) connections", "\(settings.threads) threads", maker.name,
+            "\(settings.connections) connections", "\(settings.threads) threads", factory.name,
         ]
-        if settings.usesTLS { words.append("TLS") }
-        if settings.pipeline > 1 { words.append("pipeline \(settings.pipeline)") }
-        if settings.command == .resp { words.append(settings.respCommand.rawValue) }
+        if settings.usesTLS { parts.append("TLS") }
+        if settings.pipeline > 1 { parts.append("pipeline \(settings.pipeline)") }
+        if settings.command == .resp { parts.append(settings.respCommand.rawValue) }
         if settings.path == nil, settings.respCommand != .ping {
-            words.append("\(settings.keys) keys (\(settings.distribution.rawValue))")
+            parts.append("\(settings.keys) keys (\(settings.distribution.rawValue))")
         }
-        if readShare < 1 { words.append("values of \(settings.size) B") }
+        if readShare < 1 { parts.append("values of \(settings.size) B") }
         if readShare > 0, readShare < 1 {
-            words.append("\(Cells.decimals(readShare * 100, 0)) % reads")
+            parts.append("\(TextFormat.decimal(readShare * 100, digits: 0)) % reads")
         }
         if let requests = settings.requests {
-            words.append("\(requests) requests")
+            parts.append("\(requests) requests")
         } else {
-            words.append(
-                "\(Cells.decimals(Double(settings.durationMs) / 1000, 1)) s after "
-                    + "\(Cells.decimals(Double(settings.warmupMs) / 1000, 1)) s of warm-up")
+            parts.append(
+                "\(TextFormat.decimal(Double(settings.durationMs) / 1000, digits: 1)) s after "
+                    + "\(TextFormat.decimal(Double(settings.warmupMs) / 1000, digits: 1)) s of warm-up"
+            )
         }
-        return words
+        return parts
     }
 }
 
@@ -190,6 +192,6 @@ struct RunError: Error, CustomStringConvertible {
 }
 
 /// Runs `body`, and turns its error into that of the run.
-func orFail<T>(_ body: () throws -> T) throws(RunError) -> T {
+func withRunError<T>(_ body: () throws -> T) throws(RunError) -> T {
     do { return try body() } catch { throw error as? RunError ?? RunError("\(error)") }
 }

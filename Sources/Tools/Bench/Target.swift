@@ -19,31 +19,33 @@ struct Target {
             if given.command == .measure, case .unreadable? = local?.settings {
                 throw RunError(notice)
             }
-            Output.error("\(RunError(notice))\n")
+            Output.printError("\(RunError(notice))\n")
         }
         node = local?.isService == true || given.command == .measure ? local : nil
-        if let node { try aim(at: node) }
-        if node?.pid == nil { try measureDistance() }
-        // The listeners and the node's own clients need files too.
+        if let node { try select(node) }
+        if node?.pid == nil { try measureNetwork() }
+        // The subscribers and the node's own clients need files too.
         settings.connectionsMax = min(settings.connectionsMax, Bench.raiseDescriptorLimit() / 8)
-        settings.fitConnectionsToRate()
+        settings.scaleConnectionsToRate()
     }
 
-    private mutating func measureDistance() throws(RunError) {
-        settings.crossesLink = try !Bench.peer(settings).isOnThisMachine
-        settings.network = try NetworkProbe(settings).measure()
+    private mutating func measureNetwork() throws(RunError) {
+        settings.crossesLink = try !Bench.resolvePeer(settings).isOnThisMachine
+        settings.network = try NetworkProbe(settings).measureRoundTrip()
         isOnThisMachine = settings.network == nil && !settings.crossesLink
     }
 
-    private mutating func aim(at node: LocalNode) throws(RunError) {
+    private mutating func select(_ node: LocalNode) throws(RunError) {
         if settings.command == .resp {
             throw RunError("resp overwrites keys and leaves them behind: give the server's address")
         }
-        let listener = try orFail { try node.listener() }
-        try orFail { try node.settings.verifyPortOwner(host: listener.host, port: listener.port) }
-        settings.aim(at: listener)
+        let listener = try withRunError { try node.listener() }
+        try withRunError {
+            try node.settings.verifyPortOwner(host: listener.host, port: listener.port)
+        }
+        settings.setTarget(listener)
         settings.pid = settings.pid ?? node.pid
-        guard try Bench.peer(settings).isListening else {
+        guard try Bench.resolvePeer(settings).isListening else {
             throw RunError(
                 "nobody answers at \(settings.target): start a node, or give its address")
         }
@@ -62,28 +64,30 @@ struct Target {
     }
 
     /// The node's `/metrics`; nil if it does not show them.
-    func metrics() throws(RunError) -> JSONValue? {
-        let reply = try Self.ask("GET", "/metrics", operatorSettings())
+    func fetchMetrics() throws(RunError) -> JSONValue? {
+        let reply = try Self.sendRequest("GET", "/metrics", settings: operatorSettings())
         return reply.status == 200 ? reply.json : nil
     }
 
     func counterSource() throws(RunError) -> MachineCounters.Source {
         let settings = try operatorSettings()
         return MachineCounters.Source(
-            peer: try Bench.peer(settings), host: settings.target, headers: settings.headers,
+            peer: try Bench.resolvePeer(settings), host: settings.target, headers: settings.headers,
             isOnThisMachine: isOnThisMachine)
     }
 
     /// The service may have its metrics on a port of their own.
     private func operatorSettings() throws(RunError) -> Settings {
         var settings = settings
-        if let node { settings.aim(at: try orFail { try node.listener(forOperators: true) }) }
+        if let node {
+            settings.setTarget(try withRunError { try node.listener(forOperators: true) })
+        }
         return settings
     }
 
     /// A run must neither evict the node's records nor take the memory for their next writes.
-    func requireRoom(forValues count: Double, ofBytes size: Int) throws(RunError) {
-        guard let metrics = try metrics(), let used = metrics["keyspace_bytes"]?.number,
+    func requireCapacity(forValues count: Double, ofBytes size: Int) throws(RunError) {
+        guard let metrics = try fetchMetrics(), let used = metrics["keyspace_bytes"]?.number,
             let limit = metrics["memory"]?["limit_bytes"]?.number, limit > 0
         else { return }
         // Generous, because each shard has its own part of the limit, and an index.
@@ -119,49 +123,55 @@ struct Target {
                 "--backend", "--sub", "needletail-bench", "--read", keys, "--write", keys, "--for",
                 "\(2 * seconds)s",
             ]
-            let token = try orFail { try node.issueToken(options, program: settings.needletail) }
+            let token = try withRunError {
+                try node.issueToken(options, program: settings.needletail)
+            }
             settings.headers.append("Authorization: Bearer \(token)")
         }
-        settings.headers += try Bench.authorization(settings, Bench.peer(settings))
+        settings.headers += try Bench.authorizationHeaders(
+            settings, peer: Bench.resolvePeer(settings))
         settings.user = nil
-        Interrupt.listenForTermination()
+        Interrupt.installTerminationHandlers()
         defer { Self.removeKeys(settings, expiringInSeconds: seconds) }
         return try body(settings)
     }
 
     private var hasLogin: Bool {
-        let names = settings.headers.map(Values.headerName)
+        let names = settings.headers.map(OptionValues.headerName)
         return settings.user != nil || names.contains("authorization")
             || names.contains("x-api-key")
     }
 
     private static func removeKeys(_ settings: Settings, expiringInSeconds seconds: Int) {
-        let why: String
+        let reason: String
         do throws(RunError) {
-            let reply = try ask(
-                "DELETE", "/\(settings.table)/keys?prefix=\(settings.keyPrefix)", settings)
+            let reply = try sendRequest(
+                "DELETE", "/\(settings.table)/keys?prefix=\(settings.keyPrefix)", settings: settings
+            )
             // With the last three, no key could be written either.
             if [200, 401, 403, 404].contains(reply.status) { return }
-            why = reply.refusal.text
+            reason = reply.refusal.text
         } catch {
-            why = error.message
+            reason = error.message
         }
-        Output.error(
+        Output.printError(
             "needletail-bench: the keys \(settings.table)/\(settings.keyPrefix)* were not removed, "
-                + "and expire within \(seconds / 60 + 1) minutes (\(why))\n")
+                + "and expire within \(seconds / 60 + 1) minutes (\(reason))\n")
     }
 
-    private static func ask(_ method: String, _ path: String, _ settings: Settings) throws(RunError)
-        -> Exchange
+    private static func sendRequest(_ method: String, _ path: String, settings: Settings)
+        throws(RunError)
+        -> HTTPExchange
     {
-        let reply = try orFail {
-            try Exchange.run(
-                method, path, headers: settings.headers, peer: Bench.peer(settings),
+        let reply = try withRunError {
+            try HTTPExchange.perform(
+                method, path, headers: settings.headers, peer: Bench.resolvePeer(settings),
                 host: settings.target)
         }
         guard reply.status > 0 else {
-            let why = TLSClient.lastError.map { ": \($0)" } ?? ": check the port, or try https://"
-            throw RunError("\(settings.target) sent no HTTP reply" + why)
+            let reason =
+                TLSClient.lastError.map { ": \($0)" } ?? ": check the port, or try https://"
+            throw RunError("\(settings.target) sent no HTTP reply" + reason)
         }
         return reply
     }

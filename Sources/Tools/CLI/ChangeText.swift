@@ -5,27 +5,28 @@ import Wire
 /// Formats an event for `watch`: a coloured line with the new value for people, the raw event for
 /// programs.
 struct ChangeText {
-    /// `.state=delayed`: passes only changes whose new value has this member with this content.
+    /// `.state=delayed`: passes only changes whose new value has this field with this content.
     struct Filter: Equatable {
         let path: [[UInt8]]
         let wanted: [UInt8]
 
-        /// nil if the word is not a filter.
-        init?(_ word: [UInt8]) {
-            guard word.first == UInt8(ascii: "."), let sign = word.firstIndex(of: UInt8(ascii: "="))
+        /// nil if the argument is not a filter.
+        init?(_ argument: [UInt8]) {
+            guard argument.first == UInt8(ascii: "."),
+                let sign = argument.firstIndex(of: UInt8(ascii: "="))
             else { return nil }
-            path = word[1..<sign].split(separator: UInt8(ascii: ".")).map { Array($0) }
-            wanted = Array(word[(sign + 1)...])
+            path = argument[1..<sign].split(separator: UInt8(ascii: ".")).map { Array($0) }
+            wanted = Array(argument[(sign + 1)...])
             if path.isEmpty { return nil }
         }
 
-        func takes(_ value: [UInt8]) -> Bool {
+        func matches(_ value: [UInt8]) -> Bool {
             var found = value
             for name in path {
-                guard let member = JSONView.member(name, of: found) else { return false }
-                found = member
+                guard let field = JSONView.field(name, of: found) else { return false }
+                found = field
             }
-            return found == wanted || JSONView.string(found) == wanted
+            return found == wanted || JSONView.decodedString(found) == wanted
         }
     }
 
@@ -33,15 +34,15 @@ struct ChangeText {
     var isForPeople = false
 
     /// The line for an event; nil if a filter rejects the event. `time` is shown to people.
-    func line(_ event: [UInt8], time: String) -> [UInt8]? {
-        let record = JSONView.member(Array("value".utf8), of: event)
-        let value = record.flatMap { JSONView.member(Array("value".utf8), of: $0) }
+    func formatLine(_ event: [UInt8], time: String) -> [UInt8]? {
+        let record = JSONView.field(Array("value".utf8), of: event)
+        let value = record.flatMap { JSONView.field(Array("value".utf8), of: $0) }
         for filter in filters {
-            guard let value, filter.takes(value) else { return nil }
+            guard let value, filter.matches(value) else { return nil }
         }
         guard isForPeople else { return event + [0x0A] }
         let text = { (name: String) -> String in
-            let found = JSONView.member(Array(name.utf8), of: event).flatMap(JSONView.string)
+            let found = JSONView.field(Array(name.utf8), of: event).flatMap(JSONView.decodedString)
             return String(decoding: found ?? [], as: UTF8.self).filter {
                 !$0.isNewline && $0 != "\u{1B}"
             }
@@ -65,20 +66,20 @@ struct ChangeText {
     }
 }
 
-/// Reads members of received JSON.
+/// Reads fields of received JSON.
 enum JSONView {
-    /// The raw text of a member's value.
-    static func member(_ name: [UInt8], of json: [UInt8]) -> [UInt8]? {
+    /// The raw text of a field's value.
+    static func field(_ name: [UInt8], of json: [UInt8]) -> [UInt8]? {
         let bytes = json.bytes
-        var members = JSONMembers(bytes)
-        while case .member(let member) = members.next() {
-            if JSONString.decodes(bytes.extracting(member.name), to: name.bytes) {
-                return Array(json[member.value])
+        var fields = JSONMembers(bytes)
+        while case .member(let field) = fields.next() {
+            if JSONString.decodes(bytes.extracting(field.name), to: name.bytes) {
+                return Array(json[field.value])
             }
         }
         return nil
     }
 
     /// The characters of a string; nil for any other value.
-    static func string(_ json: [UInt8]) -> [UInt8]? { JSONString.decoded(json.bytes) }
+    static func decodedString(_ json: [UInt8]) -> [UInt8]? { JSONString.decoded(json.bytes) }
 }

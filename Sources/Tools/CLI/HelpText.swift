@@ -2,31 +2,33 @@ import Wire
 
 /// `help`, `help @group` and `help command`, from the command table.
 enum HelpText {
-    static func page(for words: [String], colors: Bool) -> String {
-        let paint = Paint(isOn: colors)
-        guard let first = words.first else { return general }
+    static func page(for arguments: [String], colors: Bool) -> String {
+        let style = TextStyle(isOn: colors)
+        guard let first = arguments.first else { return general }
         if first.hasPrefix("@") {
             guard let group = CommandGroup(rawValue: String(first.dropFirst().lowercased())) else {
                 let names = CommandGroup.allCases.map { "@" + $0.rawValue }.joined(separator: " ")
                 return "\nNo such group. There are: \(names)\n\n"
             }
             let rows = CommandTable.rows.filter { $0.group == group }
-            return "\n" + rows.map { short($0, paint) }.joined()
+            return "\n" + rows.map { shortHelp(for: $0, style: style) }.joined()
         }
         guard let row = CommandTable.row(named: first) else {
             return "\nNo such command: \(first). `help` says how to find one.\n\n"
         }
-        if words.count > 1,
-            let sub = row.subcommands.first(where: { $0.name == words[1].lowercased() })
+        if arguments.count > 1,
+            let sub = row.subcommands.first(where: { $0.name == arguments[1].lowercased() })
         {
-            return "\n" + long(sub, row.name + " " + sub.name, paint)
+            return "\n" + fullHelp(for: sub, name: row.name + " " + sub.name, style: style)
         }
-        var text = "\n" + long(row, row.name, paint)
-        for sub in row.subcommands { text += short(sub, paint, before: row.name + " ") }
+        var text = "\n" + fullHelp(for: row, name: row.name, style: style)
+        for sub in row.subcommands {
+            text += shortHelp(for: sub, style: style, before: row.name + " ")
+        }
         return text
     }
 
-    private struct Paint {
+    private struct TextStyle {
         let isOn: Bool
 
         func bold(_ text: String) -> String { isOn ? "\u{1B}[1m\(text)\u{1B}[0m" : text }
@@ -34,21 +36,25 @@ enum HelpText {
         func label(_ text: String) -> String { isOn ? "\u{1B}[33m\(text)\u{1B}[0m" : text }
     }
 
-    private static func head(_ row: CommandRow, _ name: String, _ paint: Paint) -> String {
-        let syntax = row.syntax.isEmpty ? "" : " " + paint.grey(row.syntax)
-        return "  " + paint.bold(name.uppercased()) + syntax + "\n"
+    private static func usageLine(for row: CommandRow, name: String, style: TextStyle) -> String {
+        let syntax = row.syntax.isEmpty ? "" : " " + style.grey(row.syntax)
+        return "  " + style.bold(name.uppercased()) + syntax + "\n"
     }
 
-    private static func short(_ row: CommandRow, _ paint: Paint, before: String = "") -> String {
-        head(row, before + row.name, paint) + "  " + paint.label("summary:") + " \(row.summary)\n"
-            + "  " + paint.label("since:") + " \(row.since)\n\n"
+    private static func shortHelp(for row: CommandRow, style: TextStyle, before: String = "")
+        -> String
+    {
+        usageLine(for: row, name: before + row.name, style: style) + "  " + style.label("summary:")
+            + " \(row.summary)\n"
+            + "  " + style.label("since:") + " \(row.since)\n\n"
     }
 
-    private static func long(_ row: CommandRow, _ name: String, _ paint: Paint) -> String {
-        head(row, name, paint) + "  " + paint.label("summary:") + " \(row.summary)\n"
-            + "  " + paint.label("complexity:") + " \(row.complexity)\n"
-            + "  " + paint.label("since:") + " \(row.since)\n"
-            + "  " + paint.label("group:") + " \(row.group.rawValue)\n\n"
+    private static func fullHelp(for row: CommandRow, name: String, style: TextStyle) -> String {
+        usageLine(for: row, name: name, style: style) + "  " + style.label("summary:")
+            + " \(row.summary)\n"
+            + "  " + style.label("complexity:") + " \(row.complexity)\n"
+            + "  " + style.label("since:") + " \(row.since)\n"
+            + "  " + style.label("group:") + " \(row.group.rawValue)\n\n"
     }
 
     static let general = """

@@ -11,39 +11,39 @@ struct History {
     /// `path` nil or `/dev/null`: nothing is kept.
     init(path: String?) {
         self.path = path == "/dev/null" ? nil : path
-        guard let path = self.path, let text = Files.read(path) else { return }
+        guard let path = self.path, let text = FileIO.read(path) else { return }
         lines = String(decoding: text, as: UTF8.self).split(separator: "\n").map(String.init)
         guard lines.count > Self.linesMax else { return }
         lines.removeFirst(lines.count - Self.linesMax)
-        Files.replace(path, with: Array((lines.joined(separator: "\n") + "\n").utf8))
+        FileIO.replace(path, with: Array((lines.joined(separator: "\n") + "\n").utf8))
     }
 
     /// Appends each line to the file at once, so that concurrent prompts share one history.
     mutating func add(_ line: String) {
         let line = line.split(separator: "\n").joined(separator: "\\n")
-        guard !line.isEmpty, line != lines.last, !Self.isSecret(line) else { return }
+        guard !line.isEmpty, line != lines.last, !Self.mayContainPassword(line) else { return }
         lines.append(line)
         if lines.count > Self.linesMax { lines.removeFirst() }
-        if let path { Files.append(path, Array((line + "\n").utf8)) }
+        if let path { FileIO.append(to: path, Array((line + "\n").utf8)) }
     }
 
     /// Whether the line may contain a password. Such lines are not saved in the history.
-    static func isSecret(_ line: String) -> Bool {
-        let words = line.lowercased().split(separator: " ")
-        switch words.first {
+    static func mayContainPassword(_ line: String) -> Bool {
+        let arguments = line.lowercased().split(separator: " ")
+        switch arguments.first {
         case "auth": return true
-        case "hello", "migrate": return words.contains("auth") || words.contains("auth2")
+        case "hello", "migrate": return arguments.contains("auth") || arguments.contains("auth2")
         case "config":
-            return words.count > 2 && words[1] == "set"
-                && ["requirepass", "masterauth", "masteruser"].contains(words[2])
-        case "acl": return words.count > 1 && words[1] == "setuser"
+            return arguments.count > 2 && arguments[1] == "set"
+                && ["requirepass", "masterauth", "masteruser"].contains(arguments[2])
+        case "acl": return arguments.count > 1 && arguments[1] == "setuser"
         default: return false
         }
     }
 }
 
 /// File helpers. A failure here loses only the history.
-enum Files {
+enum FileIO {
     static func read(_ path: String) -> [UInt8]? {
         let fd = unsafe open(path, O_RDONLY | O_CLOEXEC)
         guard fd >= 0 else { return nil }
@@ -62,24 +62,24 @@ enum Files {
         }
     }
 
-    static func append(_ path: String, _ bytes: [UInt8]) {
-        write(path, O_APPEND, bytes)
+    static func append(to path: String, _ bytes: [UInt8]) {
+        write(to: path, flags: O_APPEND, bytes)
     }
 
     static func replace(_ path: String, with bytes: [UInt8]) {
-        write(path, O_TRUNC, bytes)
+        write(to: path, flags: O_TRUNC, bytes)
     }
 
-    private static func write(_ path: String, _ how: Int32, _ bytes: [UInt8]) {
-        let fd = unsafe open(path, O_WRONLY | O_CREAT | O_CLOEXEC | how, 0o600)
+    private static func write(to path: String, flags: Int32, _ bytes: [UInt8]) {
+        let fd = unsafe open(path, O_WRONLY | O_CREAT | O_CLOEXEC | flags, 0o600)
         guard fd >= 0 else { return }
-        write(fd, bytes)
+        write(to: fd, bytes)
         close(fd)
     }
 
     /// Writes all bytes. False: the other end is closed.
     @discardableResult
-    static func write(_ fd: Int32, _ bytes: [UInt8]) -> Bool {
+    static func write(to fd: Int32, _ bytes: [UInt8]) -> Bool {
         var written = 0
         while written < bytes.count {
             let count = unsafe bytes.withUnsafeBytes { all in

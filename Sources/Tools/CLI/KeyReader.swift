@@ -14,7 +14,7 @@ enum Key: Equatable, Sendable {
 /// Decodes a terminal's bytes into keys, however the bytes are split.
 ///
 /// An escape byte is either the Escape key or the start of a sequence. It counts as the key when no
-/// more bytes follow (`settle`).
+/// more bytes follow (`flushPendingEscape`).
 struct KeyReader {
     private var bytes: [UInt8] = []
     private var paste: [UInt8]?
@@ -30,7 +30,7 @@ struct KeyReader {
     mutating func feed(_ more: [UInt8]) { bytes += more }
 
     /// Call this when no more input arrives: a pending escape byte then becomes the Escape key.
-    mutating func settle() -> Key? {
+    mutating func flushPendingEscape() -> Key? {
         guard paste == nil, bytes.first == 0x1B else { return nil }
         bytes.removeFirst()
         return .escape
@@ -39,12 +39,12 @@ struct KeyReader {
     mutating func next() -> Key? {
         while true {
             if paste != nil {
-                guard let key = nextOfPaste() else { return nil }
+                guard let key = readPastedText() else { return nil }
                 return key
             }
             guard let first = bytes.first else { return nil }
             if first == 0x1B {
-                switch sequence() {
+                switch parseEscapeSequence() {
                 case .needMore: return nil
                 case .key(let key): return key
                 case .nothing: continue
@@ -52,16 +52,16 @@ struct KeyReader {
             }
             if first < 0x20 || first == 0x7F {
                 bytes.removeFirst()
-                return Self.control(first)
+                return Self.key(forControlByte: first)
             }
-            guard let count = Self.scalarCount(bytes) else { return nil }
+            guard let count = Self.firstScalarByteCount(bytes) else { return nil }
             let text = String(decoding: bytes[..<count], as: UTF8.self)
             bytes.removeFirst(count)
             if let character = text.first { return .character(character) }
         }
     }
 
-    private static func control(_ byte: UInt8) -> Key {
+    private static func key(forControlByte byte: UInt8) -> Key {
         switch byte {
         case 0x0D, 0x0A: .enter
         case 0x09: .tab
@@ -72,7 +72,7 @@ struct KeyReader {
 
     /// The byte count of the first Unicode scalar; nil if it is incomplete. Invalid UTF-8 is
     /// consumed byte by byte, and shown as a replacement character.
-    private static func scalarCount(_ bytes: [UInt8]) -> Int? {
+    private static func firstScalarByteCount(_ bytes: [UInt8]) -> Int? {
         let wanted =
             switch bytes[0] {
             case 0xC2...0xDF: 2
@@ -80,14 +80,14 @@ struct KeyReader {
             case 0xF0...0xF4: 4
             default: 1
             }
-        for place in 1..<max(1, wanted) {
-            guard place < bytes.count else { return nil }
-            if bytes[place] & 0xC0 != 0x80 { return 1 }
+        for index in 1..<max(1, wanted) {
+            guard index < bytes.count else { return nil }
+            if bytes[index] & 0xC0 != 0x80 { return 1 }
         }
         return wanted
     }
 
-    private mutating func nextOfPaste() -> Key? {
+    private mutating func readPastedText() -> Key? {
         let end = Self.pasteEnd
         for at in bytes.indices where bytes[at...].starts(with: end) {
             let text = (paste ?? []) + bytes[..<at]
@@ -107,15 +107,15 @@ struct KeyReader {
 
     private enum Sequence { case needMore, key(Key), nothing }
 
-    private mutating func sequence() -> Sequence {
+    private mutating func parseEscapeSequence() -> Sequence {
         guard bytes.count > 1 else { return .needMore }
         switch bytes[1] {
-        case UInt8(ascii: "["): return bracket()
+        case UInt8(ascii: "["): return parseCSISequence()
         case UInt8(ascii: "O"):
             guard bytes.count > 2 else { return .needMore }
             let final = bytes[2]
             bytes.removeFirst(3)
-            return Self.arrow(final, modifier: 1).map { .key($0) } ?? .nothing
+            return Self.navigationKey(final, modifier: 1).map { .key($0) } ?? .nothing
         case 0x7F, 0x08:
             bytes.removeFirst(2)
             return .key(.meta("\u{7F}"))
@@ -132,7 +132,7 @@ struct KeyReader {
     }
 
     /// `ESC [ numbers final`.
-    private mutating func bracket() -> Sequence {
+    private mutating func parseCSISequence() -> Sequence {
         guard let end = bytes[2...].firstIndex(where: { $0 >= 0x40 && $0 <= 0x7E }) else {
             guard bytes.count > Self.sequenceMax else { return .needMore }
             bytes.removeAll()
@@ -155,11 +155,11 @@ struct KeyReader {
             default: return .nothing
             }
         }
-        return Self.arrow(sequence[end], modifier: modifier).map { .key($0) } ?? .nothing
+        return Self.navigationKey(sequence[end], modifier: modifier).map { .key($0) } ?? .nothing
     }
 
     /// Modifier 1 is none; with control (5) or meta (3), an arrow key moves by words.
-    private static func arrow(_ final: UInt8, modifier: Int) -> Key? {
+    private static func navigationKey(_ final: UInt8, modifier: Int) -> Key? {
         switch final {
         case UInt8(ascii: "A"): .up
         case UInt8(ascii: "B"): .down

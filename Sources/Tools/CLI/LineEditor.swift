@@ -23,7 +23,7 @@ struct LineEditor {
 
     private var history: [String]
     /// The index of the history line that is shown. One past the last means the new line.
-    private var place: Int
+    private var historyIndex: Int
     private var draft: [Character] = []
     private var killed: [Character] = []
     private var lastKilled = false
@@ -47,15 +47,15 @@ struct LineEditor {
 
     init(history: [String] = []) {
         self.history = history
-        place = history.count
+        historyIndex = history.count
     }
 
     var text: String { String(line) }
 
     /// Begins an empty line.
-    mutating func begin(history: [String]) {
+    mutating func beginLine(history: [String]) {
         self.history = history
-        place = history.count
+        historyIndex = history.count
         line = []
         cursor = 0
         draft = []
@@ -64,13 +64,15 @@ struct LineEditor {
         lastKilled = false
     }
 
-    mutating func press(_ key: Key, completing candidates: Candidates) -> Action {
+    mutating func handleKey(_ key: Key, completing candidates: Candidates) -> Action {
         if search != nil {
-            if let action = pressInSearch(key) { return action }
+            if let action = handleSearchKey(key) { return action }
         }
-        if key == .tab || key == .backTab { return complete(candidates, isBack: key == .backTab) }
+        if key == .tab || key == .backTab {
+            return cycleCompletion(candidates, isBack: key == .backTab)
+        }
         if key == .escape, let tried = completing {
-            replace(tried.original)
+            replaceLine(with: tried.original)
             completing = nil
             return .redraw
         }
@@ -82,9 +84,9 @@ struct LineEditor {
         case .pasted(let text):
             // Other control characters would act on the terminal when they are shown.
             insert(text.map { $0 == "\t" ? " " : $0 }.filter { $0 == "\n" || !$0.isControl })
-        case .enter: return enter()
-        case .control(let letter): return pressControl(letter, wasKilled)
-        case .meta(let letter): return pressMeta(letter, wasKilled)
+        case .enter: return handleEnter()
+        case .control(let letter): return handleControlKey(letter, wasKilled: wasKilled)
+        case .meta(let letter): return handleMetaKey(letter, wasKilled: wasKilled)
         case .backspace:
             guard cursor > 0 else { return .bell }
             cursor -= 1
@@ -98,14 +100,14 @@ struct LineEditor {
         case .end: cursor = line.count
         case .wordLeft: cursor = wordStart
         case .wordRight: cursor = wordEnd
-        case .up: return recall(place - 1)
-        case .down: return recall(place + 1)
+        case .up: return showHistoryLine(at: historyIndex - 1)
+        case .down: return showHistoryLine(at: historyIndex + 1)
         case .tab, .backTab, .escape: break
         }
         return .redraw
     }
 
-    private mutating func pressControl(_ letter: Character, _ wasKilled: Bool) -> Action {
+    private mutating func handleControlKey(_ letter: Character, wasKilled: Bool) -> Action {
         switch letter {
         case "a": cursor = 0
         case "b": cursor = max(0, cursor - 1)
@@ -116,38 +118,40 @@ struct LineEditor {
             line.remove(at: cursor)
         case "e": cursor = line.count
         case "f": cursor = min(line.count, cursor + 1)
-        case "k": kill(cursor..<line.count, wasKilled)
+        case "k": cutToKillBuffer(cursor..<line.count, wasKilled: wasKilled)
         case "l": return .clearScreen
-        case "n": return recall(place + 1)
-        case "p": return recall(place - 1)
+        case "n": return showHistoryLine(at: historyIndex + 1)
+        case "p": return showHistoryLine(at: historyIndex - 1)
         case "r": search = Search(before: line)
         case "t":
             guard cursor > 0, line.count > 1 else { return .bell }
             let second = min(cursor, line.count - 1)
             line.swapAt(second - 1, second)
             cursor = min(line.count, second + 1)
-        case "u": kill(0..<cursor, wasKilled)
-        case "w": kill(blankWordStart..<cursor, wasKilled)
+        case "u": cutToKillBuffer(0..<cursor, wasKilled: wasKilled)
+        case "w": cutToKillBuffer(blankWordStart..<cursor, wasKilled: wasKilled)
         case "y": insert(killed)
         default: return .bell
         }
         return .redraw
     }
 
-    private mutating func pressMeta(_ letter: Character, _ wasKilled: Bool) -> Action {
+    private mutating func handleMetaKey(_ letter: Character, wasKilled: Bool) -> Action {
         switch letter {
         case "b": cursor = wordStart
         case "f": cursor = wordEnd
-        case "d": kill(cursor..<wordEnd, wasKilled)
-        case "\u{7F}": kill(wordStart..<cursor, wasKilled)
+        case "d": cutToKillBuffer(cursor..<wordEnd, wasKilled: wasKilled)
+        case "\u{7F}": cutToKillBuffer(wordStart..<cursor, wasKilled: wasKilled)
         default: return .bell
         }
         return .redraw
     }
 
     /// While a quote is open, Enter inserts a line break instead of submitting.
-    private mutating func enter() -> Action {
-        if Words.commands(in: Array(text.utf8)).contains(where: { Words.split($0) == .open }) {
+    private mutating func handleEnter() -> Action {
+        if CommandTokenizer.splitCommands(in: Array(text.utf8)).contains(where: {
+            CommandTokenizer.split($0) == .openQuote
+        }) {
             cursor = line.count
             insert(["\n"])
             return .redraw
@@ -167,12 +171,12 @@ struct LineEditor {
         line += rest
     }
 
-    private mutating func replace(_ characters: [Character]) {
+    private mutating func replaceLine(with characters: [Character]) {
         line = characters
         cursor = line.count
     }
 
-    private mutating func kill(_ range: Range<Int>, _ wasKilled: Bool) {
+    private mutating func cutToKillBuffer(_ range: Range<Int>, wasKilled: Bool) {
         guard !range.isEmpty else {
             lastKilled = wasKilled
             return
@@ -214,67 +218,67 @@ struct LineEditor {
 
     // MARK: History
 
-    private mutating func recall(_ wanted: Int) -> Action {
-        guard wanted >= 0, wanted <= history.count, wanted != place else { return .bell }
-        if place == history.count { draft = line }
-        place = wanted
-        replace(wanted == history.count ? draft : Array(history[wanted]))
+    private mutating func showHistoryLine(at wanted: Int) -> Action {
+        guard wanted >= 0, wanted <= history.count, wanted != historyIndex else { return .bell }
+        if historyIndex == history.count { draft = line }
+        historyIndex = wanted
+        replaceLine(with: wanted == history.count ? draft : Array(history[wanted]))
         return .redraw
     }
 
     /// Handles a key during a search. nil: the search ends, and the key goes to normal editing.
-    private mutating func pressInSearch(_ key: Key) -> Action? {
+    private mutating func handleSearchKey(_ key: Key) -> Action? {
         guard var search else { return nil }
         switch key {
         case .character(let character):
             search.query.append(character)
-            self.search = look(search, before: history.count)
+            self.search = searchHistory(search, before: history.count)
         case .pasted(let text):
             search.query += text.prefix { $0 != "\n" }
-            self.search = look(search, before: history.count)
+            self.search = searchHistory(search, before: history.count)
         case .backspace:
             if !search.query.isEmpty { search.query.removeLast() }
-            self.search = look(search, before: history.count)
+            self.search = searchHistory(search, before: history.count)
         case .control("r"):
-            let next = look(search, before: search.found ?? history.count)
+            let next = searchHistory(search, before: search.found ?? history.count)
             self.search = next
             return next.isFailing ? .bell : .redraw
         case .control("g"), .control("c"), .escape:
-            replace(search.before)
+            replaceLine(with: search.before)
             self.search = nil
         default:
-            if let found = search.found { place = found }
+            if let found = search.found { historyIndex = found }
             self.search = nil
             return nil
         }
         return .redraw
     }
 
-    private mutating func look(_ search: Search, before limit: Int) -> Search {
+    private mutating func searchHistory(_ search: Search, before limit: Int) -> Search {
         var search = search
         guard !search.query.isEmpty else {
             search.found = nil
             search.isFailing = false
-            replace(search.before)
+            replaceLine(with: search.before)
             return search
         }
         let found = history[..<limit].lastIndex { $0.contains(search.query) }
         search.isFailing = found == nil
         if let found {
             search.found = found
-            replace(Array(history[found]))
+            replaceLine(with: Array(history[found]))
         }
         return search
     }
 
     // MARK: Completion
 
-    private mutating func complete(_ candidates: Candidates, isBack: Bool) -> Action {
+    private mutating func cycleCompletion(_ candidates: Candidates, isBack: Bool) -> Action {
         if var tried = completing {
             let count = tried.candidates.count
             tried.shown = (tried.shown + (isBack ? count - 1 : 1)) % count
             completing = tried
-            replace(Array(tried.candidates[tried.shown]))
+            replaceLine(with: Array(tried.candidates[tried.shown]))
             return .redraw
         }
         guard cursor == line.count else { return .bell }
@@ -283,7 +287,7 @@ struct LineEditor {
         if found.count > 1 {
             completing = Completing(original: line, candidates: found, shown: 0)
         }
-        replace(Array(first))
+        replaceLine(with: Array(first))
         return .redraw
     }
 }

@@ -3,7 +3,7 @@ import NodeAccess
 
 /// One connection to a server, as a stream of bytes.
 final class Link {
-    enum Heard: Equatable {
+    enum ReceiveResult: Equatable {
         case bytes([UInt8])
         case closed(String)
         case interrupted
@@ -51,7 +51,7 @@ final class Link {
                 address.pointee.ai_family,
                 Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
             guard fd >= 0 else {
-                reason = text(of: errno)
+                reason = errorText(of: errno)
                 continue
             }
             var limit = timeval(tv_sec: connectTimeoutSeconds, tv_usec: 0)
@@ -67,18 +67,18 @@ final class Link {
                     fd, SOL_SOCKET, SO_SNDTIMEO, &none, socklen_t(MemoryLayout<timeval>.size))
                 return .success(Link(fd: fd))
             }
-            reason = errno == EINPROGRESS ? "Connection timed out" : text(of: errno)
+            reason = errno == EINPROGRESS ? "Connection timed out" : errorText(of: errno)
             close(fd)
         }
         return .failure(LinkFailure(reason))
     }
 
-    static func text(of code: Int32) -> String { unsafe String(cString: strerror(code)) }
+    static func errorText(of code: Int32) -> String { unsafe String(cString: strerror(code)) }
 
     func send(_ bytes: [UInt8]) -> Bool {
         var rest = bytes[...]
         while !rest.isEmpty {
-            guard let count = sendSome(rest) else { return false }
+            guard let count = sendWithoutBlocking(rest) else { return false }
             rest = rest.dropFirst(count)
             var wanted = pollfd(fd: fd, events: Int16(POLLOUT), revents: 0)
             if count == 0 { _ = unsafe poll(&wanted, 1, -1) }
@@ -87,9 +87,9 @@ final class Link {
     }
 
     /// Sends without blocking. Returns the number of bytes sent; nil if the connection is lost.
-    func sendSome(_ bytes: ArraySlice<UInt8>) -> Int? {
+    func sendWithoutBlocking(_ bytes: ArraySlice<UInt8>) -> Int? {
         if bytes.isEmpty { return 0 }
-        if let secured { return secured.sendSome(bytes) }
+        if let secured { return secured.sendWithoutBlocking(bytes) }
         let count = unsafe bytes.withUnsafeBytes { all in
             unsafe Glibc.send(
                 fd, all.baseAddress.unsafelyUnwrapped, all.count,
@@ -106,7 +106,7 @@ final class Link {
     }
 
     /// Waits at most `limit` milliseconds for input (negative: no limit).
-    func receive(withinMs limit: Int32 = -1) -> Heard {
+    func receive(withinMs limit: Int32 = -1) -> ReceiveResult {
         var wanted = [
             pollfd(fd: fd, events: Int16(POLLIN), revents: 0),
             pollfd(fd: Interrupt.descriptor, events: Int16(POLLIN), revents: 0),
@@ -116,27 +116,27 @@ final class Link {
             let ready = unsafe poll(&wanted, 2, limit)
             if ready < 0, errno == EINTR { continue }
             if wanted[1].revents != 0 {
-                Interrupt.forget()
+                Interrupt.clearPending()
                 return .interrupted
             }
             guard ready > 0 else { return .nothing }
             if let secured {
-                let heard = secured.receive()
-                if heard == .nothing { continue }
-                return heard
+                let received = secured.receive()
+                if received == .nothing { continue }
+                return received
             }
             var piece = [UInt8](repeating: 0, count: 1 << 16)
             let count = unsafe recv(fd, &piece, piece.count, 0)
             if count < 0, errno == EINTR { continue }
             if count == 0 { return .closed("Server closed the connection") }
-            guard count > 0 else { return .closed(Self.text(of: errno)) }
+            guard count > 0 else { return .closed(Self.errorText(of: errno)) }
             return .bytes(Array(piece[..<count]))
         }
     }
 
     /// Whether the server has closed the connection while it was idle.
-    var isOver: Bool {
-        if let secured { return secured.isOver }
+    var isClosed: Bool {
+        if let secured { return secured.isClosed }
         var byte: UInt8 = 0
         let count = unsafe recv(fd, &byte, 1, Int32(MSG_PEEK) | Int32(MSG_DONTWAIT))
         return count == 0 || (count < 0 && errno != EAGAIN && errno != EINTR)

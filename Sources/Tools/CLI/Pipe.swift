@@ -34,15 +34,18 @@ struct Pipe {
                 if count < 0, errno == EINTR { continue }
                 hasEnded = count <= 0
                 unsent =
-                    hasEnded ? Session.request([Array("ECHO".utf8), mark])[...] : piece[..<count]
+                    hasEnded
+                    ? Session.encodeCommand([Array("ECHO".utf8), mark])[...] : piece[..<count]
             }
-            guard let sent = link.sendSome(unsent) else { return ended("the connection is lost") }
+            guard let sent = link.sendWithoutBlocking(unsent) else {
+                return reportAbort("the connection is lost")
+            }
             unsent = unsent.dropFirst(sent)
             switch link.receive(withinMs: unsent.isEmpty && hasEnded ? -1 : 0) {
             case .bytes(let bytes): parser.feed(bytes)
             case .nothing: if sent == 0 { link.waitToSend() }
-            case .closed(let why): return ended(why)
-            case .interrupted: return ended("interrupted")
+            case .closed(let reason): return reportAbort(reason)
+            case .interrupted: return reportAbort("interrupted")
             }
             while case .reply(let value) = parser.nextReply() {
                 if case .bulk(let text) = value, text == mark, hasEnded {
@@ -57,8 +60,8 @@ struct Pipe {
         }
     }
 
-    private func ended(_ why: String) -> Bool {
-        printError("\(why), after \(replies) replies, \(errors) of them errors")
+    private func reportAbort(_ reason: String) -> Bool {
+        printError("\(reason), after \(replies) replies, \(errors) of them errors")
         return false
     }
 }

@@ -17,90 +17,92 @@ struct Prompt {
     }
 
     mutating func run() {
-        Interrupt.listen()
+        Interrupt.installHandler()
         session.topology = Topology()
         _ = session.connect()
-        while let text = line() {
-            terminal.enterWaiting()
-            Interrupt.forget()
+        while let text = readEditedLine() {
+            terminal.enterCommandMode()
+            Interrupt.clearPending()
             let isOver = runCommands(Array(text.utf8))
-            terminal.restore()
+            terminal.restoreMode()
             if isOver { return }
         }
     }
 
     /// Runs each line of the text as a command. True: the user quit.
     private mutating func runCommands(_ text: [UInt8]) -> Bool {
-        let commands = Words.commands(in: text)
+        let commands = CommandTokenizer.splitCommands(in: text)
         for command in commands {
             history.add(String(decoding: command, as: UTF8.self))
-            switch Words.split(command) {
-            case .open, .wrong: Program.printError("Invalid argument(s)")
-            case .words(let words):
+            switch CommandTokenizer.split(command) {
+            case .openQuote, .invalid: Program.printError("Invalid argument(s)")
+            case .arguments(let arguments):
                 // With several commands, echo each one before its reply.
                 if commands.count > 1 {
-                    Files.write(1, Array(session.prompt.utf8) + command + [10])
+                    FileIO.write(to: 1, Array(session.prompt.utf8) + command + [10])
                 }
-                if session.run(words) == .quit { return true }
+                if session.run(arguments) == .quit { return true }
             }
         }
         return false
     }
 
     /// The next line; nil at the end.
-    private mutating func line() -> String? {
-        editor.begin(history: history.lines)
+    private mutating func readEditedLine() -> String? {
+        editor.beginLine(history: history.lines)
         screen = Screen()
-        terminal.enterEditing()
-        defer { terminal.leaveEditing() }
+        terminal.enterRawMode()
+        defer { terminal.leaveRawMode() }
         draw()
         while true {
             // Redraw only once for several keys that arrive together.
             var isStale = false
-            while let key = keys.next() ?? settled() {
-                // `press` mutates `self`, so the completion closure uses a copy of the session.
-                var asked = session
-                let action = editor.press(key) { text in
-                    guard let start = Completion.beginningOfKey(in: text) else {
+            while let key = keys.next() ?? escapeKeyAfterTimeout() {
+                // `handleKey` mutates `self`, so the completion closure uses a copy of the session.
+                var sessionCopy = session
+                let action = editor.handleKey(key) { text in
+                    guard let start = Completion.keyPrefix(in: text) else {
                         return Completion.candidates(for: text)
                     }
                     return Completion.candidates(for: text)
-                        + asked.names(beginningWith: start).map { text.dropLast(start.count) + $0 }
+                        + sessionCopy.scanKeyNames(beginningWith: start).map {
+                            text.dropLast(start.count) + $0
+                        }
                 }
-                session = asked
+                session = sessionCopy
                 switch action {
                 case .redraw: isStale = true
-                case .bell: Files.write(1, [7])
+                case .bell: FileIO.write(to: 1, [7])
                 case .clearScreen:
-                    Files.write(1, screen.clear())
+                    FileIO.write(to: 1, screen.clear())
                     isStale = true
                 case .submit(let text):
-                    leave()
+                    finishLine()
                     return text
                 case .interrupt:
-                    leave()
-                    editor.begin(history: history.lines)
+                    finishLine()
+                    editor.beginLine(history: history.lines)
                     isStale = true
                 case .end:
-                    leave()
+                    finishLine()
                     return nil
                 }
             }
             if isStale { draw() }
             switch terminal.read(withinMs: keys.isPending ? Self.escapeMs : -1) {
             case .bytes(let bytes): keys.feed(bytes)
-            case .nothing: isEscapeOver = keys.isPending
+            case .nothing: hasEscapeTimedOut = keys.isPending
             case .ended: return nil
             }
         }
     }
 
-    private var isEscapeOver = false
+    private var hasEscapeTimedOut = false
 
-    private mutating func settled() -> Key? {
-        guard isEscapeOver else { return nil }
-        isEscapeOver = false
-        return keys.settle()
+    private mutating func escapeKeyAfterTimeout() -> Key? {
+        guard hasEscapeTimedOut else { return nil }
+        hasEscapeTimedOut = false
+        return keys.flushPendingEscape()
     }
 
     private var shownPrompt: String {
@@ -110,17 +112,17 @@ struct Prompt {
 
     private mutating func draw() {
         let hint = editor.search == nil ? Completion.hint(for: editor.text) : ""
-        Files.write(
-            1,
+        FileIO.write(
+            to: 1,
             screen.draw(
                 prompt: shownPrompt, line: editor.line, cursor: editor.cursor, hint: hint,
                 columns: terminal.columns))
     }
 
-    private mutating func leave() {
-        Files.write(
-            1,
-            screen.leave(
+    private mutating func finishLine() {
+        FileIO.write(
+            to: 1,
+            screen.finishLine(
                 prompt: shownPrompt, line: editor.line, columns: terminal.columns))
     }
 }

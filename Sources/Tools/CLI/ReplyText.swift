@@ -2,7 +2,7 @@ import Wire
 
 /// Formats a reply byte for byte as redis-cli does.
 struct ReplyText {
-    enum Form: Equatable, Sendable {
+    enum Format: Equatable, Sendable {
         /// For people: types are shown, strings are quoted, nested values are indented.
         case standard
         /// For programs: values and line ends, nothing else.
@@ -14,19 +14,19 @@ struct ReplyText {
     private var text: [UInt8] = []
 
     /// `isPlain` is for replies that are a page of text in themselves, such as INFO's.
-    static func render(_ value: RESPValue, _ form: Form, isPlain: Bool = false) -> [UInt8] {
+    static func render(_ value: RESPValue, as format: Format, isPlain: Bool = false) -> [UInt8] {
         var out = ReplyText()
-        switch form {
-        case _ where isPlain && form != .json: out.raw(value)
-        case .standard: out.standard(value, indent: 0)
+        switch format {
+        case _ where isPlain && format != .json: out.appendRaw(value)
+        case .standard: out.appendStandard(value, indent: 0)
         case .raw:
-            out.raw(value)
+            out.appendRaw(value)
             out.add("\n")
         case .csv:
-            out.csv(value)
+            out.appendCSV(value)
             out.add("\n")
         case .json:
-            out.json(value)
+            out.appendJSON(value)
             out.add("\n")
         }
         return out.text
@@ -37,7 +37,7 @@ struct ReplyText {
 
     // MARK: For people
 
-    private mutating func standard(_ value: RESPValue, indent: Int) {
+    private mutating func appendStandard(_ value: RESPValue, indent: Int) {
         switch value {
         case .error(let bytes):
             add("(error) ")
@@ -52,7 +52,7 @@ struct ReplyText {
             add(digits)
             add("\n")
         case .bulk(let bytes):
-            add(Words.quoted(bytes))
+            add(CommandTokenizer.quoted(bytes))
             add("\n")
         case .verbatim(_, let bytes):
             add(bytes)
@@ -62,41 +62,43 @@ struct ReplyText {
         case .bigNumber(let digits):
             add(digits)
             add("\n")
-        case .array(let items): rows(items, ")", "(empty array)\n", indent)
-        case .set(let items): rows(items, "~", "(empty set)\n", indent)
-        case .push(let items): rows(items, ")", "(empty push)\n", indent)
-        case .map(let pairs): rows(pairs, "(empty hash)\n", indent)
+        case .array(let items):
+            appendItems(items, mark: ")", empty: "(empty array)\n", indent: indent)
+        case .set(let items): appendItems(items, mark: "~", empty: "(empty set)\n", indent: indent)
+        case .push(let items):
+            appendItems(items, mark: ")", empty: "(empty push)\n", indent: indent)
+        case .map(let pairs): appendPairs(pairs, empty: "(empty hash)\n", indent: indent)
         case .attribute(let pairs, let of):
             add("|")
-            rows(pairs, "(empty attribute)\n", indent + 1)
+            appendPairs(pairs, empty: "(empty attribute)\n", indent: indent + 1)
             add(spaces(indent))
-            standard(of, indent: indent)
+            appendStandard(of, indent: indent)
         }
     }
 
-    private mutating func rows(
-        _ items: [RESPValue], _ mark: String, _ empty: String, _ indent: Int
+    private mutating func appendItems(
+        _ items: [RESPValue], mark: String, empty: String, indent: Int
     ) {
         guard !items.isEmpty else { return add(empty) }
         let width = "\(items.count)".utf8.count
         for (at, item) in items.enumerated() {
-            label(at, mark, width, indent)
-            standard(item, indent: indent + width + 2)
+            appendRowLabel(at: at, mark: mark, width: width, indent: indent)
+            appendStandard(item, indent: indent + width + 2)
         }
     }
 
-    private mutating func rows(
-        _ pairs: [(RESPValue, RESPValue)], _ empty: String, _ indent: Int
+    private mutating func appendPairs(
+        _ pairs: [(RESPValue, RESPValue)], empty: String, indent: Int
     ) {
         guard !pairs.isEmpty else { return add(empty) }
         let width = "\(pairs.count)".utf8.count
         for (at, pair) in pairs.enumerated() {
-            label(at, "#", width, indent)
-            standard(pair.0, indent: indent + width + 2)
+            appendRowLabel(at: at, mark: "#", width: width, indent: indent)
+            appendStandard(pair.0, indent: indent + width + 2)
             if text.last == 0x0A { text.removeLast() }
             add(" => ")
             let start = text.count
-            standard(pair.1, indent: indent + width + 2)
+            appendStandard(pair.1, indent: indent + width + 2)
             // A value with several rows begins on a new row.
             if pair.1.isAggregate, text[start...].dropLast().contains(0x0A) {
                 text.insert(contentsOf: Array(("\n" + spaces(indent + width + 2)).utf8), at: start)
@@ -104,7 +106,7 @@ struct ReplyText {
         }
     }
 
-    private mutating func label(_ at: Int, _ mark: String, _ width: Int, _ indent: Int) {
+    private mutating func appendRowLabel(at: Int, mark: String, width: Int, indent: Int) {
         let number = "\(at + 1)"
         add(spaces((at == 0 ? 0 : indent) + width - number.utf8.count))
         add(number + mark + " ")
@@ -114,7 +116,7 @@ struct ReplyText {
 
     // MARK: For programs
 
-    private mutating func raw(_ value: RESPValue) {
+    private mutating func appendRaw(_ value: RESPValue) {
         switch value {
         case .null: break
         case .error(let bytes):
@@ -128,66 +130,66 @@ struct ReplyText {
         case .array(let items), .set(let items), .push(let items):
             for (at, item) in items.enumerated() {
                 if at > 0 { add("\n") }
-                raw(item)
+                appendRaw(item)
             }
         case .map(let pairs):
             for (at, pair) in pairs.enumerated() {
                 if at > 0 { add("\n") }
-                raw(pair.0)
+                appendRaw(pair.0)
                 add(" ")
-                raw(pair.1)
+                appendRaw(pair.1)
             }
-        case .attribute(_, let of): raw(of)
+        case .attribute(_, let of): appendRaw(of)
         }
     }
 
-    private mutating func csv(_ value: RESPValue) {
+    private mutating func appendCSV(_ value: RESPValue) {
         switch value {
         case .error(let bytes):
             add("ERROR,")
-            add(Words.quoted(bytes))
-        case .simple(let bytes): add(Words.quoted(bytes))
+            add(CommandTokenizer.quoted(bytes))
+        case .simple(let bytes): add(CommandTokenizer.quoted(bytes))
         case .integer(let number): add("\(number)")
         case .double(_, let digits), .bigNumber(let digits): add(digits)
-        case .bulk(let bytes), .verbatim(_, let bytes): add(Words.quoted(bytes))
+        case .bulk(let bytes), .verbatim(_, let bytes): add(CommandTokenizer.quoted(bytes))
         case .null: add("NULL")
         case .boolean(let isTrue): add(isTrue ? "true" : "false")
         case .array(let items), .set(let items), .push(let items):
             for (at, item) in items.enumerated() {
                 if at > 0 { add(",") }
-                csv(item)
+                appendCSV(item)
             }
         case .map(let pairs):
             for (at, pair) in pairs.enumerated() {
                 if at > 0 { add(",") }
-                csv(pair.0)
+                appendCSV(pair.0)
                 add(",")
-                csv(pair.1)
+                appendCSV(pair.1)
             }
-        case .attribute(_, let of): csv(of)
+        case .attribute(_, let of): appendCSV(of)
         }
     }
 
     // MARK: JSON
 
-    private mutating func json(_ value: RESPValue) {
+    private mutating func appendJSON(_ value: RESPValue) {
         switch value {
         case .null: add("null")
         case .error(let bytes):
             add("{\"error\":")
-            jsonString(bytes)
+            appendJSONString(bytes)
             add("}")
-        case .simple(let bytes), .bulk(let bytes), .verbatim(_, let bytes): jsonString(bytes)
+        case .simple(let bytes), .bulk(let bytes), .verbatim(_, let bytes): appendJSONString(bytes)
         case .bigNumber(let digits): add(digits)
         case .double(let number, let digits):
-            if number.isFinite { add(digits) } else { jsonString(digits) }
+            if number.isFinite { add(digits) } else { appendJSONString(digits) }
         case .boolean(let isTrue): add(isTrue ? "true" : "false")
         case .integer(let number): add("\(number)")
         case .array(let items), .set(let items), .push(let items):
             add("[")
             for (at, item) in items.enumerated() {
                 if at > 0 { add(",") }
-                json(item)
+                appendJSON(item)
             }
             add("]")
         case .map(let pairs):
@@ -195,21 +197,21 @@ struct ReplyText {
             for (at, pair) in pairs.enumerated() {
                 if at > 0 { add(",") }
                 switch pair.0 {
-                case .simple(let bytes), .bulk(let bytes): jsonString(bytes)
-                default: jsonString(Self.render(pair.0, .raw).dropLast().map(\.self))
+                case .simple(let bytes), .bulk(let bytes): appendJSONString(bytes)
+                default: appendJSONString(Self.render(pair.0, as: .raw).dropLast().map(\.self))
                 }
                 add(":")
-                json(pair.1)
+                appendJSON(pair.1)
             }
             add("}")
-        case .attribute(_, let of): json(of)
+        case .attribute(_, let of): appendJSON(of)
         }
     }
 
     /// Invalid UTF-8 is escaped as in a quoted string, byte by byte.
-    private mutating func jsonString(_ bytes: [UInt8]) {
+    private mutating func appendJSONString(_ bytes: [UInt8]) {
         guard String(validating: bytes, as: UTF8.self) != nil else {
-            return jsonString(Array(Words.quoted(bytes).dropFirst().dropLast()))
+            return appendJSONString(Array(CommandTokenizer.quoted(bytes).dropFirst().dropLast()))
         }
         add("\"")
         for byte in bytes {

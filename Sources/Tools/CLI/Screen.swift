@@ -13,20 +13,20 @@ struct Screen {
         if rowOfCursor > 0 { text += "\u{1B}[\(rowOfCursor)A" }
         text += "\u{1B}[J"
         var pen = Pen(columns: max(2, columns))
-        for character in prompt { pen.put(character, &text) }
+        for character in prompt { pen.put(character, into: &text) }
         var atCursor = (pen.row, pen.column)
-        for (place, character) in line.enumerated() {
-            pen.put(character, &text)
-            if place + 1 == cursor { atCursor = (pen.row, pen.column) }
+        for (index, character) in line.enumerated() {
+            pen.put(character, into: &text)
+            if index + 1 == cursor { atCursor = (pen.row, pen.column) }
         }
         if cursor == line.count, !hint.isEmpty {
             // Truncate the hint so that it does not wrap.
-            let room = pen.columns - pen.column - 1
+            let freeColumns = pen.columns - pen.column - 1
             var shown = ""
             var width = 0
             for character in hint {
                 width += character.columns
-                guard width <= room else { break }
+                guard width <= freeColumns else { break }
                 shown.append(character)
             }
             text += "\u{1B}[90m\(shown)\u{1B}[0m"
@@ -41,7 +41,7 @@ struct Screen {
     }
 
     /// Draws the final line and moves the cursor to a new row below it.
-    mutating func leave(prompt: String, line: [Character], columns: Int) -> [UInt8] {
+    mutating func finishLine(prompt: String, line: [Character], columns: Int) -> [UInt8] {
         let drawn = draw(prompt: prompt, line: line, cursor: line.count, hint: "", columns: columns)
         rowOfCursor = 0
         return drawn + Array("\r\n".utf8)
@@ -59,7 +59,7 @@ struct Screen {
         var row = 0
         var column = 0
 
-        mutating func put(_ character: Character, _ text: inout String) {
+        mutating func put(_ character: Character, into text: inout String) {
             if character == "\n" {
                 newRow(&text)
                 return

@@ -18,26 +18,27 @@ import NodeAccess
 
     deinit { unsafe SSL_free(handle) }
 
-    var isOver: Bool {
+    var isClosed: Bool {
         var byte: UInt8 = 0
         ERR_clear_error()
-        return moved(unsafe SSL_peek(handle, &byte, 1)) == nil
+        return bytesTransferred(unsafe SSL_peek(handle, &byte, 1)) == nil
     }
 
     /// Returns the number of bytes sent; nil if the connection is lost.
-    func sendSome(_ bytes: ArraySlice<UInt8>) -> Int? {
+    func sendWithoutBlocking(_ bytes: ArraySlice<UInt8>) -> Int? {
         let record = Array(bytes.prefix(Self.recordBytesMax))
         ERR_clear_error()
-        return moved(unsafe SSL_write(handle, record, Int32(record.count)))
+        return bytesTransferred(unsafe SSL_write(handle, record, Int32(record.count)))
     }
 
     /// Whether decrypted bytes are buffered. The socket may then not be readable.
     var hasPending: Bool { unsafe SSL_pending(handle) > 0 }
 
-    func receive() -> Link.Heard {
+    func receive() -> Link.ReceiveResult {
         var piece = [UInt8](repeating: 0, count: Self.recordBytesMax)
         ERR_clear_error()
-        guard let count = moved(unsafe SSL_read(handle, &piece, Int32(piece.count))) else {
+        guard let count = bytesTransferred(unsafe SSL_read(handle, &piece, Int32(piece.count)))
+        else {
             return .closed(
                 "Server closed the connection" + (TLSClient.lastError.map { ": \($0)" } ?? ""))
         }
@@ -47,7 +48,7 @@ import NodeAccess
     private static let recordBytesMax = 16 << 10
 
     /// The bytes that a call has moved: 0 if it must wait, and nil if the connection has ended.
-    private func moved(_ result: Int32) -> Int? {
+    private func bytesTransferred(_ result: Int32) -> Int? {
         if result > 0 { return Int(result) }
         let error = unsafe SSL_get_error(handle, result)
         return error == SSL_ERROR_WANT_READ || error == SSL_ERROR_WANT_WRITE ? 0 : nil

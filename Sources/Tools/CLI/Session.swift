@@ -12,7 +12,7 @@ struct Session {
     }
 
     private(set) var settings: Settings
-    private let form: ReplyText.Form
+    private let format: ReplyText.Format
     private let isInteractive: Bool
     /// Whether this program handles `watch table/key` itself.
     private let watches: Bool
@@ -28,10 +28,10 @@ struct Session {
     private static let hopsMax = 16
 
     init(
-        _ settings: Settings, form: ReplyText.Form, isInteractive: Bool, watches: Bool = true
+        _ settings: Settings, format: ReplyText.Format, isInteractive: Bool, watches: Bool = true
     ) {
         self.settings = settings
-        self.form = form
+        self.format = format
         self.isInteractive = isInteractive
         self.watches = watches
         database = "\(settings.database)"
@@ -48,20 +48,20 @@ struct Session {
 
     // MARK: Output
 
-    private func out(_ bytes: [UInt8]) { Files.write(1, bytes) }
+    private func printOutput(_ bytes: [UInt8]) { FileIO.write(to: 1, bytes) }
 
-    private func printError(_ text: String) { Files.write(2, Array((text + "\n").utf8)) }
+    private func printError(_ text: String) { FileIO.write(to: 2, Array((text + "\n").utf8)) }
 
     /// Prints a reply. An error goes to stdout at the prompt, and to stderr otherwise.
-    private func show(_ value: RESPValue, isPlain: Bool = false) -> Outcome {
+    private func printReply(_ value: RESPValue, isPlain: Bool = false) -> Outcome {
         guard case .error(let bytes) = value else {
-            out(ReplyText.render(value, form, isPlain: isPlain))
+            printOutput(ReplyText.render(value, as: format, isPlain: isPlain))
             return .done
         }
         if isInteractive {
-            out(ReplyText.render(value, form))
+            printOutput(ReplyText.render(value, as: format))
         } else {
-            Files.write(2, bytes + [0x0A])
+            FileIO.write(to: 2, bytes + [0x0A])
         }
         return .failed
     }
@@ -79,8 +79,9 @@ struct Session {
             return false
         case .success(let link): self.link = link
         }
-        guard introduce() else { return false }
-        topology?.follow(host: settings.host, port: settings.port, tls: settings.tls, login: login)
+        guard authenticateAndConfigure() else { return false }
+        topology?.subscribe(
+            host: settings.host, port: settings.port, tls: settings.tls, login: login)
         return true
     }
 
@@ -108,23 +109,23 @@ struct Session {
     }
 
     /// Sets up a new connection with AUTH, HELLO and SELECT, as needed.
-    private mutating func introduce() -> Bool {
-        if !login.isEmpty, !isTaken(login) { printError("Warning: AUTH failed") }
-        if settings.protocolVersion == 3, !isTaken(["HELLO", "3"]) {
+    private mutating func authenticateAndConfigure() -> Bool {
+        if !login.isEmpty, !sendSetupCommand(login) { printError("Warning: AUTH failed") }
+        if settings.protocolVersion == 3, !sendSetupCommand(["HELLO", "3"]) {
             settings.protocolVersion = 2
         }
-        if database != "0", !isTaken(["SELECT", database]) { database = "0" }
+        if database != "0", !sendSetupCommand(["SELECT", database]) { database = "0" }
         return link != nil
     }
 
-    private mutating func isTaken(_ words: [String]) -> Bool {
-        switch ask(words.map { Array($0.utf8) }) {
+    private mutating func sendSetupCommand(_ arguments: [String]) -> Bool {
+        switch sendAndAwaitReply(arguments.map { Array($0.utf8) }) {
         case .reply(.error(let text)):
             printError(String(decoding: text, as: UTF8.self))
             return false
         case .reply: return true
-        case .lost(let why):
-            printError("Error: \(why)")
+        case .lost(let reason):
+            printError("Error: \(reason)")
             return false
         case .interrupted: return false
         }
@@ -132,8 +133,8 @@ struct Session {
 
     private enum CommandOutcome { case reply(RESPValue), lost(String), interrupted }
 
-    private mutating func ask(_ words: [[UInt8]]) -> CommandOutcome {
-        guard let link, link.send(Self.request(words)) else {
+    private mutating func sendAndAwaitReply(_ arguments: [[UInt8]]) -> CommandOutcome {
+        guard let link, link.send(Self.encodeCommand(arguments)) else {
             self.link = nil
             return .lost("Server closed the connection")
         }
@@ -142,9 +143,9 @@ struct Session {
 
     /// Pipelines commands and returns their replies without printing them. nil: a reply is missing,
     /// and the error has been printed.
-    mutating func replies(to commands: [[[UInt8]]]) -> [RESPValue]? {
+    mutating func sendPipeline(_ commands: [[[UInt8]]]) -> [RESPValue]? {
         if link == nil, !connect() { return nil }
-        guard let link, link.send(commands.flatMap(Self.request)) else { return nil }
+        guard let link, link.send(commands.flatMap(Self.encodeCommand)) else { return nil }
         var replies: [RESPValue] = []
         while replies.count < commands.count {
             switch nextReply() {
@@ -153,8 +154,8 @@ struct Session {
                 return nil
             case .reply(.push): continue
             case .reply(let value): replies.append(value)
-            case .lost(let why):
-                printError("Error: \(why)")
+            case .lost(let reason):
+                printError("Error: \(reason)")
                 return nil
             case .interrupted: return nil
             }
@@ -166,18 +167,21 @@ struct Session {
     private static let namesMax = 100
 
     /// The key names that a brief scan finds, for completion. Names that need quotes are left out.
-    mutating func names(beginningWith start: String) -> [String] {
-        guard link?.isOver == false, !isInTransaction else { return [] }
+    mutating func scanKeyNames(beginningWith start: String) -> [String] {
+        guard link?.isClosed == false, !isInTransaction else { return [] }
         let special = Set("*?[]\\")
         let pattern = start.map { special.contains($0) ? "\\\($0)" : "\($0)" }.joined() + "*"
         var found: Set<String> = []
         var cursor = "0"
         for _ in 0..<Self.pagesOfNames {
-            let words = ["SCAN", cursor, "MATCH", pattern, "COUNT", "1000"].map { Array($0.utf8) }
-            guard case .array(let parts)? = replies(to: [words])?.first, parts.count == 2,
+            let arguments = ["SCAN", cursor, "MATCH", pattern, "COUNT", "1000"].map {
+                Array($0.utf8)
+            }
+            guard case .array(let parts)? = sendPipeline([arguments])?.first, parts.count == 2,
                 case .bulk(let next) = parts[0], case .array(let items) = parts[1]
             else { return [] }
-            for case .bulk(let name) in items where Words.split(name) == .words([name]) {
+            for case .bulk(let name) in items
+            where CommandTokenizer.split(name) == .arguments([name]) {
                 found.insert(String(decoding: name, as: UTF8.self))
             }
             cursor = String(decoding: next, as: UTF8.self)
@@ -207,69 +211,75 @@ struct Session {
             case .bytes(let bytes): parser.feed(bytes)
             case .nothing: continue
             case .interrupted: return .interrupted
-            case .closed(let why):
+            case .closed(let reason):
                 self.link = nil
-                return .lost(why)
+                return .lost(reason)
             }
         }
         return .lost("Not connected")
     }
 
-    static func request(_ words: [[UInt8]]) -> [UInt8] {
-        var bytes = Array("*\(words.count)\r\n".utf8)
-        for word in words { bytes += Array("$\(word.count)\r\n".utf8) + word + [13, 10] }
+    static func encodeCommand(_ arguments: [[UInt8]]) -> [UInt8] {
+        var bytes = Array("*\(arguments.count)\r\n".utf8)
+        for argument in arguments {
+            bytes += Array("$\(argument.count)\r\n".utf8) + argument + [13, 10]
+        }
         return bytes
     }
 
     // MARK: Commands
 
     /// Runs one command. At the prompt, a leading number repeats it.
-    mutating func run(_ words: [[UInt8]]) -> Outcome {
-        var words = words
+    mutating func run(_ arguments: [[UInt8]]) -> Outcome {
+        var arguments = arguments
         var times = 1
         // `5 PING` at the prompt runs PING five times.
-        if isInteractive, words.count > 1,
-            let number = Int(String(decoding: words[0], as: UTF8.self))
+        if isInteractive, arguments.count > 1,
+            let number = Int(String(decoding: arguments[0], as: UTF8.self))
         {
             guard number > 0 else {
                 printError("Error: the repeat count must be a positive number")
                 return .failed
             }
             times = number
-            words.removeFirst()
+            arguments.removeFirst()
         }
         var outcome = Outcome.done
         for turn in 0..<times where outcome != .quit {
-            outcome = once(words)
+            outcome = runOnce(arguments)
             if settings.pauseMs > 0, turn + 1 < times, Watch.pause(ms: settings.pauseMs) { break }
         }
         return outcome
     }
 
-    private mutating func once(_ words: [[UInt8]]) -> Outcome {
-        guard let first = words.first else { return .done }
-        let text = words.map { String(decoding: $0, as: UTF8.self) }
+    private mutating func runOnce(_ arguments: [[UInt8]]) -> Outcome {
+        guard let first = arguments.first else { return .done }
+        let text = arguments.map { String(decoding: $0, as: UTF8.self) }
         let name = text[0].lowercased()
-        if let outcome = own(name, text, words) { return outcome }
-        if let link, link.isOver {
+        if let outcome = runBuiltIn(name, text: text, arguments: arguments) { return outcome }
+        if let link, link.isClosed {
             self.link = nil
             printError("The server had closed the connection; connecting again")
             if isInTransaction { printError("The open transaction was discarded") }
         }
-        topology?.update()
+        topology?.applyUpdates()
         if link == nil, !reconnect() { return .failed }
-        return exchange(words, name: name, isPlain: Self.isPlain(text), named: first)
+        return runOnServer(
+            arguments, name: name, isPlain: Self.hasPlainTextReply(text), named: first)
     }
 
     /// Runs a built-in command of this program; nil if the command is for the server.
-    private mutating func own(_ name: String, _ text: [String], _ words: [[UInt8]]) -> Outcome? {
+    private mutating func runBuiltIn(_ name: String, text: [String], arguments: [[UInt8]])
+        -> Outcome?
+    {
         switch name {
         case "help", "?":
-            out(Array(HelpText.page(for: Array(text.dropFirst()), colors: isInteractive).utf8))
+            printOutput(
+                Array(HelpText.page(for: Array(text.dropFirst()), colors: isInteractive).utf8))
             return .done
         case "quit", "exit": return isInteractive ? .quit : nil
         case "clear" where isInteractive:
-            out(Array("\u{1B}[H\u{1B}[2J".utf8))
+            printOutput(Array("\u{1B}[H\u{1B}[2J".utf8))
             return .done
         case "connect" where isInteractive && text.count == 3:
             guard let port = UInt16(text[2]) else { return nil }
@@ -279,74 +289,74 @@ struct Session {
             return connect() ? .done : .failed
         // WATCH goes to the server. Lower-case `watch table/key` is the built-in command.
         case "watch"
-        where watches && text[0] == "watch" && !isInTransaction && words.count > 1
-            && words.dropFirst().allSatisfy({
+        where watches && text[0] == "watch" && !isInTransaction && arguments.count > 1
+            && arguments.dropFirst().allSatisfy({
                 $0.contains(UInt8(ascii: "/")) || ChangeText.Filter($0) != nil
             }):
-            let filters = words.dropFirst().compactMap(ChangeText.Filter.init)
+            let filters = arguments.dropFirst().compactMap(ChangeText.Filter.init)
             let watch = Watch(
                 host: settings.host, port: settings.port, tls: settings.tls,
-                topics: words.dropFirst().filter { ChangeText.Filter($0) == nil },
+                topics: arguments.dropFirst().filter { ChangeText.Filter($0) == nil },
                 apiKey: settings.credentialForHTTP,
-                text: ChangeText(filters: filters, isForPeople: form == .standard),
-                out: { Files.write(1, $0) },
-                printError: { Files.write(2, Array(($0 + "\n").utf8)) })
+                text: ChangeText(filters: filters, isForPeople: format == .standard),
+                out: { FileIO.write(to: 1, $0) },
+                printError: { FileIO.write(to: 2, Array(($0 + "\n").utf8)) })
             return watch.run() ? .done : .failed
         default: return nil
         }
     }
 
-    private mutating func exchange(
-        _ words: [[UInt8]], name: String, isPlain: Bool, named first: [UInt8]
+    private mutating func runOnServer(
+        _ arguments: [[UInt8]], name: String, isPlain: Bool, named first: [UInt8]
     ) -> Outcome {
         let streams = ["subscribe", "psubscribe", "ssubscribe", "monitor"].contains(name)
         var hops = 0
-        var answer = ask(words)
+        var result = sendAndAwaitReply(arguments)
         while true {
-            switch answer {
+            switch result {
             case .interrupted:
                 // Reconnect: the reply may still arrive, and would be mistaken for that of the next
                 // command.
                 link = nil
                 _ = connect()
                 return .failed
-            case .lost(let why):
-                printError("Error: \(why)")
+            case .lost(let reason):
+                printError("Error: \(reason)")
                 if !["quit", "shutdown"].contains(name) {
                     printError("The command may or may not have been executed")
                 }
                 return .failed
             case .reply(.push(let items)) where !streams:
                 // A push message arrived between the command and its reply.
-                out(ReplyText.render(.push(items), form))
-                answer = nextReply()
+                printOutput(ReplyText.render(.push(items), as: format))
+                result = nextReply()
             case .reply(.error(let bytes))
-            where hops < Self.hopsMax && !isInTransaction && follow(bytes):
+            where hops < Self.hopsMax && !isInTransaction && followRedirection(bytes):
                 hops += 1
-                answer = ask(words)
+                result = sendAndAwaitReply(arguments)
             case .reply(let value):
-                let outcome = show(value, isPlain: isPlain)
+                let outcome = printReply(value, isPlain: isPlain)
                 // EXEC ends a transaction even if it fails.
                 if name == "exec" { isInTransaction = false }
-                if outcome == .done { note(name, words, value) }
+                if outcome == .done { updateState(after: name, arguments: arguments, reply: value) }
                 guard streams, outcome == .done else { return outcome }
-                return listen()
+                return printPushedMessages()
             }
         }
     }
 
     /// Prints incoming messages until Ctrl-C, or until the connection ends.
-    private mutating func listen() -> Outcome {
-        if isInteractive { out(Array("Reading messages... (press Ctrl-C to quit)\n".utf8)) }
+    private mutating func printPushedMessages() -> Outcome {
+        if isInteractive { printOutput(Array("Reading messages... (press Ctrl-C to quit)\n".utf8)) }
         while true {
             switch nextReply() {
-            case .reply(let value): _ = show(value)
+            case .reply(let value): _ = printReply(value)
             case .interrupted:
                 // Reconnect: that ends the message stream on every server.
                 link = nil
                 return connect() ? .done : .failed
-            case .lost(let why):
-                printError("Error: \(why)")
+            case .lost(let reason):
+                printError("Error: \(reason)")
                 return .failed
             }
         }
@@ -354,26 +364,29 @@ struct Session {
 
     /// Follows a MOVED or ASK redirection. False: the error is not a redirection. Not for a queued
     /// command, which would run by itself on the new connection.
-    private mutating func follow(_ error: [UInt8]) -> Bool {
-        let words = String(decoding: error, as: UTF8.self).split(separator: " ")
-        guard words.count == 3, words[0] == "MOVED" || words[0] == "ASK",
-            let colon = words[2].lastIndex(of: ":"),
-            let port = UInt16(words[2][words[2].index(after: colon)...])
+    private mutating func followRedirection(_ error: [UInt8]) -> Bool {
+        let fields = String(decoding: error, as: UTF8.self).split(separator: " ")
+        guard fields.count == 3, fields[0] == "MOVED" || fields[0] == "ASK",
+            let colon = fields[2].lastIndex(of: ":"),
+            let port = UInt16(fields[2][fields[2].index(after: colon)...])
         else { return false }
-        let host = String(words[2][..<colon].filter { $0 != "[" && $0 != "]" })
+        let host = String(fields[2][..<colon].filter { $0 != "[" && $0 != "]" })
         if isInteractive {
-            out(Array("-> Redirected to slot [\(words[1])] located at \(words[2])\n".utf8))
+            printOutput(
+                Array("-> Redirected to slot [\(fields[1])] located at \(fields[2])\n".utf8))
         }
         if !host.isEmpty { settings.host = host }
         settings.port = port
         guard connect() else { return false }
-        if words[0] == "ASK" { _ = isTaken(["ASKING"]) }
+        if fields[0] == "ASK" { _ = sendSetupCommand(["ASKING"]) }
         return true
     }
 
     /// Updates the session's state after a command has run.
-    private mutating func note(_ name: String, _ words: [[UInt8]], _ value: RESPValue) {
-        let text = words.map { String(decoding: $0, as: UTF8.self) }
+    private mutating func updateState(
+        after name: String, arguments: [[UInt8]], reply value: RESPValue
+    ) {
+        let text = arguments.map { String(decoding: $0, as: UTF8.self) }
         switch name {
         case "select":
             if let selected = text.dropFirst().first { database = selected }
@@ -386,7 +399,7 @@ struct Session {
         case "auth":
             settings.user = text.count > 2 ? text[1] : nil
             settings.password = text.last
-            topology?.follow(
+            topology?.subscribe(
                 host: settings.host, port: settings.port, tls: settings.tls, login: login)
         case "reset":
             database = "0"
@@ -399,9 +412,9 @@ struct Session {
     }
 
     /// Replies that are a page of text, which quotes would make unreadable.
-    private static func isPlain(_ words: [String]) -> Bool {
-        let sub = words.count > 1 ? words[1].lowercased() : ""
-        return switch words[0].lowercased() {
+    private static func hasPlainTextReply(_ arguments: [String]) -> Bool {
+        let sub = arguments.count > 1 ? arguments[1].lowercased() : ""
+        return switch arguments[0].lowercased() {
         case "info", "lolwut": true
         case "cluster": sub == "info" || sub == "nodes"
         case "client": sub == "list" || sub == "info"

@@ -7,7 +7,7 @@ extension Settings {
         let listener: LocalNode.Listener
     }
 
-    mutating func use(_ node: LocalNode) throws(AccessFailure) {
+    mutating func useLocalService(of node: LocalNode) throws(AccessFailure) {
         serviceNotice = node.settings.notice
         guard node.isService else { return }
         let listener = try node.listener()

@@ -16,14 +16,14 @@ struct Settings: Equatable, Sendable {
     var password: String?
     /// 2 or 3.
     var protocolVersion = 2
-    var form: ReplyText.Form?
+    var format: ReplyText.Format?
     /// How often the command runs; negative: for ever.
     var times = 1
     var pauseMs = 0
-    var lastWordFromInput = false
+    var lastArgumentFromInput = false
     var stopsAtError = false
-    var words: [[UInt8]] = []
-    var survey: Survey.Kind?
+    var command: [[UInt8]] = []
+    var survey: ServerInspector.Kind?
     /// Which keys `--scan` and `--bigkeys` look at.
     var pattern: [UInt8]?
     var pipes = false
@@ -31,7 +31,7 @@ struct Settings: Equatable, Sendable {
     var showsPassword = false
     var warnsOfPassword = true
 
-    enum Reading: Equatable {
+    enum ParseResult: Equatable {
         case run(Settings)
         case print(String)
         case refused(String)
@@ -85,14 +85,14 @@ struct Settings: Equatable, Sendable {
 
         """
 
-    static func read(
+    static func parse(
         _ arguments: [[UInt8]], environment: (String) -> String?
-    ) -> Reading {
+    ) -> ParseResult {
         var settings = Settings()
         settings.password = environment("NEEDLETAILCLI_AUTH") ?? environment("REDISCLI_AUTH")
         var rest = arguments[...]
-        while let word = rest.first {
-            let flag = String(decoding: word, as: UTF8.self)
+        while let argument = rest.first {
+            let flag = String(decoding: argument, as: UTF8.self)
             guard flag.hasPrefix("-"), flag.count > 1 else { break }
             rest.removeFirst()
             if flag == "--" { break }
@@ -100,15 +100,15 @@ struct Settings: Equatable, Sendable {
             switch flag {
             case "--help": return .print(help)
             case "--version", "-v": return .print(version + "\n")
-            case "--raw": settings.form = .raw
-            case "--no-raw": settings.form = .standard
-            case "--csv": settings.form = .csv
-            case "--json": settings.form = .json
+            case "--raw": settings.format = .raw
+            case "--no-raw": settings.format = .standard
+            case "--csv": settings.format = .csv
+            case "--json": settings.format = .json
             case "--no-auth-warning": settings.warnsOfPassword = false
-            case "--askpass": settings.password = nil; settings.asksPassword = true
+            case "--askpass": settings.password = nil; settings.promptsForPassword = true
             case "-2": settings.protocolVersion = 2
             case "-3": settings.protocolVersion = 3
-            case "-x": settings.lastWordFromInput = true
+            case "-x": settings.lastArgumentFromInput = true
             case "-e": settings.stopsAtError = true
             case "--scan": settings.survey = .scan
             case "--bigkeys": settings.survey = .bigKeys
@@ -120,31 +120,33 @@ struct Settings: Equatable, Sendable {
             // Accepted for compatibility with redis-cli. Redirections are always followed.
             case "-c": break
             default:
-                guard takesValue.contains(flag) else {
+                guard optionsWithValue.contains(flag) else {
                     return .refused("\(flag): no such option; see needletail-cli --help")
                 }
                 guard let value = rest.popFirst() else {
                     return .refused("\(flag): needs a value; see needletail-cli --help")
                 }
-                if let refusal = settings.set(flag, String(decoding: value, as: UTF8.self)) {
+                if let refusal = settings.setOption(
+                    flag, to: String(decoding: value, as: UTF8.self))
+                {
                     return .refused(refusal)
                 }
             }
         }
         if settings.tlsOptions != TLSOptions() { settings.usesTLS = true }
-        settings.words = Array(rest)
+        settings.command = Array(rest)
         return .run(settings)
     }
 
-    var asksPassword = false
+    var promptsForPassword = false
 
-    private static let takesValue: Set<String> = [
+    private static let optionsWithValue: Set<String> = [
         "-h", "-p", "-u", "-a", "--user", "--pass", "-n", "-r", "-i", "--pattern",
         "--cacert", "--cacertdir", "--sni", "--cert", "--key",
     ]
 
     /// Sets an option. Returns the error message if the value is invalid.
-    private mutating func set(_ flag: String, _ value: String) -> String? {
+    private mutating func setOption(_ flag: String, to value: String) -> String? {
         switch flag {
         case "-h": host = value
         case "-p":
@@ -153,7 +155,7 @@ struct Settings: Equatable, Sendable {
             }
             port = number
         case "-u":
-            guard readURL(value) else {
+            guard applyURL(value) else {
                 return "-u: \(value) is not redis://[user:password@]host[:port][/database]"
             }
         case "-a", "--pass":
@@ -185,7 +187,7 @@ struct Settings: Equatable, Sendable {
         return nil
     }
 
-    private mutating func readURL(_ url: String) -> Bool {
+    private mutating func applyURL(_ url: String) -> Bool {
         let scheme = ["redis://", "rediss://", "needletail://"].first { url.hasPrefix($0) }
         guard let scheme else { return false }
         if scheme == "rediss://" { usesTLS = true }
@@ -194,11 +196,11 @@ struct Settings: Equatable, Sendable {
             let who = rest[..<at]
             rest = rest[rest.index(after: at)...]
             if let colon = who.firstIndex(of: ":") {
-                let name = unescaped(who[..<colon])
+                let name = percentDecoded(who[..<colon])
                 user = name.isEmpty ? nil : name
-                password = unescaped(who[who.index(after: colon)...])
+                password = percentDecoded(who[who.index(after: colon)...])
             } else {
-                password = unescaped(who)
+                password = percentDecoded(who)
             }
             showsPassword = true
         }
@@ -226,7 +228,7 @@ struct Settings: Equatable, Sendable {
     }
 
     /// Decodes percent escapes such as `%40`.
-    private func unescaped(_ text: Substring) -> String {
+    private func percentDecoded(_ text: Substring) -> String {
         var bytes: [UInt8] = []
         var rest = Array(text.utf8)[...]
         while let byte = rest.popFirst() {

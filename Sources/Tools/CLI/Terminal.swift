@@ -13,36 +13,36 @@ struct Terminal {
 
     /// Enters raw mode: keys arrive one by one without echo, including Ctrl-C. Typed-ahead input is
     /// kept.
-    func enterEditing() {
+    func enterRawMode() {
         var raw = original
         raw.c_lflag &= ~tcflag_t(ECHO | ICANON | IEXTEN | ISIG)
         raw.c_iflag &= ~tcflag_t(BRKINT | ICRNL | INPCK | ISTRIP | IXON)
         _ = unsafe tcsetattr(0, TCSADRAIN, &raw)
         // Bracketed paste: the terminal marks pasted text.
-        Files.write(1, Array("\u{1B}[?2004h".utf8))
+        FileIO.write(to: 1, Array("\u{1B}[?2004h".utf8))
     }
 
-    func leaveEditing() {
-        Files.write(1, Array("\u{1B}[?2004l".utf8))
+    func leaveRawMode() {
+        FileIO.write(to: 1, Array("\u{1B}[?2004l".utf8))
         var before = original
         _ = unsafe tcsetattr(0, TCSADRAIN, &before)
     }
 
     /// Sets the mode for a running command: Ctrl-C sends a signal, and keys are not echoed.
-    func enterWaiting() {
+    func enterCommandMode() {
         var waiting = original
         waiting.c_lflag &= ~tcflag_t(ECHO | ICANON)
         _ = unsafe tcsetattr(0, TCSADRAIN, &waiting)
     }
 
     /// Turns echo off, for a password.
-    func enterSecret() {
+    func disableEcho() {
         var secret = original
         secret.c_lflag &= ~tcflag_t(ECHO)
         _ = unsafe tcsetattr(0, TCSADRAIN, &secret)
     }
 
-    func restore() {
+    func restoreMode() {
         var before = original
         _ = unsafe tcsetattr(0, TCSADRAIN, &before)
     }
@@ -53,10 +53,10 @@ struct Terminal {
         return Int(size.ws_col)
     }
 
-    enum Typed { case bytes([UInt8]), nothing, ended }
+    enum ReadResult { case bytes([UInt8]), nothing, ended }
 
     /// Reads typed bytes, waiting at most `limit` milliseconds (negative: no limit).
-    func read(withinMs limit: Int32) -> Typed {
+    func read(withinMs limit: Int32) -> ReadResult {
         var wanted = pollfd(fd: 0, events: Int16(POLLIN), revents: 0)
         let ready = unsafe poll(&wanted, 1, limit)
         guard ready > 0 else { return .nothing }
@@ -71,10 +71,10 @@ struct Terminal {
 enum Interrupt {
     private nonisolated(unsafe) static var ends: (read: Int32, write: Int32) = (-1, -1)
 
-    /// The descriptor that can be read once there was an interrupt; -1 before `listen`.
+    /// The descriptor that can be read once there was an interrupt; -1 before `installHandler`.
     static var descriptor: Int32 { unsafe ends.read }
 
-    static func listen() {
+    static func installHandler() {
         var pair: [Int32] = [-1, -1]
         guard unsafe pipe(&pair) == 0 else { return }
         for end in pair {
@@ -90,7 +90,7 @@ enum Interrupt {
         }
     }
 
-    static func forget() {
+    static func clearPending() {
         guard descriptor >= 0 else { return }
         var piece = [UInt8](repeating: 0, count: 64)
         while unsafe read(descriptor, &piece, piece.count) > 0 {}

@@ -15,7 +15,7 @@ final class Topology {
     private var parser = RESPReplyParser()
 
     /// Subscribes, and waits for no reply. `login` is the AUTH command, or empty.
-    func follow(host: String, port: UInt16, tls: TLSOptions?, login: [String]) {
+    func subscribe(host: String, port: UInt16, tls: TLSOptions?, login: [String]) {
         others = []
         parser = RESPReplyParser()
         link = try? Link.open(host: host, port: port, tls: tls).get()
@@ -23,11 +23,13 @@ final class Topology {
             login, ["INFO", "server"], ["CLUSTER", "NODES"], ["SUBSCRIBE", "__cluster__:topology"],
         ]
         _ = link?.send(
-            commands.filter { !$0.isEmpty }.flatMap { Session.request($0.map { Array($0.utf8) }) })
+            commands.filter { !$0.isEmpty }.flatMap {
+                Session.encodeCommand($0.map { Array($0.utf8) })
+            })
     }
 
     /// Applies the topology updates that have arrived.
-    func update() {
+    func applyUpdates() {
         while let link {
             switch parser.nextReply() {
             case .reply(.bulk(let info)) where info.first == UInt8(ascii: "#"):
@@ -37,9 +39,9 @@ final class Topology {
                 if !lines.contains(where: { $0.starts(with: "needletail_version:".utf8) }) {
                     self.link = nil
                 }
-            case .reply(.bulk(let map)): others = Self.others(in: map)
+            case .reply(.bulk(let map)): others = Self.parseOtherMembers(in: map)
             case .reply(.array(let parts)):
-                if case .bulk(let map)? = parts.last { others = Self.others(in: map) }
+                if case .bulk(let map)? = parts.last { others = Self.parseOtherMembers(in: map) }
             case .reply(.error), .violation: self.link = nil
             case .reply: break
             case .needMore:
@@ -50,11 +52,13 @@ final class Topology {
     }
 
     /// Reads the text of CLUSTER NODES.
-    static func others(in map: [UInt8]) -> [Member] {
+    static func parseOtherMembers(in map: [UInt8]) -> [Member] {
         String(decoding: map, as: UTF8.self).split(separator: "\n").compactMap { line in
-            let words = line.split(separator: " ")
-            guard words.count > 2, words[2] == "slave" || words[2] == "master" else { return nil }
-            let address = words[1].prefix { $0 != "@" }
+            let fields = line.split(separator: " ")
+            guard fields.count > 2, fields[2] == "slave" || fields[2] == "master" else {
+                return nil
+            }
+            let address = fields[1].prefix { $0 != "@" }
             guard let colon = address.lastIndex(of: ":"),
                 let port = UInt16(address[colon...].dropFirst())
             else { return nil }

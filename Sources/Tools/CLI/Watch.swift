@@ -27,70 +27,72 @@ struct Watch {
                 guard wasConnected else { return false }
             case .success(let link):
                 reader.restart()
-                switch follow(link, &reader) {
-                case .told: return true
-                case .refused(let why):
-                    printError(why)
+                switch streamEvents(from: link, reader: &reader) {
+                case .interrupted: return true
+                case .refused(let reason):
+                    printError(reason)
                     return false
-                case .broken(let why):
+                case .broken(let reason):
                     wasConnected = true
-                    printError("\(why); reconnecting shortly")
+                    printError("\(reason); reconnecting shortly")
                 }
             }
             if Self.pause(ms: reader.retryMs ?? Self.retryMs) { return true }
         }
     }
 
-    private enum End { case told, refused(String), broken(String) }
+    private enum End { case interrupted, refused(String), broken(String) }
 
-    private func follow(_ link: Link, _ reader: inout EventReader) -> End {
-        guard link.send(request(lastID: reader.lastID)) else { return .broken("no connection") }
+    private func streamEvents(from link: Link, reader: inout EventReader) -> End {
+        guard link.send(makeRequest(lastID: reader.lastID)) else { return .broken("no connection") }
         var head: [UInt8] = []
         var body = BodyReader()
         var isBody = false
         while true {
             switch link.receive() {
-            case .interrupted: return .told
+            case .interrupted: return .interrupted
             case .nothing: continue
-            case .closed(let why): return isBody ? .broken(why) : .refused(noAnswer)
+            case .closed(let reason): return isBody ? .broken(reason) : .refused(noReply)
             case .bytes(let bytes):
                 guard !isBody else {
-                    report(reader.feed(body.feed(bytes)))
+                    printEvents(reader.feed(body.feed(bytes)))
                     continue
                 }
                 head += bytes
-                guard let end = Self.headEnd(head) else {
-                    guard head.count < 1 << 16 else { return .refused(noAnswer) }
+                guard let end = Self.findHeadEnd(in: head) else {
+                    guard head.count < 1 << 16 else { return .refused(noReply) }
                     continue
                 }
                 let text = String(decoding: head[..<end], as: UTF8.self)
                 let rest = Array(head[end...])
                 guard text.hasPrefix("HTTP/1.1 200 ") else {
-                    guard text.hasPrefix("HTTP/") else { return .refused(noAnswer) }
+                    guard text.hasPrefix("HTTP/") else { return .refused(noReply) }
                     let status = text.prefix { $0 != "\r\n" && $0 != "\r" }
-                    let said = String(decoding: rest, as: UTF8.self)
-                    return .refused("\(status.dropFirst(9)) \(said)")
+                    let bodyText = String(decoding: rest, as: UTF8.self)
+                    return .refused("\(status.dropFirst(9)) \(bodyText)")
                 }
                 body.isChunked = text.lowercased().contains("transfer-encoding: chunked")
                 isBody = true
-                report(reader.feed(body.feed(rest)))
+                printEvents(reader.feed(body.feed(rest)))
             }
         }
     }
 
-    private var noAnswer: String { "\(host):\(port) does not answer over HTTP: no live updates" }
+    private var noReply: String { "\(host):\(port) does not answer over HTTP: no live updates" }
 
-    private func report(_ events: [EventReader.Event]) {
+    private func printEvents(_ events: [EventReader.Event]) {
         for event in events {
             if event.name.isEmpty {
-                if let line = text.line(Array(event.data.utf8), time: ChangeText.now) { out(line) }
+                if let line = text.formatLine(Array(event.data.utf8), time: ChangeText.now) {
+                    out(line)
+                }
             } else {
                 printError("\(event.name) \(event.data)")
             }
         }
     }
 
-    private static func headEnd(_ bytes: [UInt8]) -> Int? {
+    private static func findHeadEnd(in bytes: [UInt8]) -> Int? {
         guard bytes.count >= 4 else { return nil }
         for at in 3..<bytes.count
         where bytes[at] == 10 && bytes[at - 1] == 13 && bytes[at - 2] == 10 && bytes[at - 3] == 13 {
@@ -99,8 +101,8 @@ struct Watch {
         return nil
     }
 
-    private func request(lastID: String?) -> [UInt8] {
-        let query = topics.map { "topic=" + Self.escaped($0) }.joined(separator: "&")
+    private func makeRequest(lastID: String?) -> [UInt8] {
+        let query = topics.map { "topic=" + Self.percentEncoded($0) }.joined(separator: "&")
         var text = "GET /subscribe?\(query) HTTP/1.1\r\nHost: \(host):\(port)\r\n"
         text += "Accept: text/event-stream\r\n"
         if let apiKey = apiKey() {
@@ -114,7 +116,7 @@ struct Watch {
 
     /// Percent-encodes a topic for a query. The slash and the star stay, because they are topic
     /// syntax.
-    static func escaped(_ topic: [UInt8]) -> String {
+    static func percentEncoded(_ topic: [UInt8]) -> String {
         var text = ""
         let digits = Array("0123456789ABCDEF")
         for byte in topic {
@@ -134,7 +136,7 @@ struct Watch {
         var wanted = pollfd(fd: Interrupt.descriptor, events: Int16(POLLIN), revents: 0)
         let ready = unsafe poll(&wanted, 1, Int32(clamping: ms))
         guard ready > 0 else { return false }
-        Interrupt.forget()
+        Interrupt.clearPending()
         return true
     }
 }

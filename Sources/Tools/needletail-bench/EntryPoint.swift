@@ -4,8 +4,8 @@ import Bench
 ///
 /// The arguments come directly from `argv`: see Sources/Server/needletail/EntryPoint.swift.
 @c(needletail_bench_main)
-public func begin(
-    _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
+public func processMain(
+    _ count: Int32, _ argv: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
 ) -> Int32 {
-    Bench.main(unsafe Arguments.read(count, words))
+    Bench.main(unsafe Arguments.read(count, argv))
 }

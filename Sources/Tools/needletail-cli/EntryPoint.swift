@@ -5,8 +5,8 @@ import CLI
 /// The arguments come directly from `argv`. Swift would read them from /proc, which is not always
 /// available.
 @c(needletail_cli_main)
-public func begin(
-    _ count: Int32, _ words: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
+public func processMain(
+    _ count: Int32, _ argv: UnsafeMutablePointer<UnsafeMutablePointer<CChar>?>?
 ) -> Int32 {
-    Program.main(unsafe Arguments.read(count, words))
+    Program.main(unsafe Arguments.read(count, argv))
 }

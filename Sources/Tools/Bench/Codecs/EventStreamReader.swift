@@ -23,7 +23,7 @@ struct EventStreamReader {
         var consumed: Int
         /// The event, if it was split or has several `data` lines. The ranges below are of these
         /// bytes then, and otherwise of the input.
-        var gathered: [UInt8]? = nil
+        var assembled: [UInt8]? = nil
         /// Several `data` lines are joined by line feeds.
         var data = 0..<0
         var name = 0..<0
@@ -34,49 +34,49 @@ struct EventStreamReader {
         var hasComment = false
     }
 
-    private var kept: [UInt8] = []
+    private var buffered: [UInt8] = []
     /// The offset of the first incomplete line in the buffered bytes.
     private var lineStart = 0
     /// The last input ended with CR, so a leading LF in the next input is part of that line ending.
     private var endedInReturn = false
 
-    var isBetweenEvents: Bool { kept.isEmpty && !endedInReturn }
+    var isBetweenEvents: Bool { buffered.isEmpty && !endedInReturn }
 
     /// Reads up to the end of one event.
-    mutating func next(_ bytes: RawSpan) -> Step {
+    mutating func parse(_ bytes: RawSpan) -> Step {
         guard !bytes.isEmpty else { return Step(kind: .needMore, consumed: 0) }
         let start = endedInReturn && bytes[0] == 0x0A ? 1 : 0
         endedInReturn = false
-        if kept.isEmpty {
+        if buffered.isEmpty {
             lineStart = start
-            if let end = eventEnd(bytes) {
-                return Self.understand(bytes.extracting(first: end), consumed: end)
+            if let end = findEventEnd(in: bytes) {
+                return Self.parseEvent(bytes.extracting(first: end), consumed: end)
             }
             lineStart -= start
-            return keep(bytes, from: start)
+            return buffer(bytes, from: start)
         }
-        let before = kept.count
-        var step = keep(bytes, from: 0)
-        let joined = kept
-        guard step.kind == .needMore, let end = eventEnd(joined.bytes) else { return step }
-        kept = []
-        step = Self.understand(joined.bytes.extracting(first: end), consumed: end - before)
-        if step.gathered == nil { step.gathered = joined }
+        let before = buffered.count
+        var step = buffer(bytes, from: 0)
+        let joined = buffered
+        guard step.kind == .needMore, let end = findEventEnd(in: joined.bytes) else { return step }
+        buffered = []
+        step = Self.parseEvent(joined.bytes.extracting(first: end), consumed: end - before)
+        if step.assembled == nil { step.assembled = joined }
         return step
     }
 
-    private mutating func keep(_ bytes: RawSpan, from start: Int) -> Step {
-        guard kept.count + bytes.count - start <= Self.eventBytesMax else {
+    private mutating func buffer(_ bytes: RawSpan, from start: Int) -> Step {
+        guard buffered.count + bytes.count - start <= Self.eventBytesMax else {
             return Step(kind: .violation, consumed: 0)
         }
-        kept.append(bytes: bytes.extracting(droppingFirst: start))
+        buffered.append(bytes: bytes.extracting(droppingFirst: start))
         return Step(kind: .needMore, consumed: bytes.count)
     }
 
     /// Returns the end of the event, after its first empty line. Remembers how far it has scanned.
-    private mutating func eventEnd(_ bytes: RawSpan) -> Int? {
+    private mutating func findEventEnd(in bytes: RawSpan) -> Int? {
         while lineStart < bytes.count {
-            guard let end = Self.lineEnd(bytes, from: lineStart) else { return nil }
+            guard let end = Self.findLineEnd(in: bytes, from: lineStart) else { return nil }
             let isEmpty = end == lineStart
             var next = end + 1
             if bytes[end] == 0x0D {
@@ -96,15 +96,15 @@ struct EventStreamReader {
     }
 
     /// The offset of the line feed or carriage return that ends the line.
-    private static func lineEnd(_ bytes: RawSpan, from start: Int) -> Int? {
+    private static func findLineEnd(in bytes: RawSpan, from start: Int) -> Int? {
         let feed = bytes.search(for: 0x0A, from: start)
         return bytes.extracting(first: feed ?? bytes.count).search(for: 0x0D, from: start) ?? feed
     }
 
-    private static func understand(_ bytes: RawSpan, consumed: Int) -> Step {
+    private static func parseEvent(_ bytes: RawSpan, consumed: Int) -> Step {
         var step = Step(kind: .idle, consumed: consumed)
         var next = 0
-        while let end = lineEnd(bytes, from: next) {
+        while let end = findLineEnd(in: bytes, from: next) {
             let start = next
             next = end + 1
             if next < bytes.count, bytes[end] == 0x0D, bytes[next] == 0x0A { next += 1 }
@@ -112,14 +112,14 @@ struct EventStreamReader {
             let line = bytes.extracting(start..<end)
             if line[0] == 0x3A {
                 step.hasComment = true
-            } else if let place = valuePlace(line, "data") {
-                addData(start + place..<end, of: bytes, to: &step)
-            } else if let place = valuePlace(line, "event") {
-                step.name = start + place..<end
-            } else if let place = valuePlace(line, "id") {
-                step.id = start + place..<end
-            } else if let place = valuePlace(line, "retry") {
-                step.retryMs = digits(line.extracting(droppingFirst: place))
+            } else if let offset = valueOffset(in: line, ofField: "data") {
+                addData(start + offset..<end, of: bytes, to: &step)
+            } else if let offset = valueOffset(in: line, ofField: "event") {
+                step.name = start + offset..<end
+            } else if let offset = valueOffset(in: line, ofField: "id") {
+                step.id = start + offset..<end
+            } else if let offset = valueOffset(in: line, ofField: "retry") {
+                step.retryMs = parseDigits(line.extracting(droppingFirst: offset))
             }
         }
         return step
@@ -132,19 +132,19 @@ struct EventStreamReader {
             step.data = line
             return
         }
-        var text = step.gathered.take() ?? [UInt8](event) + [UInt8](event.extracting(step.data))
+        var text = step.assembled.take() ?? [UInt8](event) + [UInt8](event.extracting(step.data))
         text.append(0x0A)
         text.append(bytes: event.extracting(line))
         step.data = event.count..<text.count
-        step.gathered = text
+        step.assembled = text
     }
 
     /// A retry time is digits and nothing else; others are ignored.
-    private static func digits(_ text: RawSpan) -> UInt32? {
+    private static func parseDigits(_ text: RawSpan) -> UInt32? {
         guard text.count > 0, text.count <= 9 else { return nil }
         var value: UInt32 = 0
-        for place in 0..<text.count {
-            let byte = text[place]
+        for index in 0..<text.count {
+            let byte = text[index]
             guard byte >= 0x30, byte <= 0x39 else { return nil }
             value = value * 10 + UInt32(byte - 0x30)
         }
@@ -152,7 +152,7 @@ struct EventStreamReader {
     }
 
     /// The offset of the field's value in the line; nil if the line is not the field `name`.
-    private static func valuePlace(_ line: RawSpan, _ name: StaticString) -> Int? {
+    private static func valueOffset(in line: RawSpan, ofField name: StaticString) -> Int? {
         let nameCount = name.utf8CodeUnitCount
         guard line.begins(with: name) else {
             return nil

@@ -26,7 +26,7 @@ struct ReplyStep {
 ///
 /// A server's replies mostly have the same head, so a head that equals the last one byte for byte
 /// needs no parsing. All connections of a thread share one cache.
-struct KnownHead: ~Copyable {
+struct ReplyHeadCache: ~Copyable {
     fileprivate var text = PagedArray<UInt8>.zeroes(HTTPReplyReader.headBytesMax)
     fileprivate var count = 0
     fileprivate var bodyCount = 0
@@ -50,7 +50,7 @@ struct HTTPReplyReader {
 
     private var phase = Phase.head
     /// The start of a split head or line.
-    private var kept: [UInt8] = []
+    private var buffered: [UInt8] = []
     private var remaining = 0
     /// The status of the current reply, or of the one that just ended.
     private(set) var status: UInt16 = 0
@@ -67,30 +67,31 @@ struct HTTPReplyReader {
 
     /// Continues parsing.
     @inline(__always)
-    mutating func next(_ bytes: RawSpan, known: inout KnownHead) -> ReplyStep {
-        if phase == .head, kept.isEmpty, known.count > 0,
-            bytes.count >= known.count + known.bodyCount,
-            bytes.begins(with: known.text.bytes.extracting(first: known.count))
+    mutating func parse(_ bytes: RawSpan, cache: inout ReplyHeadCache) -> ReplyStep {
+        if phase == .head, buffered.isEmpty, cache.count > 0,
+            bytes.count >= cache.count + cache.bodyCount,
+            bytes.begins(with: cache.text.bytes.extracting(first: cache.count))
         {
-            status = known.status
+            status = cache.status
             return ReplyStep(
-                kind: .reply, consumed: known.count + known.bodyCount, bodyStart: known.count,
-                bodyCount: known.bodyCount)
+                kind: .reply, consumed: cache.count + cache.bodyCount, bodyStart: cache.count,
+                bodyCount: cache.bodyCount)
         }
-        return slowly(bytes, known: &known)
+        return parseUncached(bytes, cache: &cache)
     }
 
     @inline(never)
-    private mutating func slowly(_ bytes: RawSpan, known: inout KnownHead) -> ReplyStep {
+    private mutating func parseUncached(_ bytes: RawSpan, cache: inout ReplyHeadCache) -> ReplyStep
+    {
         var used = 0
         while used < bytes.count {
             let rest = bytes.extracting(droppingFirst: used)
             let left = bytes.count - used
             switch phase {
             case .head:
-                let taken = takeHead(rest, known: &known)
-                guard taken > 0 else { return ReplyStep(kind: .violation, consumed: used) }
-                used += taken
+                let consumed = consumeHead(rest, cache: &cache)
+                guard consumed > 0 else { return ReplyStep(kind: .violation, consumed: used) }
+                used += consumed
                 if phase == .body, remaining == 0 {
                     phase = .head
                     if status >= 200 {
@@ -114,12 +115,12 @@ struct HTTPReplyReader {
                 return ReplyStep(
                     kind: .piece, consumed: used + piece, bodyStart: used, bodyCount: piece)
             case .chunkLine, .chunkEnd, .trailers:
-                let (taken, verdict) = takeLine(rest)
-                used += taken
+                let (consumed, verdict) = consumeLine(rest)
+                used += consumed
                 switch verdict {
-                case .goesOn: break
+                case .incomplete: break
                 case .ended: return ReplyStep(kind: .reply, consumed: used, bodyStart: used)
-                case .wrong: return ReplyStep(kind: .violation, consumed: used)
+                case .invalid: return ReplyStep(kind: .violation, consumed: used)
                 }
             }
         }
@@ -129,24 +130,24 @@ struct HTTPReplyReader {
     // MARK: Heads
 
     /// Consumes the bytes of the head and returns their count; 0 if the head is invalid.
-    private mutating func takeHead(_ bytes: RawSpan, known: inout KnownHead) -> Int {
-        let before = kept.count
+    private mutating func consumeHead(_ bytes: RawSpan, cache: inout ReplyHeadCache) -> Int {
+        let before = buffered.count
         let added = bytes.extracting(first: Self.headBytesMax - before)
-        if before == 0, let end = Self.headEnd(added) {
-            return understand(added.extracting(first: end), known: &known) ? end : 0
+        if before == 0, let end = Self.findHeadEnd(in: added) {
+            return parseHead(added.extracting(first: end), cache: &cache) ? end : 0
         }
         // The blank line may straddle two reads, so the search is over the joined bytes.
-        kept.append(bytes: added)
-        let joined = kept
-        guard let end = Self.headEnd(joined.bytes) else {
-            return kept.count < Self.headBytesMax ? added.count : 0
+        buffered.append(bytes: added)
+        let joined = buffered
+        guard let end = Self.findHeadEnd(in: joined.bytes) else {
+            return buffered.count < Self.headBytesMax ? added.count : 0
         }
-        kept = []
-        return understand(joined.bytes.extracting(first: end), known: &known) ? end - before : 0
+        buffered = []
+        return parseHead(joined.bytes.extracting(first: end), cache: &cache) ? end - before : 0
     }
 
     /// Where the head ends: after its first empty line.
-    private static func headEnd(_ bytes: RawSpan) -> Int? {
+    private static func findHeadEnd(in bytes: RawSpan) -> Int? {
         var line = 0
         while let end = bytes.search(for: 0x0A, from: line) {
             if end == line { return end + 1 }
@@ -156,27 +157,27 @@ struct HTTPReplyReader {
         return nil
     }
 
-    private mutating func understand(_ head: RawSpan, known: inout KnownHead) -> Bool {
+    private mutating func parseHead(_ head: RawSpan, cache: inout ReplyHeadCache) -> Bool {
         guard head.count >= 14, head.begins(with: "HTTP/1."),
             head[8] == 0x20,
-            let code = Self.number(head.extracting(9..<12), radix: 10)
+            let code = Self.parseNumber(head.extracting(9..<12), radix: 10)
         else { return false }
         status = UInt16(code)
         isChunked = false
         var length: Int? = nil
         var line = 0
         while let end = head.search(for: 0x0A, from: line) {
-            if Self.isField(head.extracting(line..<end), "content-length:") {
+            if Self.hasField(head.extracting(line..<end), named: "content-length:") {
                 var start = line + 15
                 var stop = end
                 while start < stop, Self.isSpace(head[start]) { start += 1 }
                 while start < stop, Self.isSpace(head[stop - 1]) { stop -= 1 }
-                guard let value = Self.number(head.extracting(start..<stop), radix: 10)
+                guard let value = Self.parseNumber(head.extracting(start..<stop), radix: 10)
                 else { return false }
                 length = value
-            } else if Self.isField(head.extracting(line..<end), "transfer-encoding:") {
+            } else if Self.hasField(head.extracting(line..<end), named: "transfer-encoding:") {
                 isChunked = true
-            } else if Self.isField(head.extracting(line..<end), "connection: close") {
+            } else if Self.hasField(head.extracting(line..<end), named: "connection: close") {
                 isLast = true
             }
             line = end + 1
@@ -192,40 +193,40 @@ struct HTTPReplyReader {
         // After a protocol switch, all further bytes belong to the new protocol.
         if status == 101 { phase = .untilEnd }
         if phase == .body, status >= 200, !isLast {
-            var room = known.text.mutableSpan
-            room.write(head, at: 0)
-            known.count = head.count
-            known.bodyCount = remaining
-            known.status = status
+            var buffer = cache.text.mutableSpan
+            buffer.write(head, at: 0)
+            cache.count = head.count
+            cache.bodyCount = remaining
+            cache.status = status
         }
         return true
     }
 
     // MARK: Chunks
 
-    private enum LineVerdict { case goesOn, ended, wrong }
+    private enum LineVerdict { case incomplete, ended, invalid }
 
-    private mutating func takeLine(_ bytes: RawSpan) -> (taken: Int, verdict: LineVerdict) {
-        let allowed = bytes.extracting(first: Self.chunkLineBytesMax - kept.count)
+    private mutating func consumeLine(_ bytes: RawSpan) -> (consumed: Int, verdict: LineVerdict) {
+        let allowed = bytes.extracting(first: Self.chunkLineBytesMax - buffered.count)
         guard let end = allowed.search(for: 0x0A) else {
-            kept.append(bytes: allowed)
-            return (allowed.count, kept.count < Self.chunkLineBytesMax ? .goesOn : .wrong)
+            buffered.append(bytes: allowed)
+            return (allowed.count, buffered.count < Self.chunkLineBytesMax ? .incomplete : .invalid)
         }
-        if kept.isEmpty { return (end + 1, endOfLine(bytes.extracting(first: end))) }
-        kept.append(bytes: bytes.extracting(first: end))
-        let joined = kept
-        kept = []
-        return (end + 1, endOfLine(joined.bytes))
+        if buffered.isEmpty { return (end + 1, parseChunkLine(bytes.extracting(first: end))) }
+        buffered.append(bytes: bytes.extracting(first: end))
+        let joined = buffered
+        buffered = []
+        return (end + 1, parseChunkLine(joined.bytes))
     }
 
-    private mutating func endOfLine(_ line: RawSpan) -> LineVerdict {
+    private mutating func parseChunkLine(_ line: RawSpan) -> LineVerdict {
         let count = line.last == 0x0D ? line.count - 1 : line.count
         switch phase {
         case .chunkEnd:
             phase = .chunkLine
-            return count == 0 ? .goesOn : .wrong
+            return count == 0 ? .incomplete : .invalid
         case .trailers:
-            guard count == 0 else { return .goesOn }
+            guard count == 0 else { return .incomplete }
             phase = .head
             return .ended
         default:
@@ -233,19 +234,19 @@ struct HTTPReplyReader {
             while digits < count, line[digits] != 0x3B, !Self.isSpace(line[digits]) {
                 digits += 1
             }
-            guard let size = Self.number(line.extracting(first: digits), radix: 16) else {
-                return .wrong
+            guard let size = Self.parseNumber(line.extracting(first: digits), radix: 16) else {
+                return .invalid
             }
             remaining = size
             phase = size == 0 ? .trailers : .chunkBody
-            return .goesOn
+            return .incomplete
         }
     }
 
     // MARK: Text
 
     /// Does the line begin with this text, given in lower case?
-    private static func isField(_ line: RawSpan, _ name: StaticString) -> Bool {
+    private static func hasField(_ line: RawSpan, named name: StaticString) -> Bool {
         line.extracting(first: name.utf8CodeUnitCount).equalsIgnoringCase(name)
     }
 
@@ -254,11 +255,11 @@ struct HTTPReplyReader {
     }
 
     /// Refuses more than 15 digits in either radix: no real length has that many.
-    private static func number(_ text: RawSpan, radix: Int) -> Int? {
+    private static func parseNumber(_ text: RawSpan, radix: Int) -> Int? {
         guard text.count > 0, text.count <= 15 else { return nil }
         var value = 0
-        for place in 0..<text.count {
-            let byte = text[place]
+        for index in 0..<text.count {
+            let byte = text[index]
             let digit: Int
             switch byte {
             case 0x30...0x39: digit = Int(byte) - 0x30

@@ -7,7 +7,7 @@ struct RESPReplyReader {
     static let lineBytesMax = 4096
 
     /// The start of a split line.
-    private var kept: [UInt8] = []
+    private var buffered: [UInt8] = []
     /// Bytes of a bulk string and its line end that are still to come.
     private var bulkRemaining = 0
     /// Values still to come until the reply is whole.
@@ -20,10 +20,10 @@ struct RESPReplyReader {
     /// Whether that reply was nil, as for a key that does not exist.
     private(set) var isNil = false
 
-    var isAtRest: Bool { isFirst && kept.isEmpty && bulkRemaining == 0 }
+    var isBetweenReplies: Bool { isFirst && buffered.isEmpty && bulkRemaining == 0 }
 
     /// Continues parsing.
-    mutating func next(_ bytes: RawSpan) -> ReplyStep {
+    mutating func parse(_ bytes: RawSpan) -> ReplyStep {
         var used = 0
         while used < bytes.count {
             if bulkRemaining > 0 {
@@ -31,7 +31,7 @@ struct RESPReplyReader {
                 bulkRemaining -= piece
                 used += piece
                 if bulkRemaining > 0 { break }
-                if ended() { return ReplyStep(kind: .reply, consumed: used) }
+                if finishValue() { return ReplyStep(kind: .reply, consumed: used) }
                 continue
             }
             let rest = bytes.extracting(droppingFirst: used)
@@ -40,32 +40,32 @@ struct RESPReplyReader {
                 rest.extracting(first: 16).firstIndex(of: 0x0A) ?? rest.search(for: 0x0A, from: 16)
             let line = rest.extracting(first: end.map { $0 + 1 } ?? rest.count)
             used += line.count
-            let verdict = end != nil && kept.isEmpty ? understand(line) : gather(line)
+            let verdict = end != nil && buffered.isEmpty ? parseLine(line) : bufferPartialLine(line)
             switch verdict {
-            case .goesOn: break
+            case .incomplete: break
             case .ended: return ReplyStep(kind: .reply, consumed: used)
-            case .wrong: return ReplyStep(kind: .violation, consumed: used)
+            case .invalid: return ReplyStep(kind: .violation, consumed: used)
             }
         }
         return ReplyStep(kind: .needMore, consumed: bytes.count)
     }
 
-    private enum Verdict { case goesOn, ended, wrong }
+    private enum Verdict { case incomplete, ended, invalid }
 
-    /// Takes a part of a split line.
+    /// Buffers a part of a split line, and parses the line once it is complete.
     @inline(never)
-    private mutating func gather(_ part: RawSpan) -> Verdict {
-        guard kept.count + part.count <= Self.lineBytesMax else { return .wrong }
-        kept.append(bytes: part)
-        guard part.last == 0x0A else { return .goesOn }
-        let line = kept
-        kept = []
-        return understand(line.bytes)
+    private mutating func bufferPartialLine(_ part: RawSpan) -> Verdict {
+        guard buffered.count + part.count <= Self.lineBytesMax else { return .invalid }
+        buffered.append(bytes: part)
+        guard part.last == 0x0A else { return .incomplete }
+        let line = buffered
+        buffered = []
+        return parseLine(line.bytes)
     }
 
     /// Parses one complete line, including its line ending.
-    private mutating func understand(_ line: RawSpan) -> Verdict {
-        guard line.count >= 3, line[line.count - 2] == 0x0D else { return .wrong }
+    private mutating func parseLine(_ line: RawSpan) -> Verdict {
+        guard line.count >= 3, line[line.count - 2] == 0x0D else { return .invalid }
         let kind = line[0]
         if isFirst {
             isError = false
@@ -78,42 +78,42 @@ struct RESPReplyReader {
         case UInt8(ascii: "_"): if isFirst { isNil = true }
         case UInt8(ascii: "-"): if isFirst { isError = true }
         case UInt8(ascii: "$"), UInt8(ascii: "="), UInt8(ascii: "!"):
-            guard let length = Self.length(line) else { return .wrong }
+            guard let length = Self.parseLength(line) else { return .invalid }
             if isFirst, kind == UInt8(ascii: "!") { isError = true }
             if length >= 0 {
                 bulkRemaining = length + 2
                 isFirst = false
-                return .goesOn
+                return .incomplete
             }
             if isFirst { isNil = true }
         case UInt8(ascii: "*"), UInt8(ascii: "~"), UInt8(ascii: ">"), UInt8(ascii: "%"),
             UInt8(ascii: "|"):
-            guard let length = Self.length(line) else { return .wrong }
+            guard let length = Self.parseLength(line) else { return .invalid }
             if length < 0, isFirst { isNil = true }
             let isMap = kind == UInt8(ascii: "%") || kind == UInt8(ascii: "|")
             valuesRemaining += max(length, 0) * (isMap ? 2 : 1)
             if kind == UInt8(ascii: "|") { valuesRemaining += 1 }
-        default: return .wrong
+        default: return .invalid
         }
-        return ended() ? .ended : .goesOn
+        return finishValue() ? .ended : .incomplete
     }
 
     /// Counts one finished value. Returns whether the reply is complete.
-    private mutating func ended() -> Bool {
+    private mutating func finishValue() -> Bool {
         valuesRemaining -= 1
         isFirst = valuesRemaining == 0
         if isFirst { valuesRemaining = 1 }
         return isFirst
     }
 
-    private static func length(_ line: RawSpan) -> Int? {
+    private static func parseLength(_ line: RawSpan) -> Int? {
         let end = line.count - 2
         if end == 3, line[1] == 0x2D, line[2] == 0x31 { return -1 }
         // Redis' own bound is 512 MB; ten digits are enough for any length.
         guard end > 1, end <= 11 else { return nil }
         var value = 0
-        for place in 1..<end {
-            let byte = line[place]
+        for index in 1..<end {
+            let byte = line[index]
             guard byte >= 0x30, byte <= 0x39 else { return nil }
             value = value * 10 + Int(byte) - 0x30
         }

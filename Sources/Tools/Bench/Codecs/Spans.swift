@@ -22,9 +22,9 @@ extension MutableSpan<UInt8> {
     mutating func write(_ source: RawSpan, at offset: Int) {
         guard !source.isEmpty else { return }
         invariant(offset >= 0 && source.count <= count - offset, "bytes are longer than their room")
-        unsafe withUnsafeMutableBytes { room in
+        unsafe withUnsafeMutableBytes { buffer in
             _ = unsafe memcpy(
-                room.baseAddress! + offset, source.unsafeBuffer.baseAddress!, source.count)
+                buffer.baseAddress! + offset, source.unsafeBuffer.baseAddress!, source.count)
         }
     }
 }
@@ -32,8 +32,8 @@ extension MutableSpan<UInt8> {
 extension PagedArray<UInt8> {
     init(copying bytes: [UInt8]) {
         self = .zeroes(bytes.count)
-        var room = mutableSpan
-        room.write(bytes.bytes, at: 0)
+        var span = mutableSpan
+        span.write(bytes.bytes, at: 0)
     }
 
     var bytes: RawSpan {

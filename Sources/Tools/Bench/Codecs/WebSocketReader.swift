@@ -18,7 +18,7 @@ struct WebSocketReader {
         var consumed: Int
         /// The frame or message, if it came in pieces. `data` is a range of these bytes then, and
         /// otherwise of the input.
-        var gathered: [UInt8]? = nil
+        var assembled: [UInt8]? = nil
         var data = 0..<0
     }
 
@@ -35,34 +35,34 @@ struct WebSocketReader {
     }
 
     /// Buffers for a split frame and for the fragments of a message.
-    private var kept: [UInt8] = []
+    private var buffered: [UInt8] = []
     private var message: [UInt8] = []
     private var isInMessage = false
 
-    var isBetweenMessages: Bool { kept.isEmpty && !isInMessage }
+    var isBetweenMessages: Bool { buffered.isEmpty && !isInMessage }
 
     /// Reads up to the end of the next message or control frame.
-    mutating func next(_ bytes: RawSpan) -> Step {
+    mutating func parse(_ bytes: RawSpan) -> Step {
         var used = 0
         while used < bytes.count {
             var step: Step
-            if kept.isEmpty,
-                case .whole(let head) = Self.head(bytes.extracting(droppingFirst: used)),
+            if buffered.isEmpty,
+                case .whole(let head) = Self.parseHead(bytes.extracting(droppingFirst: used)),
                 head.headBytes + head.payloadBytes <= bytes.count - used
             {
                 used += head.headBytes + head.payloadBytes
-                step = understand(head, bytes.extracting(first: used), consumed: used)
+                step = handleFrame(head, in: bytes.extracting(first: used), consumed: used)
             } else {
-                switch gather(bytes, used: &used) {
-                case .wrong:
-                    kept = []
+                switch bufferPartialFrame(bytes, used: &used) {
+                case .invalid:
+                    buffered = []
                     return Step(kind: .violation, consumed: used)
                 case .needMore: continue
                 case .whole(let head):
-                    let frame = kept
-                    kept = []
-                    step = understand(head, frame.bytes, consumed: used)
-                    if step.gathered == nil { step.gathered = frame }
+                    let frame = buffered
+                    buffered = []
+                    step = handleFrame(head, in: frame.bytes, consumed: used)
+                    if step.assembled == nil { step.assembled = frame }
                 }
             }
             if step.kind != .needMore { return step }
@@ -71,39 +71,39 @@ struct WebSocketReader {
     }
 
     /// Continues buffering a split frame. Its head comes first and gives the remaining length.
-    private mutating func gather(_ bytes: RawSpan, used: inout Int) -> Found {
+    private mutating func bufferPartialFrame(_ bytes: RawSpan, used: inout Int) -> HeadResult {
         while true {
-            switch Self.head(kept.bytes) {
-            case .wrong: return .wrong
+            switch Self.parseHead(buffered.bytes) {
+            case .invalid: return .invalid
             case .needMore:
                 guard used < bytes.count else { return .needMore }
-                kept.append(bytes[used])
+                buffered.append(bytes[used])
                 used += 1
             case .whole(let found):
-                let missing = found.headBytes + found.payloadBytes - kept.count
+                let missing = found.headBytes + found.payloadBytes - buffered.count
                 let taken = min(missing, bytes.count - used)
-                kept.append(bytes: bytes.extracting(used..<used + taken))
+                buffered.append(bytes: bytes.extracting(used..<used + taken))
                 used += taken
                 return taken == missing ? .whole(found) : .needMore
             }
         }
     }
 
-    private enum Found { case needMore, wrong, whole(Head) }
+    private enum HeadResult { case needMore, invalid, whole(Head) }
 
-    private static func head(_ bytes: RawSpan) -> Found {
+    private static func parseHead(_ bytes: RawSpan) -> HeadResult {
         guard bytes.count >= 2 else { return .needMore }
         let first = bytes[0]
         let second = bytes[1]
         // Reserved bits, and a mask, which a server's frames must not have.
-        guard first & 0x70 == 0, second & 0x80 == 0 else { return .wrong }
+        guard first & 0x70 == 0, second & 0x80 == 0 else { return .invalid }
         let opcode = first & 0x0F
         let isFinal = first & 0x80 != 0
         switch opcode {
         case Opcode.continuation, Opcode.text, Opcode.binary: break
         case Opcode.close, Opcode.ping, Opcode.pong:
-            guard isFinal, second <= UInt8(controlBytesMax) else { return .wrong }
-        default: return .wrong
+            guard isFinal, second <= UInt8(controlBytesMax) else { return .invalid }
+        default: return .invalid
         }
         var payload = Int(second)
         let lengthBytes =
@@ -115,8 +115,8 @@ struct WebSocketReader {
         guard bytes.count >= 2 + lengthBytes else { return .needMore }
         if lengthBytes > 0 {
             var length: UInt64 = 0
-            for place in 0..<lengthBytes { length = length << 8 | UInt64(bytes[2 + place]) }
-            guard length <= UInt64(messageBytesMax) else { return .wrong }
+            for index in 0..<lengthBytes { length = length << 8 | UInt64(bytes[2 + index]) }
+            guard length <= UInt64(messageBytesMax) else { return .invalid }
             payload = Int(length)
         }
         return .whole(
@@ -127,7 +127,7 @@ struct WebSocketReader {
 
     /// Handles the frame that `bytes` end with. A fragment that does not complete its message needs
     /// more input.
-    private mutating func understand(_ head: Head, _ bytes: RawSpan, consumed: Int) -> Step {
+    private mutating func handleFrame(_ head: Head, in bytes: RawSpan, consumed: Int) -> Step {
         let payload = bytes.count - head.payloadBytes..<bytes.count
         var step = Step(kind: .message, consumed: consumed, data: payload)
         switch head.opcode {
@@ -143,7 +143,7 @@ struct WebSocketReader {
             message.append(bytes: bytes.extracting(payload))
             isInMessage = !head.isFinal
             guard head.isFinal else { return Step(kind: .needMore, consumed: consumed) }
-            step.gathered = message
+            step.assembled = message
             step.data = message.indices
             message = []
         }

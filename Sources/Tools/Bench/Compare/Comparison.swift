@@ -11,8 +11,8 @@ struct Comparison {
 
     static func read(_ paths: [String]) throws(UsageError) -> Comparison {
         var results: [SavedResult] = []
-        for path in paths { results.append(try result(at: path)) }
-        guard results.allSatisfy({ $0.isJudged == results[0].isJudged }) else {
+        for path in paths { results.append(try loadResult(at: path)) }
+        guard results.allSatisfy({ $0.hasVerdicts == results[0].hasVerdicts }) else {
             throw UsageError(
                 "--compare: results of measure and verify have other figures than those of other "
                     + "commands; beside another server, measure Needletail with push too")
@@ -28,8 +28,8 @@ struct Comparison {
         }
     }
 
-    private static func result(at path: String) throws(UsageError) -> SavedResult {
-        let quoted = Values.quoted(path)
+    private static func loadResult(at path: String) throws(UsageError) -> SavedResult {
+        let quoted = OptionValues.quoted(path)
         guard let bytes = try? FileBytes.read(path, bytesMax: fileBytesMax) else {
             throw UsageError("--compare: \(quoted) cannot be read; check its name and its owner")
         }
@@ -42,7 +42,7 @@ struct Comparison {
             json, fileName: String(file.hasSuffix(".json") ? file.dropLast(5) : file))
     }
 
-    // MARK: The answer
+    // MARK: The conclusion
 
     /// The curves of the runs that have one.
     func curves(of subject: SavedResult.Subject) -> [Chart.Curve] {
@@ -52,11 +52,11 @@ struct Comparison {
     /// Pushes decide a comparison, if any run has them.
     var mainSubject: SavedResult.Subject { curves(of: .push).isEmpty ? .request : .push }
 
-    var answer: String {
+    var conclusion: String {
         let unranked = results.filter { !$0.canBeRanked }.map(\.name)
         var sentences = [ranking]
         if !unranked.isEmpty {
-            sentences.append("\(Cells.enumeration(unranked)) can't be ranked.")
+            sentences.append("\(TextFormat.joinedWithAnd(unranked)) can't be ranked.")
         }
         if results.contains(where: { $0.roundTripMs != nil }) {
             sentences.append("The times include each run's network.")
@@ -64,7 +64,7 @@ struct Comparison {
         return sentences.joined(separator: " ")
     }
 
-    /// Ranks the runs by their whole p99, as a user at the generator's place would see it.
+    /// Ranks the runs by their whole p99, as a user at the generator's location would see it.
     private var ranking: String {
         let subject = mainSubject
         let candidates = results.filter(\.canBeRanked)
@@ -75,25 +75,25 @@ struct Comparison {
             candidates
             .compactMap { result in result.curves[subject]?["p99"].map { (result.name, $0) } }
             .sorted { $0.1 < $1.1 }
-        guard ranked.count > 1, let (fastest, leastNs) = ranked.first,
-            let (slowest, mostNs) = ranked.last
-        else { return "The figures of \(Cells.counted(Double(results.count), "run"))." }
+        guard ranked.count > 1, let (fastest, fastestNs) = ranked.first,
+            let (slowest, slowestNs) = ranked.last
+        else { return "The figures of \(TextFormat.counted(Double(results.count), "run"))." }
         let arrive = subject == .push ? "pushes arrive" : "replies come"
-        let leaders = ranked.filter { Double($0.1) <= Self.equalRatioMax * Double(leastNs) }
-        let within = "within \(Cells.milliseconds(leaders.last?.1 ?? leastNs))."
-        let names = Cells.enumeration(leaders.map(\.0))
+        let leaders = ranked.filter { Double($0.1) <= Self.equalRatioMax * Double(fastestNs) }
+        let within = "within \(TextFormat.milliseconds(leaders.last?.1 ?? fastestNs))."
+        let names = TextFormat.joinedWithAnd(leaders.map(\.0))
         if leaders.count == ranked.count {
             return "\(names) are about equally fast: 99 % of their \(arrive) \(within)"
         }
         let best =
             leaders.count == 1
             ? "\(fastest) is the fastest: 99 % of its" : "\(names) are the fastest: 99 % of their"
-        return "\(best) \(arrive) \(within) \(slowest) needs \(Cells.milliseconds(mostNs))."
+        return "\(best) \(arrive) \(within) \(slowest) needs \(TextFormat.milliseconds(slowestNs))."
     }
 
     // MARK: The table
 
-    /// The figures of each row, with a cell for each result. A row that only a later result has
+    /// The values of each row, with a cell for each result. A row that only a later result has
     /// follows the row that it follows there.
     var rows: [(name: String, cells: [SavedResult.Cell?])] {
         var names: [String] = []
@@ -108,9 +108,9 @@ struct Comparison {
                 next += 1
             }
         }
-        let rows = names.map { name in (name: name, cells: results.map { $0.cell(name) }) }
+        let rows = names.map { name in (name: name, cells: results.map { $0.cell(inRow: name) }) }
         return rows.filter { row in
-            results[0].isJudged || row.cells.contains { ($0?.number ?? 0) != 0 }
+            results[0].hasVerdicts || row.cells.contains { ($0?.number ?? 0) != 0 }
         }
     }
 
@@ -124,18 +124,20 @@ struct Comparison {
         }
         let widths = table[0].indices.map { column in table.map { $0[column].count }.max() ?? 0 }
         let lines = table.map { row in
-            let figures = zip(row, widths).dropFirst().map { Cells.right($0, $1 + 3) }
-            return Cells.left(row[0], widths[0] + 1) + figures.joined()
+            let values = zip(row, widths).dropFirst().map {
+                TextFormat.alignRight($0, width: $1 + 3)
+            }
+            return TextFormat.alignLeft(row[0], width: widths[0] + 1) + values.joined()
         }
-        return [[answer], lines, results.map(\.summary)]
+        return [[conclusion], lines, results.map(\.summary)]
             .map { $0.joined(separator: "\n") + "\n" }.joined(separator: "\n")
     }
 
-    /// The second figure divided by the first.
+    /// The second value divided by the first.
     private static func ratio(_ cells: [SavedResult.Cell?]) -> String {
         guard let first = cells[0]?.number, let second = cells[1]?.number, first != 0 else {
             return "-"
         }
-        return Cells.decimals(second / first, 2)
+        return TextFormat.decimal(second / first, digits: 2)
     }
 }

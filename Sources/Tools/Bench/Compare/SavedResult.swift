@@ -1,12 +1,12 @@
 /// A result that `--json` has written, as far as a comparison needs it. The file may be anybody's,
 /// so each text is made printable and each number is bounded.
 struct SavedResult {
-    /// One figure, as the table shows it.
+    /// One metric, as the table shows it.
     struct Cell {
         let row: String
         let text: String
         var number: Double?
-        /// nil if the figure is not judged or has passed.
+        /// nil if the metric is not judged or has passed.
         var verdict: Verdict?
     }
 
@@ -15,7 +15,7 @@ struct SavedResult {
 
     var name: String
     /// Whether it is a result of `measure` or `verify`.
-    let isJudged: Bool
+    let hasVerdicts: Bool
     /// The command, the target and the machine.
     let description: String
     /// The workload of the main measurement; empty in the files of 1.2.0.
@@ -37,32 +37,37 @@ struct SavedResult {
 
     init(_ json: JSONValue, fileName: String) {
         let label = json["label"]?.string ?? ""
-        name = Values.printable(label.isEmpty ? fileName : label, lengthMax: Self.nameLengthMax)
-        isJudged = json["lines"] != nil
+        name = OptionValues.printable(
+            label.isEmpty ? fileName : label, lengthMax: Self.nameLengthMax)
+        hasVerdicts = json["lines"] != nil
         let isRemote = json["on_nodes_machine"] == .bool(false)
-        let machine = Self.text(json["machine"]).map { (isRemote ? "from " : "on ") + $0 }
-        description = [Self.text(json["command"]), Self.text(json["target"]), machine]
-            .compactMap { $0 }.joined(separator: ", ")
+        let machine = Self.printableText(json["machine"]).map { (isRemote ? "from " : "on ") + $0 }
+        description = [
+            Self.printableText(json["command"]), Self.printableText(json["target"]), machine,
+        ]
+        .compactMap { $0 }.joined(separator: ", ")
         let lines = json["lines"]?.elements ?? []
-        func line(_ promise: Promise) -> JSONValue? {
+        func line(for promise: Promise) -> JSONValue? {
             lines.first { $0["target"]?.string == promise.name }
         }
-        let main = line(.push) ?? line(.get) ?? json
-        load = Self.text(main["load"]) ?? ""
+        let main = line(for: .push) ?? line(for: .get) ?? json
+        load = Self.printableText(main["load"]) ?? ""
         let isLimited =
-            isJudged
+            hasVerdicts
             ? Self.verdict(of: main) == .unjudged : json["bottlenecks"]?.elements.first != nil
         canBeRanked = !isLimited && main["whole"] != .bool(false)
-        let notes = [canBeRanked ? nil : json["answer"], json["cause"]].compactMap(Self.text)
+        let notes = [canBeRanked ? nil : json["answer"], json["cause"]].compactMap(
+            Self.printableText)
         note = notes.isEmpty ? nil : notes.joined(separator: " ")
-        roundTripMs = Self.number(
+        roundTripMs = Self.boundedNumber(
             json["network"]?["round_trip_ms"] ?? json["figures"]?["network.round_trip"])
-        if isJudged { readVerdicts(json) } else { readFigures(json) }
+        if hasVerdicts { readVerdicts(json) } else { readMetrics(json) }
     }
 
     /// The load and the distance, which a reader must know beside a latency.
     var circumstances: [String] {
-        let distance = roundTripMs.map { "over a round trip of \(Cells.span($0 * 1e6))" } ?? ""
+        let distance =
+            roundTripMs.map { "over a round trip of \(TextFormat.duration(ns: $0 * 1e6))" } ?? ""
         return [load, distance].filter { !$0.isEmpty }
     }
 
@@ -72,17 +77,20 @@ struct SavedResult {
             + (note.map { " " + $0 } ?? "")
     }
 
-    func cell(_ row: String) -> Cell? { cells.first { $0.row == row } }
+    func cell(inRow row: String) -> Cell? { cells.first { $0.row == row } }
 
     // MARK: measure and verify
 
     private mutating func readVerdicts(_ json: JSONValue) {
         for line in json["lines"]?.elements ?? [] { read(line: line) }
         for (row, field) in [("round trip", "round_trip_ms"), ("jitter", "jitter_ms")] {
-            add(row, json["network"]?[field], unit: .ms)
+            addCell(row, value: json["network"]?[field], unit: .ms)
         }
-        for (name, value) in json["delays"]?["summary"]?.members ?? [] {
-            cells.append(Cell(row: Self.text(.string(name)) ?? "", text: Self.text(value) ?? "-"))
+        for (name, value) in json["delays"]?["summary"]?.fields ?? [] {
+            cells.append(
+                Cell(
+                    row: Self.printableText(.string(name)) ?? "",
+                    text: Self.printableText(value) ?? "-"))
         }
     }
 
@@ -92,19 +100,21 @@ struct SavedResult {
         let isPush = promise.name == Promise.push.name
         var row = promise.title
         if isPush || promise.name == Promise.get.name {
-            let latency = line["latencies_ns"]?.members.first.flatMap { Self.latency($0.1) }
+            let latency = line["latencies_ns"]?.fields.first.flatMap { Self.parseLatency($0.1) }
             curves[isPush ? .push : .request] = latency
-            if isPush { add("listeners", count: line["listeners"]) }
-            add(row + " p50", .milliseconds(ns: latency?["p50"].map { Double($0) }), unit: .ms)
+            if isPush { addCell("listeners", count: line["listeners"]) }
+            addCell(
+                row + " p50", value: .milliseconds(ns: latency?["p50"].map { Double($0) }),
+                unit: .ms)
             row += " p99"
         }
         let verdict = Self.verdict(of: line)
-        add(row, line["measured"], unit: promise.unit, verdict: verdict)
+        addCell(row, value: line["measured"], unit: promise.unit, verdict: verdict)
         guard line["network_ms"]?.number != nil, verdict != .unjudged else { return }
         if line["server_ms"]?.number == 0 {
             cells.append(Cell(row: row + ", server", text: "below the jitter"))
         } else {
-            add(row + ", server", line["server_ms"], unit: .ms)
+            addCell(row + ", server", value: line["server_ms"], unit: .ms)
         }
     }
 
@@ -114,52 +124,53 @@ struct SavedResult {
         return line["partial"] == .bool(true) ? .part : nil
     }
 
-    private mutating func add(
-        _ row: String, _ value: JSONValue?, unit: Promise.Unit, verdict: Verdict? = nil
+    private mutating func addCell(
+        _ row: String, value: JSONValue?, unit: Promise.Unit, verdict: Verdict? = nil
     ) {
-        let number = Self.number(value)
+        let number = Self.boundedNumber(value)
         guard number != nil || verdict != nil else { return }
-        let text = number.map { Verdicts.value($0, unit) } ?? "-"
+        let text = number.map { Verdicts.formatted($0, unit: unit) } ?? "-"
         cells.append(Cell(row: row, text: text, number: number, verdict: verdict))
     }
 
     // MARK: Other commands
 
-    private mutating func readFigures(_ json: JSONValue) {
-        for (name, value) in json["figures"]?.members ?? [] { add(name, count: value) }
-        let latencies = json["latencies_ns"]?.members ?? []
+    private mutating func readMetrics(_ json: JSONValue) {
+        for (name, value) in json["figures"]?.fields ?? [] { addCell(name, count: value) }
+        let latencies = json["latencies_ns"]?.fields ?? []
         for (latency, fields) in latencies {
-            for (name, value) in fields.members {
-                guard name != "count", let ns = Self.number(value) else { continue }
-                let row = Self.text(.string("\(latency) \(name)")) ?? ""
-                cells.append(Cell(row: row, text: Cells.time(ns), number: ns))
+            for (name, value) in fields.fields {
+                guard name != "count", let ns = Self.boundedNumber(value) else { continue }
+                let row = Self.printableText(.string("\(latency) \(name)")) ?? ""
+                cells.append(Cell(row: row, text: TextFormat.compactDuration(ns: ns), number: ns))
             }
         }
         if let (name, fields) = latencies.first {
-            curves[name == "delivery" ? .push : .request] = Self.latency(fields)
+            curves[name == "delivery" ? .push : .request] = Self.parseLatency(fields)
         }
     }
 
-    private mutating func add(_ row: String, count value: JSONValue?) {
-        guard let number = Self.number(value), let row = Self.text(.string(row)) else { return }
-        cells.append(Cell(row: row, text: Cells.value(number, .count), number: number))
+    private mutating func addCell(_ row: String, count value: JSONValue?) {
+        guard let number = Self.boundedNumber(value), let row = Self.printableText(.string(row))
+        else { return }
+        cells.append(Cell(row: row, text: TextFormat.value(number, .count), number: number))
     }
 
     // MARK: Values
 
-    private static func text(_ value: JSONValue?) -> String? {
-        value?.string.map { Values.printable($0, lengthMax: textLengthMax) }
+    private static func printableText(_ value: JSONValue?) -> String? {
+        value?.string.map { OptionValues.printable($0, lengthMax: textLengthMax) }
     }
 
-    private static func number(_ value: JSONValue?) -> Double? {
+    private static func boundedNumber(_ value: JSONValue?) -> Double? {
         value?.number.flatMap { abs($0) <= numberMax ? $0 : nil }
     }
 
     /// nil without samples, as in the files of 1.2.0.
-    private static func latency(_ json: JSONValue) -> Report.Latency? {
+    private static func parseLatency(_ json: JSONValue) -> Report.Latency? {
         var histogram = Histogram()
         for bucket in (json["buckets"]?.elements ?? []).prefix(Histogram.bucketCount) {
-            let pair = bucket.elements.compactMap(number).compactMap { UInt64(exactly: $0) }
+            let pair = bucket.elements.compactMap(boundedNumber).compactMap { UInt64(exactly: $0) }
             guard pair.count == 2, pair[1] > 0 else { return nil }
             histogram.record(pair[0], times: pair[1])
         }

@@ -21,16 +21,18 @@ final class HandshakeProbe {
     }
 
     /// Records the handshakes that have ended, and begins another one.
-    func step(nowNs: UInt64) {
+    func collectAndStartHandshake(nowNs: UInt64) {
         pending.removeAll { handshake in
-            guard hasEnded(handshake.fd, afterNs: nowNs - handshake.beganNs) else { return false }
+            guard recordIfEnded(handshake.fd, afterNs: nowNs - handshake.beganNs) else {
+                return false
+            }
             close(handshake.fd)
             return true
         }
-        if let fd = try? peer.connect(number: 0, waits: false) { pending.append((fd, nowNs)) }
+        if let fd = try? peer.connect(sourceIndex: 0, waits: false) { pending.append((fd, nowNs)) }
     }
 
-    private func hasEnded(_ fd: Int32, afterNs: UInt64) -> Bool {
+    private func recordIfEnded(_ fd: Int32, afterNs: UInt64) -> Bool {
         let info = tcp_info(of: fd)
         let isWaiting = Int(info.tcpi_state) == TCP_SYN_SENT
         if isWaiting, afterNs < Self.lostNs { return false }

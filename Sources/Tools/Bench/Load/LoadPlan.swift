@@ -1,8 +1,8 @@
 /// The load that one thread must send.
 struct LoadPlan: Sendable {
-    enum Language: Sendable { case http, resp }
+    enum WireProtocol: Sendable { case http, resp }
 
-    var language = Language.http
+    var wireProtocol = WireProtocol.http
     var thread = 0
     var threads = 1
     /// The number of connections of this thread.
@@ -16,12 +16,12 @@ struct LoadPlan: Sendable {
 
     /// Requests per second of all threads together; nil means a closed loop.
     var rate: Double? = nil
-    /// A closed loop of events also waits for the listeners, who have so many threads.
+    /// A closed loop of events also waits for the subscribers, who have so many threads.
     var pacingThreads: Int? = nil
     var arrivals = Arrivals.Kind.poisson
 
     var keys = 1
-    var distribution = KeyChoice.Distribution.uniform
+    var distribution = KeyPicker.Distribution.uniform
     var zipfExponent = 0.99
     var seed: UInt64 = 1
 

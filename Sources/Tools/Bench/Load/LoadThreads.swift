@@ -1,7 +1,7 @@
 import Machine
 import Synchronization
 
-/// What the main thread reads of the figures of any load thread.
+/// What the main thread reads of the statistics of any load thread.
 protocol LoadStats: Sendable {
     init()
     mutating func merge(_ other: Self)
@@ -25,7 +25,7 @@ final class ThreadStatus<Stats: LoadStats>: Sendable {
     }
 }
 
-/// Threads that each count into figures of their own.
+/// Threads that each count into statistics of their own.
 struct LoadThreads<Stats: LoadStats>: ~Copyable {
     let statuses: [ThreadStatus<Stats>]
     var threads: [ThreadHandle] = []

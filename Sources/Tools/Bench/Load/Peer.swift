@@ -14,7 +14,7 @@ struct Peer: Sendable {
     let host: String
     /// nil: plain text.
     var tls: TLSOptions?
-    /// How many connections `open(indices:…)` should be given at a time.
+    /// How many connections `openConnections(indices:…)` should be given at a time.
     var batchSize = 1
 
     /// Over a network, 5,000 connections would take minutes if each waited for the one before.
@@ -26,7 +26,7 @@ struct Peer: Sendable {
     static func resolve(host: String, port: UInt16, sources: Int) throws(SystemError) -> Peer {
         guard let address = try? SocketAddress.resolve(host: host, port: port) else {
             throw SystemError(
-                "no address for \(Values.quoted(host))", 0,
+                "no address for \(OptionValues.quoted(host))", 0,
                 hint: "check the name, or give an address such as 127.0.0.1:6660")
         }
         if sources > 1, !address.text.hasPrefix("127.") {
@@ -44,7 +44,7 @@ struct Peer: Sendable {
     }
 
     var isListening: Bool {
-        guard let fd = try? connect(number: 0) else { return false }
+        guard let fd = try? connect(sourceIndex: 0) else { return false }
         close(fd)
         return true
     }
@@ -58,21 +58,23 @@ struct Peer: Sendable {
     }
 
     /// Makes a connection, and then its TLS session at `index`.
-    func open(number: Int, index: Int, secure: SecureConnections?) throws(SystemError) -> Int32 {
-        let fd = try connect(number: number)
-        try secure?.shakeHands(UInt32(index), fd: fd)
+    func openConnection(sourceIndex: Int, index: Int, secure: SecureConnections?)
+        throws(SystemError) -> Int32
+    {
+        let fd = try connect(sourceIndex: sourceIndex)
+        try secure?.handshake(UInt32(index), fd: fd)
         return fd
     }
 
     /// Makes several connections at once, with a thread for each. Returns them in the same order.
-    func open(
-        indices: Range<Int>, secure: SecureConnections?, number: (_ index: Int) -> Int
+    func openConnections(
+        indices: Range<Int>, secure: SecureConnections?, sourceIndex: (_ index: Int) -> Int
     ) -> [Result<Int32, SystemError>] {
         let attempts = indices.map { index in
-            let number = number(index)
+            let source = sourceIndex(index)
             let work: @Sendable () -> Result<Int32, SystemError> = {
                 Result { () throws(SystemError) in
-                    try open(number: number, index: index, secure: secure)
+                    try openConnection(sourceIndex: source, index: index, secure: secure)
                 }
             }
             return (
@@ -83,17 +85,17 @@ struct Peer: Sendable {
         return attempts.map { $0.task?.wait() ?? $0.work() }
     }
 
-    /// Splits `count` connections into batches for `open(indices:…)`. The first is alone, so that
-    /// a wrong target fails once.
+    /// Splits `count` connections into batches for `openConnections(indices:…)`. The first is
+    /// alone, so that a wrong target fails once.
     func batches(of count: Int) -> [Range<Int>] {
         guard count > 0 else { return [] }
         let rest = stride(from: 1, to: count, by: batchSize)
         return [0..<1] + rest.map { $0..<min($0 + batchSize, count) }
     }
 
-    /// A connected socket, by a plain connect(2). `number` chooses the source address. Unless
+    /// A connected socket, by a plain connect(2). `sourceIndex` chooses the source address. Unless
     /// it `waits`, the socket is non-blocking and may still be connecting.
-    func connect(number: Int, waits: Bool = true) throws(SystemError) -> Int32 {
+    func connect(sourceIndex: Int, waits: Bool = true) throws(SystemError) -> Int32 {
         let fd = address.makeSocket()
         guard fd >= 0 else {
             throw SystemError(
@@ -107,19 +109,21 @@ struct Peer: Sendable {
             // server.
             SocketOption.enable(Self.bindAddressNoPort, level: Int32(IPPROTO_IP), on: fd)
             // An IPv4 address may be written as one number.
-            let source = String(0x7f01_0001 + number % sources)
+            let source = String(0x7f01_0001 + sourceIndex % sources)
             guard (try? SocketAddress.resolve(host: source, port: 0))?.bind(fd) == true else {
-                throw failed(fd, "bind for")
+                throw closeAfterFailure(fd, call: "bind for")
             }
         }
         if address.connect(fd) { return fd }
         if !waits, errno == EINPROGRESS { return fd }
-        guard errno == EINTR, Self.isConnected(fd) else { throw failed(fd, "connect to") }
+        guard errno == EINTR, Self.waitUntilConnected(fd) else {
+            throw closeAfterFailure(fd, call: "connect to")
+        }
         return fd
     }
 
     /// Waits for an interrupted connect to finish: it continues in the background.
-    private static func isConnected(_ fd: Int32) -> Bool {
+    private static func waitUntilConnected(_ fd: Int32) -> Bool {
         var wanted = pollfd(fd: fd, events: Int16(POLLOUT), revents: 0)
         while unsafe poll(&wanted, 1, Int32(connectTimeoutSeconds * 1000)) < 0, errno == EINTR {}
         let code = SocketOption.takeError(of: fd)
@@ -127,7 +131,7 @@ struct Peer: Sendable {
         return errno == 0
     }
 
-    private func failed(_ fd: Int32, _ call: String) -> SystemError {
+    private func closeAfterFailure(_ fd: Int32, call: String) -> SystemError {
         let code = errno == EINPROGRESS ? ETIMEDOUT : errno
         close(fd)
         let hint =

@@ -10,17 +10,21 @@ struct Refusal: Sendable {
         self.status = status
         let text = JSONValue.parse(body)?["error"]?.string ?? String(decoding: body, as: UTF8.self)
         // The reason goes to a terminal, so it ends before any control character.
-        reason = String(text.prefix(Self.reasonCharactersMax).prefix { Values.isLine(String($0)) })
+        reason = String(
+            text.prefix(Self.reasonCharactersMax).prefix {
+                OptionValues.isPrintableLine(String($0))
+            })
     }
 
     /// As in `refused with 429: Too many requests`.
     var text: String {
-        let why = reason.isEmpty && status == 308 ? "try https://" : reason
-        return "refused" + (status > 0 ? " with \(status)" : "") + (why.isEmpty ? "" : ": \(why)")
+        let reason = reason.isEmpty && status == 308 ? "try https://" : reason
+        return "refused" + (status > 0 ? " with \(status)" : "")
+            + (reason.isEmpty ? "" : ": \(reason)")
     }
 
     func text(count: UInt64, of noun: String) -> String {
-        "\(Cells.counted(Double(count), noun)) \(count == 1 ? "was" : "were") \(text)"
+        "\(TextFormat.counted(Double(count), noun)) \(count == 1 ? "was" : "were") \(text)"
     }
 }
 

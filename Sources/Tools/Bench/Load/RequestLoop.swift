@@ -27,7 +27,7 @@ struct RequestLoop: ~Copyable {
         var isSending = false
         /// The replies have arrived, but the driver has not yet reported the send's completion.
         var isFreeAfterSend = false
-        var owed: Int32 = 0
+        var pendingCount: Int32 = 0
         var next: Int32 = 0
         var freeNs: UInt64 = 0
         var sentNs: UInt64 = 0
@@ -36,8 +36,8 @@ struct RequestLoop: ~Copyable {
     }
 
     /// How often connections are checked for overdue replies.
-    private static let sweepNs: UInt64 = 100_000_000
-    /// How often a paced writer looks at its listeners, and how long it waits for a lost event.
+    private static let timeoutCheckNs: UInt64 = 100_000_000
+    /// How often a paced writer checks its subscribers, and how long it waits for a lost event.
     private static let paceNs: UInt64 = 100_000
     private static let paceNsMax: UInt64 = 1_000_000_000
 
@@ -45,8 +45,8 @@ struct RequestLoop: ~Copyable {
     private let peer: Peer
     private let driver: Driver
     private let secure: SecureConnections?
-    private(set) var stats = ThreadStats()
-    private let status: ThreadStatus<ThreadStats>
+    private(set) var stats = SenderStats()
+    private let status: ThreadStatus<SenderStats>
     private let control: RunControl
     private let events: EventLog?
 
@@ -67,28 +67,29 @@ struct RequestLoop: ~Copyable {
     private var freeSinceNs: UInt64 = 0
     private var lastReplyNs: UInt64 = .max
 
-    private var known = KnownHead()
+    private var headCache = ReplyHeadCache()
     private var random: Random
-    private var keys: KeyChoice
+    private var keys: KeyPicker
     private var arrivals: Arrivals
     private var fromNs: UInt64 = .max
     private var untilNs: UInt64 = .max
-    private var sweepAtNs: UInt64 = 0
+    private var timeoutCheckAtNs: UInt64 = 0
     private var isSending = false
     private var isMeasuring = false
-    private var begun: UInt64 = 0
+    private var sentCount: UInt64 = 0
     private var hasWritten = false
-    private var owedTotal = 0
+    private var pendingTotal = 0
     private var openCount = 0
     private var processorAtStart = ProcessorTime()
 
     static func make(
         plan: LoadPlan, peer: Peer, driver: Driver, read: consuming RequestTemplate,
         write: consuming RequestTemplate, events: EventLog?,
-        status: ThreadStatus<ThreadStats>, control: RunControl
+        status: ThreadStatus<SenderStats>, control: RunControl
     ) throws(SystemError) -> RequestLoop {
         let batchBytes = plan.pipeline * max(read.count, write.count)
-        let outBytes = peer.tls != nil ? SecureConnections.room(for: batchBytes) : batchBytes
+        let outBytes =
+            peer.tls != nil ? SecureConnections.encryptedSize(for: batchBytes) : batchBytes
         let slots = try PagedArray(count: plan.connections) { _ in Slot() }
         let out = try PagedArray<UInt8>(count: plan.connections * outBytes)
         return RequestLoop(
@@ -99,7 +100,7 @@ struct RequestLoop: ~Copyable {
     private init(
         plan: LoadPlan, peer: Peer, driver: Driver, read: consuming RequestTemplate,
         write: consuming RequestTemplate, events: EventLog?,
-        status: ThreadStatus<ThreadStats>, control: RunControl,
+        status: ThreadStatus<SenderStats>, control: RunControl,
         outBytes: Int, slots: consuming PagedArray<Slot>, out: consuming PagedArray<UInt8>
     ) {
         self.plan = plan
@@ -121,7 +122,7 @@ struct RequestLoop: ~Copyable {
         self.outBytes = outBytes
         let own = plan.seed &+ UInt64(plan.thread) &* 0x1_0000_0001
         random = Random(seed: own)
-        keys = KeyChoice(
+        keys = KeyPicker(
             plan.distribution, count: plan.keys, exponent: plan.zipfExponent, thread: plan.thread,
             threads: plan.threads)
         arrivals = Arrivals(
@@ -135,11 +136,11 @@ struct RequestLoop: ~Copyable {
     /// and later failures are merely counted.
     mutating func connect() throws(SystemError) {
         let first = plan.thread * plan.connections
-        for batch in peer.batches(of: plan.connections) where !Interrupt.hasCome {
-            let outcomes = peer.open(indices: batch, secure: secure) { first + $0 }
+        for batch in peer.batches(of: plan.connections) where !Interrupt.wasReceived {
+            let outcomes = peer.openConnections(indices: batch, secure: secure) { first + $0 }
             for (index, outcome) in zip(batch, outcomes) {
                 switch outcome {
-                case .success(let fd): adopt(fd, at: index)
+                case .success(let fd): attachSocket(fd, at: index)
                 case .failure(let error) where index == 0: throw error
                 case .failure: stats.connectFailures += 1
                 }
@@ -157,22 +158,26 @@ struct RequestLoop: ~Copyable {
             startNs: startNs, random: Random(seed: random.next()))
         isSending = true
         var nowNs = waitForStart(startNs)
-        sweepAtNs = nowNs + Self.sweepNs
-        beginMeasuringIfDue(nowNs)
+        timeoutCheckAtNs = nowNs + Self.timeoutCheckNs
+        startMeasuringIfDue(at: nowNs)
         for index in 0..<plan.connections where slots[index].state == .open {
-            markFree(index, nowNs)
+            markFree(index, at: nowNs)
         }
         while true {
-            if plan.rate != nil { nowNs = sendDue(nowNs) } else { sendPaced(nowNs) }
-            let batch = unsafe driver.waitForCompletions(timeoutNs: waitNs(nowNs))
-            for place in 0..<batch.count { unsafe act(on: batch[place]) }
+            if plan.rate != nil {
+                nowNs = sendDueRequests(at: nowNs)
+            } else {
+                sendPacedEvents(at: nowNs)
+            }
+            let batch = unsafe driver.waitForCompletions(timeoutNs: waitTimeoutNs(at: nowNs))
+            for position in 0..<batch.count { unsafe handle(batch[position]) }
             nowNs = Clock.monotonicNs()
             status.progress.store(stats.replied, ordering: .relaxed)
-            beginMeasuringIfDue(nowNs)
-            if nowNs >= sweepAtNs { sweep(nowNs) }
-            if hasEnded(nowNs) { break }
+            startMeasuringIfDue(at: nowNs)
+            if nowNs >= timeoutCheckAtNs { checkTimeouts(at: nowNs) }
+            if checkForEnd(at: nowNs) { break }
         }
-        finish(Clock.monotonicNs())
+        recordUnfinishedRequests(at: Clock.monotonicNs())
     }
 
     private func waitForStart(_ startNs: UInt64) -> UInt64 {
@@ -183,7 +188,7 @@ struct RequestLoop: ~Copyable {
         }
     }
 
-    private mutating func beginMeasuringIfDue(_ nowNs: UInt64) {
+    private mutating func startMeasuringIfDue(at nowNs: UInt64) {
         guard !isMeasuring, nowNs >= fromNs else { return }
         isMeasuring = true
         stats.startNs = fromNs
@@ -191,52 +196,52 @@ struct RequestLoop: ~Copyable {
     }
 
     /// How long the loop may wait for completions before other work is due.
-    private func waitNs(_ nowNs: UInt64) -> UInt64 {
-        var dueNs = min(sweepAtNs, isSending ? untilNs : .max)
+    private func waitTimeoutNs(at nowNs: UInt64) -> UInt64 {
+        var dueNs = min(timeoutCheckAtNs, isSending ? untilNs : .max)
         if isSending, idleCount > 0 {
             dueNs = min(dueNs, plan.rate != nil ? arrivals.nextNs : nowNs + Self.paceNs)
         }
         return dueNs > nowNs ? dueNs - nowNs : 0
     }
 
-    private mutating func hasEnded(_ nowNs: UInt64) -> Bool {
+    private mutating func checkForEnd(at nowNs: UInt64) -> Bool {
         if control.interrupted.load(ordering: .relaxed), untilNs > nowNs {
             untilNs = nowNs
         }
         if isSending {
-            guard nowNs >= untilNs || isSpent else { return false }
+            guard nowNs >= untilNs || hasReachedRequestLimit else { return false }
             isSending = false
             stats.endNs = min(nowNs, untilNs)
             stats.processor = .now().since(processorAtStart)
         }
-        let isBehind = plan.rate != nil && arrivals.nextNs < untilNs && !isSpent
-        if owedTotal == 0, !isBehind {
+        let isBehind = plan.rate != nil && arrivals.nextNs < untilNs && !hasReachedRequestLimit
+        if pendingTotal == 0, !isBehind {
             // A run with a request limit ends with its last reply.
-            if plan.requestsMax != nil { endByNumber(nowNs) }
+            if plan.requestsMax != nil { recordEndOfLimitedRun(at: nowNs) }
             return true
         }
         let lastNs = untilNs == .max ? UInt64.max : untilNs + plan.drainNs
         return nowNs >= lastNs
     }
 
-    private mutating func endByNumber(_ nowNs: UInt64) {
+    private mutating func recordEndOfLimitedRun(at nowNs: UInt64) {
         stats.endNs = nowNs
         stats.processor = .now().since(processorAtStart)
     }
 
-    private var isSpent: Bool { plan.requestsMax.map { begun >= $0 } ?? false }
+    private var hasReachedRequestLimit: Bool { plan.requestsMax.map { sentCount >= $0 } ?? false }
 
     /// Records the wait of unanswered requests as their latency. Omitting them would flatter the
     /// server.
-    private mutating func finish(_ nowNs: UInt64) {
+    private mutating func recordUnfinishedRequests(at nowNs: UInt64) {
         for index in 0..<plan.connections where slots[index].state == .open {
             stats.retransmissions += UInt64(tcp_info(of: slots[index].fd).tcpi_total_retrans)
         }
-        for index in 0..<plan.connections where slots[index].owed > 0 {
-            stats.unfinished += UInt64(slots[index].owed)
-            giveUp(index, nowNs)
+        for index in 0..<plan.connections where slots[index].pendingCount > 0 {
+            stats.unfinished += UInt64(slots[index].pendingCount)
+            abandonPending(on: index, at: nowNs)
         }
-        while plan.rate != nil, arrivals.nextNs < untilNs, !isSpent {
+        while plan.rate != nil, arrivals.nextNs < untilNs, !hasReachedRequestLimit {
             if arrivals.nextNs >= fromNs {
                 stats.reads.record(nowNs - arrivals.nextNs)
                 if idleCount == 0 { stats.connectionWait.record(nowNs - arrivals.nextNs) }
@@ -244,43 +249,44 @@ struct RequestLoop: ~Copyable {
                 stats.intended += 1
             }
             arrivals.advance()
-            begun += 1
+            sentCount += 1
         }
     }
 
     // MARK: Completions
 
-    private mutating func act(on completion: Completion) {
+    private mutating func handle(_ completion: Completion) {
         let index = Int(completion.index)
         switch completion.kind {
-        case .received: received(completion)
-        case .sent: sent(index, completion.result)
-        case .ended: ended(index)
+        case .received: handleReceive(completion)
+        case .sent: handleSendCompletion(on: index, result: completion.result)
+        case .ended: handleDisconnect(on: index)
         case .closed:
             slots[index].state = .none
-            if isSending || plan.rate != nil { reopen(index) }
+            if isSending || plan.rate != nil { reconnect(index) }
         case .woken, .accepted, .acceptStopped: break
         }
     }
 
-    private mutating func received(_ completion: Completion) {
+    private mutating func handleReceive(_ completion: Completion) {
         let index = Int(completion.index)
         // The driver lends the buffer until it is recycled.
         let start = unsafe driver.address(ofBuffer: completion.buffer)
         let bytes = unsafe RawSpan(unsafeBuffer: .init(start: start, count: Int(completion.result)))
         if let secure {
-            secure.receive(completion.index, bytes)
-            while slots[index].state == .open, let (plain, count) = secure.decrypt(completion.index)
+            secure.feedCiphertext(on: completion.index, bytes)
+            while slots[index].state == .open,
+                let (plain, count) = secure.decryptNextRecord(completion.index)
             {
-                take(index, plain.bytes.extracting(first: count))
+                parseReplies(on: index, from: plain.bytes.extracting(first: count))
             }
         } else if slots[index].state == .open {
-            take(index, bytes)
+            parseReplies(on: index, from: bytes)
         }
         driver.recycleBuffer(completion.buffer)
     }
 
-    private mutating func take(_ index: Int, _ bytes: RawSpan) {
+    private mutating func parseReplies(on index: Int, from bytes: RawSpan) {
         let nowNs = Clock.monotonicNs()
         stats.bytesIn &+= UInt64(bytes.count)
         let gapNs = nowNs - min(lastReplyNs, nowNs)
@@ -290,41 +296,43 @@ struct RequestLoop: ~Copyable {
         while used < bytes.count {
             let rest = bytes.extracting(droppingFirst: used)
             let step: ReplyStep
-            if plan.language == .http {
-                step = slots[index].http.next(rest, known: &known)
+            if plan.wireProtocol == .http {
+                step = slots[index].http.parse(rest, cache: &headCache)
             } else {
-                step = slots[index].resp.next(rest)
+                step = slots[index].resp.parse(rest)
             }
             used += step.consumed
             switch step.kind {
             case .needMore, .piece: continue
             case .reply:
-                guard slots[index].owed > 0 else { return violated(index) }
-                if answered(index, nowNs) { continue }
+                guard slots[index].pendingCount > 0 else { return handleViolation(on: index) }
+                if recordReply(on: index, at: nowNs) { continue }
                 // The body says why, and so does the line of a RESP error.
-                let text = rest.extracting(plan.language == .http ? step.body : 0..<step.consumed)
+                let text = rest.extracting(
+                    plan.wireProtocol == .http ? step.body : 0..<step.consumed)
                 let status = Int(slots[index].http.status)
                 if pending[index * plan.pipeline + Int(slots[index].next) - 1].isWrite {
-                    refusedWrite(status: status, Array(text))
+                    handleRefusedWrite(status: status, body: Array(text))
                 } else {
                     stats.refusedReads.add(status: status, body: Array(text))
                 }
-            case .violation: return violated(index)
+            case .violation: return handleViolation(on: index)
             }
         }
-        if slots[index].owed == 0, slots[index].next > 0 {
+        if slots[index].pendingCount == 0, slots[index].next > 0 {
             slots[index].next = 0
-            guard slots[index].http.isLast else { return markFree(index, nowNs) }
+            guard slots[index].http.isLast else { return markFree(index, at: nowNs) }
             stats.closedAfterReply += 1
             close(index)
         }
     }
 
     /// Stops the run if a refusal of a write will last. A server that is busy may recover.
-    private mutating func refusedWrite(status: Int, _ text: [UInt8]) {
+    private mutating func handleRefusedWrite(status: Int, body text: [UInt8]) {
         stats.refusedWrites.add(status: status, body: text)
         let lasts =
-            plan.language == .http ? status != 429 && (status < 500 || status == 507) : !hasWritten
+            plan.wireProtocol == .http
+            ? status != 429 && (status < 500 || status == 507) : !hasWritten
         guard lasts, stats.failure == nil else { return }
         let hint = status == 401 ? "; give --user or --header" : ""
         stats.failure = "a write was \(Refusal(status: status, body: text).text)" + hint
@@ -333,14 +341,14 @@ struct RequestLoop: ~Copyable {
 
     /// Returns false if the request was refused.
     @inline(__always)
-    private mutating func answered(_ index: Int, _ nowNs: UInt64) -> Bool {
+    private mutating func recordReply(on index: Int, at nowNs: UInt64) -> Bool {
         let request = pending[index * plan.pipeline + Int(slots[index].next)]
         slots[index].next &+= 1
-        slots[index].owed &-= 1
-        owedTotal &-= 1
+        slots[index].pendingCount &-= 1
+        pendingTotal &-= 1
         if nowNs >= fromNs, nowNs < untilNs { stats.replied &+= 1 }
         let digit: Int
-        if plan.language == .http {
+        if plan.wireProtocol == .http {
             digit = min(Int(slots[index].http.status) / 100, 5)
         } else {
             digit = slots[index].resp.isError ? 5 : 2
@@ -358,18 +366,18 @@ struct RequestLoop: ~Copyable {
         guard request.isWrite else {
             return digit == 2 || slots[index].http.status == 404 || slots[index].http.status == 304
         }
-        events?.answered(request.event, isSuccess: digit == 2)
+        events?.recordReply(forEvent: request.event, isSuccess: digit == 2)
         if digit == 2 { hasWritten = true }
         return digit == 2
     }
 
-    private mutating func sent(_ index: Int, _ result: Int32) {
+    private mutating func handleSendCompletion(on index: Int, result: Int32) {
         slots[index].isSending = false
         guard slots[index].state == .open else { return }
-        if result < 0 { return ended(index) }
+        if result < 0 { return handleDisconnect(on: index) }
         if slots[index].isFreeAfterSend {
             slots[index].isFreeAfterSend = false
-            markFree(index, Clock.monotonicNs())
+            markFree(index, at: Clock.monotonicNs())
         }
     }
 
@@ -377,7 +385,7 @@ struct RequestLoop: ~Copyable {
 
     /// Marks a connection as free. It sends its next batch at once in a closed loop of requests,
     /// otherwise when one is due.
-    private mutating func markFree(_ index: Int, _ nowNs: UInt64) {
+    private mutating func markFree(_ index: Int, at nowNs: UInt64) {
         if slots[index].isSending {
             slots[index].isFreeAfterSend = true
             return
@@ -389,11 +397,12 @@ struct RequestLoop: ~Copyable {
             idleCount += 1
             return
         }
-        sendBatch(index, nowNs)
+        sendBatch(on: index, at: nowNs)
     }
 
-    /// Sends the next events of a closed loop, unless they would be too far ahead of the listeners.
-    private mutating func sendPaced(_ nowNs: UInt64) {
+    /// Sends the next events of a closed loop, unless they would be too far ahead of the
+    /// subscribers.
+    private mutating func sendPacedEvents(at nowNs: UInt64) {
         while idleCount > 0, let sent = events?.count, sent + plan.pipeline < EventLog.eventsMax {
             let index = Int(idle[idleCount - 1])
             if let threads = plan.pacingThreads, nowNs < slots[index].freeNs + Self.paceNsMax {
@@ -401,33 +410,35 @@ struct RequestLoop: ~Copyable {
                 guard ahead <= (plan.connections * plan.threads - 1) * plan.pipeline else { return }
             }
             idleCount -= 1
-            sendBatch(index, nowNs)
+            sendBatch(on: index, at: nowNs)
         }
     }
 
-    private mutating func sendBatch(_ index: Int, _ nowNs: UInt64) {
+    private mutating func sendBatch(on index: Int, at nowNs: UInt64) {
         guard isSending, nowNs < untilNs else { return }
         var count = plan.pipeline
         if let limit = plan.requestsMax {
-            guard begun < limit else { return }
-            count = min(count, Int(limit - begun))
+            guard sentCount < limit else { return }
+            count = min(count, Int(limit - sentCount))
         }
         let first = index * plan.pipeline
-        for place in 0..<count { pending[first + place].startNs = nowNs }
+        for position in 0..<count { pending[first + position].startNs = nowNs }
         if nowNs >= fromNs { stats.intended &+= UInt64(count) }
-        send(index, count, nowNs)
+        send(on: index, count: count, at: nowNs)
     }
 
     /// Sends due requests on free connections, in batches up to the pipeline depth. Returns the
     /// current time, because sending takes a while.
-    private mutating func sendDue(_ earlierNs: UInt64) -> UInt64 {
+    private mutating func sendDueRequests(at earlierNs: UInt64) -> UInt64 {
         var nowNs = earlierNs
-        while idleCount > 0, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs, !isSpent {
+        while idleCount > 0, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs,
+            !hasReachedRequestLimit
+        {
             let index = takeFreeConnection()
             let first = index * plan.pipeline
             var count = 0
             while count < plan.pipeline, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs,
-                plan.requestsMax.map({ begun + UInt64(count) < $0 }) ?? true
+                plan.requestsMax.map({ sentCount + UInt64(count) < $0 }) ?? true
             {
                 pending[first + count].startNs = arrivals.nextNs
                 if arrivals.nextNs >= fromNs {
@@ -439,7 +450,7 @@ struct RequestLoop: ~Copyable {
                 arrivals.advance()
                 count += 1
             }
-            send(index, count, nowNs)
+            send(on: index, count: count, at: nowNs)
             nowNs = Clock.monotonicNs()
         }
         return nowNs
@@ -448,31 +459,32 @@ struct RequestLoop: ~Copyable {
     /// Every connection in the idle list is open, because `close` removes its entry.
     private mutating func takeFreeConnection() -> Int {
         let position =
-            plan.usesAllConnections ? Int(random.below(UInt32(idleCount))) : idleCount - 1
+            plan.usesAllConnections ? Int(random.next(below: UInt32(idleCount))) : idleCount - 1
         let index = Int(idle[position])
         idleCount -= 1
         idle[position] = idle[idleCount]
         return index
     }
 
-    private mutating func send(_ index: Int, _ count: Int, _ nowNs: UInt64) {
-        begun &+= UInt64(count)
-        owedTotal &+= count
-        slots[index].owed = Int32(count)
+    private mutating func send(on index: Int, count: Int, at nowNs: UInt64) {
+        sentCount &+= UInt64(count)
+        pendingTotal &+= count
+        slots[index].pendingCount = Int32(count)
         slots[index].next = 0
         slots[index].sentNs = nowNs
         let isConstant = constant.count > 0
         let start = index * outBytes
-        var byteCount = isConstant ? count * read.count : render(index, count, at: start)
+        var byteCount =
+            isConstant ? count * read.count : renderRequests(for: index, count: count, at: start)
         if let secure {
             if isConstant {
-                secure.encrypt(UInt32(index), constant.bytes.extracting(first: byteCount))
+                secure.encrypt(on: UInt32(index), constant.bytes.extracting(first: byteCount))
             } else {
-                secure.encrypt(UInt32(index), out.bytes.extracting(start..<start + byteCount))
+                secure.encrypt(on: UInt32(index), out.bytes.extracting(start..<start + byteCount))
             }
             let range = start..<start + outBytes
-            var room = out.mutableSpan
-            byteCount = secure.takeRecords(UInt32(index), into: &room, range)
+            var buffer = out.mutableSpan
+            byteCount = secure.takeRecords(UInt32(index), into: &buffer, range: range)
         }
         // The driver reads these bytes until the send completes. Neither table ever moves.
         let bytes = unsafe isConstant && secure == nil ? constant.base : out.base + start
@@ -481,10 +493,10 @@ struct RequestLoop: ~Copyable {
         }
     }
 
-    private mutating func render(_ index: Int, _ count: Int, at start: Int) -> Int {
+    private mutating func renderRequests(for index: Int, count: Int, at start: Int) -> Int {
         var used = 0
-        for place in 0..<count {
-            let request = index * plan.pipeline + place
+        for position in 0..<count {
+            let request = index * plan.pipeline + position
             let key = keys.next(&random)
             let reads = readBound > 0 && (readBound >> 32 > 0 || random.next() >> 32 < readBound)
             pending[request].isWrite = !reads
@@ -494,12 +506,12 @@ struct RequestLoop: ~Copyable {
                 continue
             }
             out.write(write, at: start + used, key: key)
-            if let events, write.stampPlace >= 0 {
-                let stamp = events.next(key: key, sentNs: pending[request].startNs)
+            if let events, write.stampOffset >= 0 {
+                let stamp = events.recordPublish(key: key, sentNs: pending[request].startNs)
                 pending[request].event = stamp.event
-                let stampPlace = start + used + write.stampPlace
-                var room = out.mutableSpan
-                stamp.write(to: &room, at: stampPlace)
+                let stampOffset = start + used + write.stampOffset
+                var buffer = out.mutableSpan
+                stamp.write(to: &buffer, at: stampOffset)
             }
             used += write.count
         }
@@ -508,47 +520,50 @@ struct RequestLoop: ~Copyable {
 
     // MARK: Connections
 
-    private mutating func adopt(_ fd: Int32, at index: Int) {
+    private mutating func attachSocket(_ fd: Int32, at index: Int) {
         slots[index] = Slot(state: .open, fd: fd)
         openCount += 1
         driver.adoptSocket(UInt32(index), fd: fd)
         driver.startReceiving(UInt32(index))
     }
 
-    /// If the connect fails, the next sweep retries it.
-    private mutating func reopen(_ index: Int) {
+    /// If the connect fails, the next check for timeouts retries it.
+    private mutating func reconnect(_ index: Int) {
         let number = plan.thread * plan.connections + index
-        guard let fd = try? peer.open(number: number, index: index, secure: secure) else {
+        guard let fd = try? peer.openConnection(sourceIndex: number, index: index, secure: secure)
+        else {
             stats.connectFailures += 1
             return
         }
-        adopt(fd, at: index)
-        markFree(index, Clock.monotonicNs())
+        attachSocket(fd, at: index)
+        markFree(index, at: Clock.monotonicNs())
     }
 
     /// Handles a connection that the server closed or that broke. This completes a reply that has
     /// no length.
-    private mutating func ended(_ index: Int) {
+    private mutating func handleDisconnect(on index: Int) {
         guard slots[index].state == .open else { return }
-        if plan.language == .http, slots[index].http.endsWithConnection, slots[index].owed > 0 {
-            _ = answered(index, Clock.monotonicNs())
+        if plan.wireProtocol == .http, slots[index].http.endsWithConnection,
+            slots[index].pendingCount > 0
+        {
+            _ = recordReply(on: index, at: Clock.monotonicNs())
         }
         stats.disconnects += 1
-        stats.lost += UInt64(slots[index].owed)
+        stats.lost += UInt64(slots[index].pendingCount)
         close(index)
     }
 
-    private mutating func violated(_ index: Int) {
+    private mutating func handleViolation(on index: Int) {
         stats.violations += 1
-        stats.lost += UInt64(slots[index].owed)
+        stats.lost += UInt64(slots[index].pendingCount)
         close(index)
     }
 
     private mutating func close(_ index: Int) {
-        giveUp(index, Clock.monotonicNs())
-        for place in 0..<idleCount where idle[place] == index {
+        abandonPending(on: index, at: Clock.monotonicNs())
+        for position in 0..<idleCount where idle[position] == index {
             idleCount -= 1
-            idle[place] = idle[idleCount]
+            idle[position] = idle[idleCount]
             break
         }
         slots[index].state = .closing
@@ -557,8 +572,8 @@ struct RequestLoop: ~Copyable {
     }
 
     /// Abandons a connection's pending requests. Their wait so far counts as their latency.
-    private mutating func giveUp(_ index: Int, _ nowNs: UInt64) {
-        while slots[index].owed > 0 {
+    private mutating func abandonPending(on index: Int, at nowNs: UInt64) {
+        while slots[index].pendingCount > 0 {
             let request = pending[index * plan.pipeline + Int(slots[index].next)]
             if request.startNs >= fromNs, request.startNs < untilNs {
                 if plan.rate != nil { stats.fromSend.record(nowNs &- slots[index].sentNs) }
@@ -570,21 +585,21 @@ struct RequestLoop: ~Copyable {
                 }
             }
             slots[index].next += 1
-            slots[index].owed -= 1
-            owedTotal -= 1
+            slots[index].pendingCount -= 1
+            pendingTotal -= 1
         }
     }
 
-    private mutating func sweep(_ nowNs: UInt64) {
-        sweepAtNs = nowNs + Self.sweepNs
+    private mutating func checkTimeouts(at nowNs: UInt64) {
+        timeoutCheckAtNs = nowNs + Self.timeoutCheckNs
         for index in 0..<plan.connections {
             if slots[index].state == .none, isSending {
-                reopen(index)
+                reconnect(index)
                 continue
             }
-            guard slots[index].state == .open, slots[index].owed > 0 else { continue }
+            guard slots[index].state == .open, slots[index].pendingCount > 0 else { continue }
             guard nowNs > slots[index].sentNs + plan.timeoutNs else { continue }
-            stats.timedOut += UInt64(slots[index].owed)
+            stats.timedOut += UInt64(slots[index].pendingCount)
             close(index)
         }
         // A run with a request limit has no deadline that would end it without its server.
@@ -592,7 +607,7 @@ struct RequestLoop: ~Copyable {
             plan.requestsMax != nil && isSending
             && (0..<plan.connections).allSatisfy { slots[$0].state == .none }
         if isCutOff { stats.failure = "the server takes no more connections" }
-        if isCutOff || Interrupt.hasCome {
+        if isCutOff || Interrupt.wasReceived {
             control.interrupted.store(true, ordering: .relaxed)
         }
     }
@@ -601,9 +616,9 @@ struct RequestLoop: ~Copyable {
 extension PagedArray<UInt8> {
     @inline(__always)
     fileprivate mutating func write(
-        _ request: borrowing RequestTemplate, at place: Int, key: UInt32
+        _ request: borrowing RequestTemplate, at offset: Int, key: UInt32
     ) {
-        var room = mutableSpan
-        request.write(to: &room, at: place, key: key)
+        var buffer = mutableSpan
+        request.write(to: &buffer, at: offset, key: key)
     }
 }

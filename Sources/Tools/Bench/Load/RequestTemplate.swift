@@ -11,17 +11,17 @@ struct RequestTemplate: ~Copyable {
     static let valuePlaceholder = "{value}"
     private static let keySample = "key00000000"
     /// The placeholder for words in a prepared value: a byte that requests never contain otherwise.
-    private static let wordsMark: UInt8 = 0x01
+    private static let proseMark: UInt8 = 0x01
 
     private let text: PagedArray<UInt8>
     let count: Int
     /// The offsets of the key's digits, wherever the request names it.
     private let keyOffsets: [Int]
     /// The offset of the stamp, or -1.
-    let stampPlace: Int
+    let stampOffset: Int
     /// The offset (or -1) and the length of the words, which differ from key to key.
-    private let wordsPlace: Int
-    private let wordsCount: Int
+    private let proseOffset: Int
+    private let proseCount: Int
 
     private init(_ text: [UInt8], isStamped: Bool, isText: Bool = true) {
         count = text.count
@@ -30,14 +30,14 @@ struct RequestTemplate: ~Copyable {
             $0 + Self.keySample.utf8.count - Self.keyDigits
         }
         let zeroes = [UInt8](repeating: 0x30, count: Stamp.byteCount - 4)
-        let words = text.reversed().drop { $0 != Self.wordsMark }.prefix { $0 == Self.wordsMark }
-        wordsCount = words.count
-        wordsPlace = isText ? text.firstIndex(of: Self.wordsMark) ?? -1 : -1
+        let prose = text.reversed().drop { $0 != Self.proseMark }.prefix { $0 == Self.proseMark }
+        proseCount = prose.count
+        proseOffset = isText ? text.firstIndex(of: Self.proseMark) ?? -1 : -1
         let stamps = isStamped ? Self.offsets(of: Array("ntb1".utf8) + zeroes, in: text) : []
-        stampPlace = stamps.first ?? -1
+        stampOffset = stamps.first ?? -1
     }
 
-    var isConstant: Bool { keyOffsets.isEmpty && stampPlace < 0 && wordsPlace < 0 }
+    var isConstant: Bool { keyOffsets.isEmpty && stampOffset < 0 && proseOffset < 0 }
 
     /// An HTTP request. `{key}` in the path is where keys go. One of `headers` replaces the field
     /// of its name that the request would have.
@@ -45,8 +45,8 @@ struct RequestTemplate: ~Copyable {
         method: String, path: String, host: String, headers: [String], contentType: String? = nil,
         body: [UInt8]? = nil, isStamped: Bool = false
     ) -> RequestTemplate {
-        let names = headers.map(Values.headerName)
-        var head = "\(method) \(withKey(path)) HTTP/1.1\r\n"
+        let names = headers.map(OptionValues.headerName)
+        var head = "\(method) \(replacingKeyPlaceholder(in: path)) HTTP/1.1\r\n"
         if !names.contains("host") { head += "Host: \(host)\r\n" }
         for header in headers { head += header + "\r\n" }
         if let body {
@@ -62,31 +62,35 @@ struct RequestTemplate: ~Copyable {
     static func http2(path: String, host: String, headers: [String], isBrowser: Bool = false)
         -> RequestTemplate
     {
-        let block = HTTP2Frames.get(
-            path: withKey(path), host: host, headers: headers, isBrowser: isBrowser)
+        let block = HTTP2Frames.headerBlockForGET(
+            path: replacingKeyPlaceholder(in: path), host: host, headers: headers,
+            isBrowser: isBrowser)
         return RequestTemplate(block, isStamped: false, isText: false)
     }
 
-    /// A RESP command. A word that `withKey` made is a placeholder for the key.
-    static func resp(_ words: [[UInt8]]) -> RequestTemplate {
-        var text = Array("*\(words.count)\r\n".utf8)
-        for word in words { text += Array("$\(word.count)\r\n".utf8) + word + [0x0D, 0x0A] }
+    /// A RESP command. An argument that `replacingKeyPlaceholder` made is a placeholder for the
+    /// key.
+    static func resp(_ arguments: [[UInt8]]) -> RequestTemplate {
+        var text = Array("*\(arguments.count)\r\n".utf8)
+        for argument in arguments {
+            text += Array("$\(argument.count)\r\n".utf8) + argument + [0x0D, 0x0A]
+        }
         return RequestTemplate(text, isStamped: false)
     }
 
-    /// The text with a key in the place of each `{key}`.
-    static func withKey(_ text: String) -> String {
-        parts(of: text, around: keyPlaceholder).joined(separator: keySample)
+    /// The text with a key instead of each `{key}`.
+    static func replacingKeyPlaceholder(in text: String) -> String {
+        split(text, around: keyPlaceholder).joined(separator: keySample)
     }
 
     /// A request's body: the payload with a key for `{key}`, and `value` for `{value}`.
-    static func body(payload: String, value: [UInt8]) -> [UInt8] {
-        let parts = parts(of: withKey(payload), around: valuePlaceholder)
+    static func makeBody(payload: String, value: [UInt8]) -> [UInt8] {
+        let parts = split(replacingKeyPlaceholder(in: payload), around: valuePlaceholder)
         return Array(parts.map { Array($0.utf8) }.joined(separator: value))
     }
 
     /// Splits the text at each placeholder, so there is one part more than there are placeholders.
-    static func parts(of text: String, around placeholder: String) -> [String] {
+    static func split(_ text: String, around placeholder: String) -> [String] {
         let bytes = Array(text.utf8)
         let ends = offsets(of: Array(placeholder.utf8), in: bytes)
         let starts = [0] + ends.map { $0 + placeholder.utf8.count }
@@ -95,16 +99,16 @@ struct RequestTemplate: ~Copyable {
         }
     }
 
-    /// A value of `size` bytes. It begins with room for a stamp if `isStamped`. The rest is
+    /// A value of `size` bytes. It begins with space for a stamp if `isStamped`. The rest is
     /// placeholders for words, or letters that neither compress to nothing nor need escaping.
-    static func value(size: Int, isStamped: Bool, isWords: Bool = false) -> [UInt8] {
+    static func makeValue(size: Int, isStamped: Bool, isProse: Bool = false) -> [UInt8] {
         var random = Random(seed: 42)
         var bytes: [UInt8] = []
         if isStamped {
             bytes += Array("ntb1".utf8) + [UInt8](repeating: 0x30, count: Stamp.byteCount - 4)
         }
         while bytes.count < size {
-            bytes.append(isWords ? wordsMark : 0x61 + UInt8(random.below(26)))
+            bytes.append(isProse ? proseMark : 0x61 + UInt8(random.next(below: 26)))
         }
         return bytes
     }
@@ -112,26 +116,28 @@ struct RequestTemplate: ~Copyable {
     /// The request for a key.
     func bytes(key: UInt32) -> [UInt8] {
         var request = [UInt8](repeating: 0, count: count)
-        var room = request.mutableSpan
-        write(to: &room, at: 0, key: key)
+        var buffer = request.mutableSpan
+        write(to: &buffer, at: 0, key: key)
         return request
     }
 
-    /// Copies the request to `place` with its key filled in.
+    /// Copies the request to `offset` with its key filled in.
     @inline(__always)
-    func write(to room: inout MutableSpan<UInt8>, at place: Int, key: UInt32) {
-        room.write(text.bytes, at: place)
-        if wordsPlace >= 0 {
-            Words.shared.fill(&room, at: place + wordsPlace, count: wordsCount, seed: UInt64(key))
+    func write(to buffer: inout MutableSpan<UInt8>, at offset: Int, key: UInt32) {
+        buffer.write(text.bytes, at: offset)
+        if proseOffset >= 0 {
+            ProseGenerator.shared.fill(
+                &buffer, at: offset + proseOffset, count: proseCount, seed: UInt64(key))
         }
-        for offset in keyOffsets {
+        for keyOffset in keyOffsets {
             var rest = key
             var digit = Self.keyDigits
             // The template is filled with zeros, so leading zeros need no writing.
             while rest > 0 {
                 digit -= 1
                 let next = rest / 10
-                room[place + offset + digit] = 0x30 + UInt8(truncatingIfNeeded: rest - next * 10)
+                buffer[offset + keyOffset + digit] =
+                    0x30 + UInt8(truncatingIfNeeded: rest - next * 10)
                 rest = next
             }
         }

@@ -9,7 +9,7 @@ import Synchronization
 /// TLS for the connections of one thread. The handshake blocks, as the connect before it
 /// does. After it the caller moves the bytes.
 ///
-/// Other threads may call `shakeHands` side by side, while the owner waits for them. The first
+/// Other threads may call `handshake` side by side, while the owner waits for them. The first
 /// handshake must be alone, because it loads the authorities.
 ///
 /// It is safe because it owns its sessions, and gives OpenSSL each buffer with its true length.
@@ -37,11 +37,11 @@ import Synchronization
         for index in unsafe 0..<sessions.count { unsafe SSL_free(sessions[index]) }
     }
 
-    /// The room that this many bytes need once they are encrypted.
-    static func room(for count: Int) -> Int { count + (count / recordBytesMax + 2) * 64 }
+    /// The space that this many bytes need once they are encrypted.
+    static func encryptedSize(for count: Int) -> Int { count + (count / recordBytesMax + 2) * 64 }
 
     /// Closes the socket if the handshake fails.
-    func shakeHands(_ index: UInt32, fd: Int32) throws(SystemError) {
+    func handshake(_ index: UInt32, fd: Int32) throws(SystemError) {
         do throws(AccessFailure) {
             let session = try unsafe client.handshake(on: fd)
             if savesMemory {
@@ -59,16 +59,16 @@ import Synchronization
     }
 
     /// Encrypts the bytes. `takeRecords` has the result.
-    func encrypt(_ index: UInt32, _ bytes: RawSpan) {
+    func encrypt(on index: UInt32, _ bytes: RawSpan) {
         unsafe SSL_write(session(index), bytes.unsafeBuffer.baseAddress, Int32(bytes.count))
     }
 
     /// Moves the bytes that are to be sent into `range`, and returns their count.
-    func takeRecords(_ index: UInt32, into room: inout MutableSpan<UInt8>, _ range: Range<Int>)
+    func takeRecords(_ index: UInt32, into buffer: inout MutableSpan<UInt8>, range: Range<Int>)
         -> Int
     {
-        invariant(range.lowerBound >= 0 && range.upperBound <= room.count, "no room for records")
-        let count = unsafe room.withUnsafeMutableBytes {
+        invariant(range.lowerBound >= 0 && range.upperBound <= buffer.count, "no room for records")
+        let count = unsafe buffer.withUnsafeMutableBytes {
             unsafe BIO_read(
                 SSL_get_wbio(session(index)), $0.baseAddress! + range.lowerBound, Int32(range.count)
             )
@@ -77,29 +77,29 @@ import Synchronization
     }
 
     /// The TLS records that carry the bytes.
-    func encrypted(_ index: UInt32, _ bytes: [UInt8]) -> [UInt8] {
-        encrypt(index, bytes.bytes)
-        var records = [UInt8](repeating: 0, count: Self.room(for: bytes.count))
-        var room = records.mutableSpan
-        let count = takeRecords(index, into: &room, room.indices)
+    func encrypted(on index: UInt32, _ bytes: [UInt8]) -> [UInt8] {
+        encrypt(on: index, bytes.bytes)
+        var records = [UInt8](repeating: 0, count: Self.encryptedSize(for: bytes.count))
+        var buffer = records.mutableSpan
+        let count = takeRecords(index, into: &buffer, range: buffer.indices)
         return Array(records[..<count])
     }
 
     /// The plain text that these bytes from the socket complete.
-    func decrypted(_ index: UInt32, _ bytes: [UInt8]) -> [UInt8] {
-        receive(index, bytes.bytes)
+    func decrypted(on index: UInt32, _ bytes: [UInt8]) -> [UInt8] {
+        feedCiphertext(on: index, bytes.bytes)
         var text: [UInt8] = []
-        while let plain = decrypt(index) { text += plain.buffer[..<plain.count] }
+        while let plain = decryptNextRecord(index) { text += plain.buffer[..<plain.count] }
         return text
     }
 
-    func receive(_ index: UInt32, _ bytes: RawSpan) {
+    func feedCiphertext(on index: UInt32, _ bytes: RawSpan) {
         unsafe BIO_write(
             SSL_get_rbio(session(index)), bytes.unsafeBuffer.baseAddress, Int32(bytes.count))
     }
 
     /// Decrypts the next complete TLS record. The buffer is reused unless the caller still has it.
-    func decrypt(_ index: UInt32) -> (buffer: [UInt8], count: Int)? {
+    func decryptNextRecord(_ index: UInt32) -> (buffer: [UInt8], count: Int)? {
         let count = unsafe SSL_read(session(index), &plain, Int32(Self.recordBytesMax))
         return count > 0 ? (plain, Int(count)) : nil
     }

@@ -2,12 +2,12 @@ import Machine
 
 /// Gets a token for a user before a run.
 enum SignIn {
-    static func token(user: String, secret: String, peer: Peer, host: String) throws(RunError)
+    static func fetchToken(user: String, secret: String, peer: Peer, host: String) throws(RunError)
         -> String
     {
-        let reply: Exchange
+        let reply: HTTPExchange
         do throws(SystemError) {
-            reply = try Exchange.run(
+            reply = try HTTPExchange.perform(
                 "POST", "/auth/\(user)", body: .object([("secret", .string(secret))]), peer: peer,
                 host: host)
         } catch {

@@ -1,6 +1,6 @@
 import Safety
 
-/// A marker in each published value. It tells a listener which event this is, how old it is, and
+/// A marker in each published value. It tells a subscriber which event this is, how old it is, and
 /// whether it belongs to this run.
 ///
 /// A stamp is fixed-width text that needs no JSON escapes. So a search finds it in any envelope
@@ -19,43 +19,43 @@ struct Stamp: Equatable {
     var sequence: UInt32
     /// All events of the key up to this number were acknowledged before this event was sent, so it
     /// must arrive after them. Concurrent writes have no order.
-    var settled: UInt32
+    var acknowledgedUpTo: UInt32
     /// The scheduled send time, on this machine's monotonic clock.
     var sentNs: UInt64
 
-    func write(to room: inout MutableSpan<UInt8>, at place: Int) {
-        room.write(Self.mark.bytes, at: place)
-        Self.writeHex(UInt64(run), digits: 8, to: &room, at: place + 4)
-        Self.writeHex(UInt64(event), digits: 8, to: &room, at: place + 12)
-        Self.writeHex(UInt64(key), digits: 8, to: &room, at: place + 20)
-        Self.writeHex(UInt64(sequence), digits: 8, to: &room, at: place + 28)
-        Self.writeHex(UInt64(settled), digits: 8, to: &room, at: place + 36)
-        Self.writeHex(sentNs, digits: 16, to: &room, at: place + 44)
+    func write(to buffer: inout MutableSpan<UInt8>, at offset: Int) {
+        buffer.write(Self.mark.bytes, at: offset)
+        Self.writeHex(UInt64(run), digits: 8, to: &buffer, at: offset + 4)
+        Self.writeHex(UInt64(event), digits: 8, to: &buffer, at: offset + 12)
+        Self.writeHex(UInt64(key), digits: 8, to: &buffer, at: offset + 20)
+        Self.writeHex(UInt64(sequence), digits: 8, to: &buffer, at: offset + 28)
+        Self.writeHex(UInt64(acknowledgedUpTo), digits: 8, to: &buffer, at: offset + 36)
+        Self.writeHex(sentNs, digits: 16, to: &buffer, at: offset + 44)
     }
 
     /// The first stamp in the text, or nil when there is none.
     static func find(in text: RawSpan) -> Stamp? {
-        guard let place = place(in: text) else { return nil }
-        return Stamp(in: text, at: place)
+        guard let offset = findOffset(in: text) else { return nil }
+        return Stamp(in: text, at: offset)
     }
 
-    static func place(in text: RawSpan) -> Int? {
+    static func findOffset(in text: RawSpan) -> Int? {
         var start = 0
         let starts = text.extracting(droppingLast: byteCount - 1)
-        while let place = starts.search(for: UInt8(ascii: "n"), from: start) {
-            if Stamp(in: text, at: place) != nil { return place }
-            start = place + 1
+        while let offset = starts.search(for: UInt8(ascii: "n"), from: start) {
+            if Stamp(in: text, at: offset) != nil { return offset }
+            start = offset + 1
         }
         return nil
     }
 
     private static func writeHex(
-        _ value: UInt64, digits: Int, to room: inout MutableSpan<UInt8>, at place: Int
+        _ value: UInt64, digits: Int, to buffer: inout MutableSpan<UInt8>, at offset: Int
     ) {
         var rest = value
         for index in stride(from: digits - 1, through: 0, by: -1) {
             let digit = UInt8(rest & 15)
-            room[place + index] = digit < 10 ? 0x30 + digit : 0x57 + digit
+            buffer[offset + index] = digit < 10 ? 0x30 + digit : 0x57 + digit
             rest >>= 4
         }
     }
@@ -64,24 +64,26 @@ struct Stamp: Equatable {
 extension Stamp {
     /// Reads `byteCount` bytes; nil if they are no stamp.
     @inline(__always)
-    init?(in bytes: RawSpan, at place: Int) {
-        let text = bytes.extracting(place..<place + Self.byteCount)
+    init?(in bytes: RawSpan, at offset: Int) {
+        let text = bytes.extracting(offset..<offset + Self.byteCount)
         guard text.begins(with: Self.mark),
-            let run = Self.hex(text, at: 4), let event = Self.hex(text, at: 12),
-            let key = Self.hex(text, at: 20), let sequence = Self.hex(text, at: 28),
-            let settled = Self.hex(text, at: 36), let high = Self.hex(text, at: 44),
-            let low = Self.hex(text, at: 52)
+            let run = Self.parseHex(text, at: 4), let event = Self.parseHex(text, at: 12),
+            let key = Self.parseHex(text, at: 20), let sequence = Self.parseHex(text, at: 28),
+            let acknowledgedUpTo = Self.parseHex(text, at: 36),
+            let high = Self.parseHex(text, at: 44),
+            let low = Self.parseHex(text, at: 52)
         else { return nil }
         self.init(
-            run: run, event: event, key: key, sequence: sequence, settled: settled,
+            run: run, event: event, key: key, sequence: sequence,
+            acknowledgedUpTo: acknowledgedUpTo,
             sentNs: UInt64(high) << 32 | UInt64(low))
     }
 
     /// Reads eight hexadecimal digits at once.
     @inline(__always)
-    private static func hex(_ text: RawSpan, at place: Int) -> UInt32? {
+    private static func parseHex(_ text: RawSpan, at offset: Int) -> UInt32? {
         let ones: UInt64 = 0x0101_0101_0101_0101
-        let word = UInt64(bigEndian: text.integer(at: place))
+        let word = UInt64(bigEndian: text.integer(at: offset))
         // Letters have bit 6 set, and "a" is 0x61.
         var value: UInt64 = ((word & (15 &* ones)) &+ 9 &* ((word >> 6) & ones)) & (15 &* ones)
         // They were digits if writing the values gives the same bytes.

@@ -14,8 +14,8 @@ enum TimedReceive {
     /// One recvmsg(2). `wallNs` is when the last of the bytes reached the TCP stack.
     static func read(_ fd: Int32, into buffer: inout [UInt8]) -> (count: Int, wallNs: UInt64?) {
         var control = ControlMessage()
-        let count = unsafe buffer.withUnsafeMutableBytes { room in
-            var vector = unsafe iovec(iov_base: room.baseAddress, iov_len: room.count)
+        let count = unsafe buffer.withUnsafeMutableBytes { buffer in
+            var vector = unsafe iovec(iov_base: buffer.baseAddress, iov_len: buffer.count)
             return unsafe withUnsafeMutablePointer(to: &vector) { vector in
                 unsafe withUnsafeMutableBytes(of: &control) { control in
                     var message = unsafe msghdr(

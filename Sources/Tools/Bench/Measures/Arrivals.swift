@@ -34,7 +34,7 @@ struct Arrivals {
     mutating func advance() {
         switch kind {
         case .even: offsetNs += gapNs
-        case .poisson: offsetNs += -log(1 - random.unit()) * gapNs
+        case .poisson: offsetNs += -log(1 - random.nextFraction()) * gapNs
         }
         nextNs = startNs + UInt64(offsetNs)
     }

@@ -16,7 +16,7 @@ struct Histogram {
     private(set) var count: UInt64 = 0
     private(set) var sum: Double = 0
     private(set) var maximum: UInt64 = 0
-    private var least = UInt64.max
+    private var smallest = UInt64.max
 
     @inline(__always)
     mutating func record(_ value: UInt64, times: UInt64 = 1) {
@@ -24,7 +24,7 @@ struct Histogram {
         count &+= times
         sum += Double(value) * Double(times)
         if value > maximum { maximum = value }
-        if value < least { least = value }
+        if value < smallest { smallest = value }
     }
 
     mutating func merge(_ other: Histogram) {
@@ -34,10 +34,10 @@ struct Histogram {
         count &+= other.count
         sum += other.sum
         maximum = max(maximum, other.maximum)
-        least = min(least, other.least)
+        smallest = min(smallest, other.smallest)
     }
 
-    var minimum: UInt64 { count == 0 ? 0 : least }
+    var minimum: UInt64 { count == 0 ? 0 : smallest }
 
     var mean: Double { count == 0 ? 0 : sum / Double(count) }
 
@@ -53,7 +53,7 @@ struct Histogram {
             if seen >= rank {
                 let range = Self.values(ofBucket: index)
                 return min(
-                    max(range.lowerBound + (range.upperBound - range.lowerBound) / 2, least),
+                    max(range.lowerBound + (range.upperBound - range.lowerBound) / 2, smallest),
                     maximum)
             }
         }

@@ -5,13 +5,17 @@ import Machine
 enum Host {
     /// It has no name and no address, so people can publish it.
     static var description: String {
-        var words = [Cells.counted(Double(sysconf(Int32(_SC_NPROCESSORS_ONLN))), "processor")]
-        if let model = value("/proc/cpuinfo", "model name") { words[0] += " (\(model))" }
-        if let bytes = memoryBytes("MemTotal") {
-            words.append("\(Cells.decimals(bytes / 0x1p30, 1)) GiB")
+        var parts = [TextFormat.counted(Double(sysconf(Int32(_SC_NPROCESSORS_ONLN))), "processor")]
+        if let model = readField(inFile: "/proc/cpuinfo", named: "model name") {
+            parts[0] += " (\(model))"
         }
-        if let kernel = value("/proc/sys/kernel/osrelease", "") { words.append("Linux \(kernel)") }
-        return words.joined(separator: ", ")
+        if let bytes = memoryBytes(field: "MemTotal") {
+            parts.append("\(TextFormat.decimal(bytes / 0x1p30, digits: 1)) GiB")
+        }
+        if let kernel = readField(inFile: "/proc/sys/kernel/osrelease", named: "") {
+            parts.append("Linux \(kernel)")
+        }
+        return parts.joined(separator: ", ")
     }
 
     static var time: String {
@@ -22,14 +26,16 @@ enum Host {
     }
 
     /// A field of /proc/meminfo.
-    static func memoryBytes(_ name: String) -> Double? {
-        value("/proc/meminfo", name).flatMap { Double($0.prefix { $0 != " " }) }.map { $0 * 1024 }
+    static func memoryBytes(field name: String) -> Double? {
+        readField(inFile: "/proc/meminfo", named: name).flatMap { Double($0.prefix { $0 != " " }) }
+            .map { $0 * 1024 }
     }
 
     /// The time of all processors since the boot, in clock ticks. `busy` is what this machine's
     /// programs used. `stolen` is what its hypervisor gave to others, although it had work.
     static func processorTicks() -> (busy: Double, stolen: Double, all: Double)? {
-        let fields = value("/proc/stat", "cpu")?.split(separator: " ").compactMap { Double($0) }
+        let fields = readField(inFile: "/proc/stat", named: "cpu")?.split(separator: " ").compactMap
+        { Double($0) }
         // user nice system idle iowait irq softirq steal
         guard let ticks = fields?.prefix(8), ticks.count == 8 else { return nil }
         let all = ticks.reduce(0, +)
@@ -46,7 +52,7 @@ enum Host {
         return fd >= 0 ? fd : nil
     }
 
-    private static func value(_ path: String, _ name: String) -> Substring? {
+    private static func readField(inFile path: String, named name: String) -> Substring? {
         let line = FileBytes.readText(path)?.split(separator: "\n").first { $0.hasPrefix(name) }
         return line?.dropFirst(name.count).drop { " \t:".contains($0) }
     }

@@ -17,7 +17,7 @@ struct MachineCounters: Sendable {
 
         /// nil if the node shows no metrics, and the machine is another one.
         func read() -> MachineCounters? {
-            let reply = try? Exchange.run(
+            let reply = try? HTTPExchange.perform(
                 "GET", "/metrics", headers: headers, peer: peer, host: host,
                 timeoutSeconds: Self.timeoutSeconds)
             let metrics = reply?.status == 200 ? reply?.json : nil

@@ -16,13 +16,13 @@ struct MachineTimes: Sendable {
 
     /// `directory` is on the node's disk. The file in it has no name, and is gone afterwards.
     static func measure(syncingIn directory: String) -> MachineTimes {
-        MachineTimes(syncNs: syncTime(in: directory), wakeUpNs: wakeUpDelay())
+        MachineTimes(syncNs: measureSyncNs(in: directory), wakeUpNs: measureWakeUpDelayNs())
     }
 
-    private static func syncTime(in directory: String) -> Double? {
+    private static func measureSyncNs(in directory: String) -> Double? {
         guard let fd = Host.openUnnamedFile(in: directory) else { return nil }
         defer { close(fd) }
-        let block = RequestTemplate.value(size: blockBytes, isStamped: false)
+        let block = RequestTemplate.makeValue(size: blockBytes, isStamped: false)
         var times = Histogram()
         for _ in 0..<syncs {
             let beganNs = Clock.monotonicNs()
@@ -33,9 +33,9 @@ struct MachineTimes: Sendable {
     }
 
     /// It takes a thread, because threads and processes inherit a change of the timer slack.
-    private static func wakeUpDelay() -> Double? {
+    private static func measureWakeUpDelayNs() -> Double? {
         let task = BackgroundTask(name: "wake-ups") {
-            ThreadClock.wakePrecisely()
+            ThreadClock.reduceTimerSlack()
             var delays = Histogram()
             for _ in 0..<sleeps {
                 let dueNs = Clock.monotonicNs() + UInt64(sleepUs) * 1000

@@ -62,13 +62,13 @@ struct Network: Sendable, Equatable {
 
     /// The network during a run. TCP handshakes know its jitter better than the idle requests did,
     /// because no pause of the server's process delays them. But they end at the first proxy.
-    func during(handshakes: Report.Latency, retransmittedShare: Double) -> Network {
+    func adjusted(forHandshakes handshakes: Report.Latency, retransmittedShare: Double) -> Network {
         var network = self
         let medianNs = handshakes.percentile(0.5)
         network.roundTripNs = max(roundTripNs, medianNs)
         network.jitterNs = handshakes.percentile(0.995) - medianNs
         network.p90Ns = network.roundTripNs + handshakes.percentile(0.9) - medianNs
-        if handshakes.count < Self.handshakesMin || isLonger(thanHandshakeNs: medianNs) {
+        if handshakes.count < Self.handshakesMin || extendsBeyondHandshake(ofNs: medianNs) {
             network.jitterNs = max(network.jitterNs, jitterNs)
             network.p90Ns = max(network.p90Ns, p90Ns)
         }
@@ -76,12 +76,15 @@ struct Network: Sendable, Equatable {
         return network
     }
 
-    /// Whether requests go on for a good way after the place where their handshake ends.
-    func isLonger(thanHandshakeNs ns: Double) -> Bool { roundTripNs > 1.1 * ns + 2e6 }
+    /// Whether requests go on for a good way after the point where their handshake ends.
+    func extendsBeyondHandshake(ofNs ns: Double) -> Bool { roundTripNs > 1.1 * ns + 2e6 }
 
     var text: String {
-        let loss = lossShare.map { ", and \(Cells.decimals($0 * 100, 1)) % of requests sent twice" }
-        return "a round trip of \(Cells.span(roundTripNs)), with \(Cells.span(jitterNs)) of jitter"
+        let loss = lossShare.map {
+            ", and \(TextFormat.decimal($0 * 100, digits: 1)) % of requests sent twice"
+        }
+        return
+            "a round trip of \(TextFormat.duration(ns: roundTripNs)), with \(TextFormat.duration(ns: jitterNs)) of jitter"
             + (loss ?? "")
     }
 
@@ -94,7 +97,7 @@ struct Network: Sendable, Equatable {
 
     /// The network gets all that it can explain, so that jitter is never held against a server.
     /// The p90 and the median still reveal frequent delays, even if a few round trips are very slow.
-    func parts(of latency: Report.Latency) -> Parts {
+    func splitP99(of latency: Report.Latency) -> Parts {
         let limits = [
             ("p99", roundTripNs + toleranceNs), ("p90", roundTripNs + Self.jitterMargin * jitterNs),
             ("p50", p90Ns),
@@ -105,7 +108,7 @@ struct Network: Sendable, Equatable {
     }
 
     /// nil unless the jitter exceeds the target.
-    func resolution(targetNs: Double) -> Resolution? {
+    func detectableDelays(targetNs: Double) -> Resolution? {
         guard worstDelayNs > targetNs else { return nil }
         let hiddenNs = min((Self.jitterMargin - 1) * worstDelayNs, p90Ns - roundTripNs)
         return Resolution(ofAllNs: targetNs + hiddenNs, ofFewNs: targetNs + toleranceNs)
@@ -113,7 +116,7 @@ struct Network: Sendable, Equatable {
 
     /// Returns enough connections for a rate, unless the server is slow. Requests come at random
     /// times, so the number is twice the mean number in flight, plus a few.
-    static func connections(forRate perSecond: Double, roundTripNs: Double) -> Int {
+    static func connectionsNeeded(forRate perSecond: Double, roundTripNs: Double) -> Int {
         Int(2 * perSecond * (roundTripNs + slowServerNs) / 1e9) + 8
     }
 }

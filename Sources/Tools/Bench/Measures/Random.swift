@@ -18,23 +18,23 @@ struct Random {
 
     /// A number in `0..<1`.
     @inline(__always)
-    mutating func unit() -> Double { Double(next() >> 11) * 0x1p-53 }
+    mutating func nextFraction() -> Double { Double(next() >> 11) * 0x1p-53 }
 
     /// A number in `0..<bound`.
     @inline(__always)
-    mutating func below(_ bound: UInt32) -> UInt32 {
+    mutating func next(below bound: UInt32) -> UInt32 {
         UInt32(truncatingIfNeeded: ((next() >> 32) &* UInt64(bound)) >> 32)
     }
 }
 
 /// Chooses the key of each request.
-struct KeyChoice {
+struct KeyPicker {
     enum Distribution: String, CaseIterable { case uniform, zipf, sequential }
 
     private let distribution: Distribution
     private let count: UInt32
     private let zipf: Zipf
-    private var place: UInt32
+    private var nextKey: UInt32
     private let step: UInt32
 
     /// In sequential mode the threads share the keys: each starts at its own number and skips the
@@ -43,18 +43,18 @@ struct KeyChoice {
         self.distribution = distribution
         self.count = UInt32(count)
         zipf = Zipf(count: count, exponent: exponent)
-        place = UInt32(thread % count)
+        nextKey = UInt32(thread % count)
         step = UInt32(threads)
     }
 
     @inline(__always)
     mutating func next(_ random: inout Random) -> UInt32 {
         switch distribution {
-        case .uniform: return random.below(count)
+        case .uniform: return random.next(below: count)
         case .zipf: return zipf.next(&random) - 1
         case .sequential:
-            let key = place
-            place = (place + step) % count
+            let key = nextKey
+            nextKey = (nextKey + step) % count
             return key
         }
     }
@@ -72,37 +72,41 @@ struct Zipf {
     init(count: Int, exponent: Double) {
         self.exponent = exponent
         self.count = Double(count)
-        integralOfFirst = Self.integral(1.5, exponent) - 1
-        integralOfLast = Self.integral(Double(count) + 0.5, exponent)
+        integralOfFirst = Self.integral(1.5, exponent: exponent) - 1
+        integralOfLast = Self.integral(Double(count) + 0.5, exponent: exponent)
         accepted =
-            2 - Self.inverse(Self.integral(2.5, exponent) - Self.weight(2, exponent), exponent)
+            2
+            - Self.inverseIntegral(
+                Self.integral(2.5, exponent: exponent) - Self.weight(2, exponent: exponent),
+                exponent: exponent)
     }
 
     func next(_ random: inout Random) -> UInt32 {
         while true {
-            let area = integralOfLast + random.unit() * (integralOfFirst - integralOfLast)
-            let place = Self.inverse(area, exponent)
-            let rank = min(max(place.rounded(), 1), count)
-            if rank - place <= accepted
-                || area >= Self.integral(rank + 0.5, exponent) - Self.weight(rank, exponent)
+            let area = integralOfLast + random.nextFraction() * (integralOfFirst - integralOfLast)
+            let point = Self.inverseIntegral(area, exponent: exponent)
+            let rank = min(max(point.rounded(), 1), count)
+            if rank - point <= accepted
+                || area >= Self.integral(rank + 0.5, exponent: exponent)
+                    - Self.weight(rank, exponent: exponent)
             {
                 return UInt32(rank)
             }
         }
     }
 
-    private static func weight(_ x: Double, _ exponent: Double) -> Double {
+    private static func weight(_ x: Double, exponent: Double) -> Double {
         exp(-exponent * log(x))
     }
 
     /// The integral of x^-exponent, written so that exponents near 1 lose no digits.
-    private static func integral(_ x: Double, _ exponent: Double) -> Double {
+    private static func integral(_ x: Double, exponent: Double) -> Double {
         let logarithm = log(x)
         let scaled = (1 - exponent) * logarithm
         return (abs(scaled) < 1e-8 ? 1 : expm1(scaled) / scaled) * logarithm
     }
 
-    private static func inverse(_ area: Double, _ exponent: Double) -> Double {
+    private static func inverseIntegral(_ area: Double, exponent: Double) -> Double {
         let scaled = max(area * (1 - exponent), -1)
         return exp((abs(scaled) < 1e-8 ? 1 : log1p(scaled) / scaled) * area)
     }

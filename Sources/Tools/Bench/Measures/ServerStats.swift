@@ -14,7 +14,7 @@ struct ServerStats: Equatable {
     /// The control group's memory including kernel memory, and its kernel memory alone.
     var groupMemory: UInt64?
     var groupKernelMemory: UInt64?
-    /// All memory that counts towards the group's limit. The figure of cgroup v2 includes socket
+    /// All memory that counts towards the group's limit. The metric of cgroup v2 includes socket
     /// buffers; v1 reports them separately.
     var groupCharge: UInt64? { groupMemory.map { $0 + (groupSocketMemory ?? 0) } }
     private(set) var groupSocketMemory: UInt64?
@@ -26,8 +26,8 @@ struct ServerStats: Equatable {
     static func read(pid: Int?, cgroup: String?) -> ServerStats {
         var stats = ServerStats()
         if let pid { stats.readProcess(pid) }
-        if let group = cgroup ?? pid.flatMap({ memoryGroup(ofProcess: $0) }) {
-            stats.readGroup(group, withTime: pid == nil)
+        if let group = cgroup ?? pid.flatMap({ memoryCgroup(ofProcess: $0) }) {
+            stats.readCgroup(group, withTime: pid == nil)
         }
         stats.machineKernelMemory = kernelMemory(
             meminfo: FileBytes.readText("/proc/meminfo") ?? "",
@@ -37,10 +37,10 @@ struct ServerStats: Equatable {
 
     private mutating func readProcess(_ pid: Int) {
         if let status = FileBytes.readText("/proc/\(pid)/status") {
-            rss = Self.kilobytes("VmRSS:", status)
-            rssMax = Self.kilobytes("VmHWM:", status)
-            if let own = Self.kilobytes("RssAnon:", status) {
-                ownMemory = own + (Self.kilobytes("RssShmem:", status) ?? 0)
+            rss = Self.bytes(ofKilobyteField: "VmRSS:", in: status)
+            rssMax = Self.bytes(ofKilobyteField: "VmHWM:", in: status)
+            if let own = Self.bytes(ofKilobyteField: "RssAnon:", in: status) {
+                ownMemory = own + (Self.bytes(ofKilobyteField: "RssShmem:", in: status) ?? 0)
             }
         }
         // The process name in parentheses may contain any character, so parsing begins after it.
@@ -54,39 +54,41 @@ struct ServerStats: Equatable {
         systemNs = system * perTick
     }
 
-    private mutating func readGroup(_ group: String, withTime: Bool) {
+    private mutating func readCgroup(_ group: String, withTime: Bool) {
         let path = group.hasPrefix("/") ? group : "/" + group
-        func number(_ file: String) -> UInt64? {
+        func readNumber(_ file: String) -> UInt64? {
             FileBytes.readText(file).flatMap { text in UInt64(text.prefix { $0.isNumber }) }
         }
         let second = "/sys/fs/cgroup\(path)"
-        if let current = number("\(second)/memory.current") {
+        if let current = readNumber("\(second)/memory.current") {
             groupMemory = current
             if let stat = FileBytes.readText("\(second)/memory.stat") {
-                let parts = ["kernel ", "sock "].compactMap { Self.field($0, stat) }
+                let parts = ["kernel ", "sock "].compactMap { Self.field($0, in: stat) }
                 groupKernelMemory = parts.compactMap { UInt64($0) }.reduce(0, +)
             }
             if withTime, let stat = FileBytes.readText("\(second)/cpu.stat") {
-                userNs = Self.field("user_usec", stat).flatMap { UInt64($0) }.map { $0 * 1000 }
-                systemNs = Self.field("system_usec", stat).flatMap { UInt64($0) }.map { $0 * 1000 }
+                userNs = Self.field("user_usec", in: stat).flatMap { UInt64($0) }.map { $0 * 1000 }
+                systemNs = Self.field("system_usec", in: stat).flatMap { UInt64($0) }.map {
+                    $0 * 1000
+                }
             }
             return
         }
         let first = "/sys/fs/cgroup/memory\(path)"
-        groupMemory = number("\(first)/memory.usage_in_bytes")
-        if let kernel = number("\(first)/memory.kmem.usage_in_bytes") {
-            groupSocketMemory = number("\(first)/memory.kmem.tcp.usage_in_bytes")
+        groupMemory = readNumber("\(first)/memory.usage_in_bytes")
+        if let kernel = readNumber("\(first)/memory.kmem.usage_in_bytes") {
+            groupSocketMemory = readNumber("\(first)/memory.kmem.tcp.usage_in_bytes")
             groupKernelMemory = kernel + (groupSocketMemory ?? 0)
         }
         if withTime {
             let time = "/sys/fs/cgroup/cpuacct\(path)"
-            userNs = number("\(time)/cpuacct.usage_user")
-            systemNs = number("\(time)/cpuacct.usage_sys")
+            userNs = readNumber("\(time)/cpuacct.usage_user")
+            systemNs = readNumber("\(time)/cpuacct.usage_sys")
         }
     }
 
     /// The process's group, unless it is the root, which says nothing about one server.
-    private static func memoryGroup(ofProcess pid: Int) -> String? {
+    private static func memoryCgroup(ofProcess pid: Int) -> String? {
         guard let groups = FileBytes.readText("/proc/\(pid)/cgroup") else { return nil }
         for line in groups.split(separator: "\n") {
             let fields = line.split(separator: ":", maxSplits: 2, omittingEmptySubsequences: false)
@@ -98,23 +100,23 @@ struct ServerStats: Equatable {
     }
 
     static func kernelMemory(meminfo: String, sockstat: String) -> UInt64? {
-        guard let slab = kilobytes("Slab:", meminfo) else { return nil }
+        guard let slab = bytes(ofKilobyteField: "Slab:", in: meminfo) else { return nil }
         // "TCP: inuse 5 orphan 0 tw 0 alloc 6 mem 2", in pages.
         var pages: UInt64 = 0
         for line in sockstat.split(separator: "\n") where line.hasPrefix("TCP:") {
-            let words = line.split(separator: " ")
-            if let place = words.firstIndex(of: "mem"), place + 1 < words.count {
-                pages = UInt64(words[place + 1]) ?? 0
+            let fields = line.split(separator: " ")
+            if let index = fields.firstIndex(of: "mem"), index + 1 < fields.count {
+                pages = UInt64(fields[index + 1]) ?? 0
             }
         }
         return slab + pages * pageBytes
     }
 
-    private static func kilobytes(_ name: String, _ text: String) -> UInt64? {
-        field(name, text).flatMap { UInt64($0) }.map { $0 * 1024 }
+    private static func bytes(ofKilobyteField name: String, in text: String) -> UInt64? {
+        field(name, in: text).flatMap { UInt64($0) }.map { $0 * 1024 }
     }
 
-    private static func field(_ name: String, _ text: String) -> Substring? {
+    private static func field(_ name: String, in text: String) -> Substring? {
         for line in text.split(separator: "\n") where line.hasPrefix(name) {
             return line.dropFirst(name.count).split { $0 == " " || $0 == "\t" }.first
         }

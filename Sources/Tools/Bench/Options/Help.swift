@@ -55,7 +55,7 @@ enum Help {
         for section in Option.Section.allCases {
             text += "\n\(section.rawValue)\n"
             for option in Option.table where option.section == section {
-                let head = "  \(option.spelling) \(option.form)"
+                let head = "  \(option.spelling) \(option.placeholder)"
                 let body = wrapped(option.doc)
                 text +=
                     head.count + 2 <= docColumn
@@ -76,6 +76,7 @@ enum Help {
 
     private static func wrapped(_ text: String) -> String {
         let margin = String(repeating: " ", count: docColumn)
-        return Cells.wrapped(text, columns: columns - docColumn).map { margin + $0 + "\n" }.joined()
+        return TextFormat.wrapped(text, columns: columns - docColumn).map { margin + $0 + "\n" }
+            .joined()
     }
 }

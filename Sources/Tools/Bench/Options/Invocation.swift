@@ -17,14 +17,14 @@ enum Invocation {
     case compare(paths: [String], htmlPath: String?)
     case print(String)
 
-    static func read(_ arguments: [String]) throws(UsageError) -> Invocation {
+    static func parse(_ arguments: [String]) throws(UsageError) -> Invocation {
         if arguments.contains("--help") || arguments.contains("-h") { return .print(Help.text) }
         let first = arguments.first ?? "measure"
-        if arguments.contains("--compare") { return try readComparison(arguments) }
+        if arguments.contains("--compare") { return try parseComparison(arguments) }
         let namesCommand = !first.hasPrefix("--") && !first.contains { ":.".contains($0) }
         guard let command = namesCommand ? Settings.Command(rawValue: first) : .measure else {
             throw UsageError(
-                "\(Values.quoted(first)): is none of measure, get, put, mixed, push, busy, hold, "
+                "\(OptionValues.quoted(first)): is none of measure, get, put, mixed, push, busy, hold, "
                     + "drops, storm, resp, verify, --compare and --help; a target is HOST:PORT")
         }
         var settings = Settings()
@@ -33,34 +33,34 @@ enum Invocation {
         var scanner = ArgumentScanner(
             Array(arguments.dropFirst(namesCommand ? 1 : 0)), flagPrefix: "--")
         while let argument = scanner.next() {
-            let word = argument.text
+            let text = argument.text
             if argument.isFlag {
-                given.insert(try take(argument, &scanner, &settings))
+                given.insert(try parseOption(argument, from: &scanner, into: &settings))
                 continue
             }
             guard !settings.hasTarget, !settings.startsNode else {
                 throw UsageError(
-                    "\(Values.quoted(word)): unexpected argument; needletail-bench takes a "
+                    "\(OptionValues.quoted(text)): unexpected argument; needletail-bench takes a "
                         + "command, one target (verify and storm none) and options")
             }
             settings.hasTarget = true
-            guard Values.target(word, &settings) else {
+            guard OptionValues.parseTarget(text, into: &settings) else {
                 throw UsageError(
-                    "\(Values.quoted(word)) is not a target: write HOST:PORT or "
+                    "\(OptionValues.quoted(text)) is not a target: write HOST:PORT or "
                         + "http[s]://HOST:PORT/PATH")
             }
         }
         settings.given = given
         if given.contains("insecure") { settings.tlsOptions.check = .never }
         if command == .measure {
-            try settleMeasure(&settings)
+            try resolveMeasureOptions(&settings)
         } else {
-            try settle(&settings, given)
+            try resolveOptions(&settings, given: given)
         }
         return .run(settings)
     }
 
-    private static func readComparison(_ arguments: [String]) throws(UsageError) -> Invocation {
+    private static func parseComparison(_ arguments: [String]) throws(UsageError) -> Invocation {
         var settings = Settings()
         var paths: [String] = []
         var scanner = ArgumentScanner(arguments.filter { $0 != "--compare" }, flagPrefix: "--")
@@ -69,7 +69,7 @@ enum Invocation {
                 paths.append(argument.text)
                 continue
             }
-            let name = try take(argument, &scanner, &settings)
+            let name = try parseOption(argument, from: &scanner, into: &settings)
             guard name == "html" else {
                 throw UsageError("--\(name): is not for --compare, which takes files and --html")
             }
@@ -84,23 +84,23 @@ enum Invocation {
     }
 
     /// Reads one option and returns its name.
-    private static func take(
-        _ flag: ArgumentScanner.Argument, _ scanner: inout ArgumentScanner,
-        _ settings: inout Settings
+    private static func parseOption(
+        _ flag: ArgumentScanner.Argument, from scanner: inout ArgumentScanner,
+        into settings: inout Settings
     ) throws(UsageError) -> String {
         let spelling = flag.name
         guard let option = Option.table.first(where: { $0.spelling == spelling }) else {
-            throw UsageError("\(Values.quoted(spelling)): no such option; see --help")
+            throw UsageError("\(OptionValues.quoted(spelling)): no such option; see --help")
         }
-        if option.form.isEmpty, flag.attachedValue != nil {
+        if option.placeholder.isEmpty, flag.attachedValue != nil {
             throw UsageError("\(spelling): takes no value")
         }
-        guard let value = option.form.isEmpty ? "" : scanner.value(of: flag) else {
+        guard let value = option.placeholder.isEmpty ? "" : scanner.value(of: flag) else {
             throw UsageError("\(spelling): needs a value: \(option.expects)")
         }
-        guard option.read(value, &settings) else {
+        guard option.parse(value, &settings) else {
             // A header may hold a token.
-            let shown = option.name == "header" ? "its value" : Values.quoted(value)
+            let shown = option.name == "header" ? "its value" : OptionValues.quoted(value)
             throw UsageError(
                 "\(spelling): \(shown) is not \(option.expects)")
         }
@@ -108,7 +108,7 @@ enum Invocation {
     }
 
     /// The promises fix the rest of the workload.
-    private static func settleMeasure(_ settings: inout Settings) throws(UsageError) {
+    private static func resolveMeasureOptions(_ settings: inout Settings) throws(UsageError) {
         let allowed = [
             "listeners", "rate", "duration", "warmup", "timeout", "drain", "table", "ws", "h2",
             "driver", "tls", "cacert", "insecure", "cpus", "header", "user", "pid", "needletail",
@@ -118,11 +118,11 @@ enum Invocation {
             throw UsageError("--\(name): is not for measure; name another command, such as push")
         }
         if settings.path != nil { throw UsageError("measure: takes a target without a path") }
-        try settleListening(&settings, settings.given, isLive: true)
+        try resolveSubscriberOptions(&settings, given: settings.given, isLive: true)
     }
 
     /// Applies `--peer`, and checks that events can be recognised.
-    private static func settleRequests(_ settings: inout Settings) throws(UsageError) {
+    private static func resolveRequestOptions(_ settings: inout Settings) throws(UsageError) {
         if settings.publishPort != nil, !settings.publishes {
             throw UsageError("--publish-path: a port is for push, busy and drops")
         }
@@ -137,7 +137,7 @@ enum Invocation {
         }
         guard let payload = settings.payload else { return }
         let placeholder = RequestTemplate.valuePlaceholder
-        let values = RequestTemplate.parts(of: payload, around: placeholder).count - 1
+        let values = RequestTemplate.split(payload, around: placeholder).count - 1
         if values > 1 { throw UsageError("--payload: may have \(placeholder) only once") }
         if values == 0, settings.publishes {
             throw UsageError(
@@ -146,8 +146,8 @@ enum Invocation {
         }
     }
 
-    private static func settleListening(
-        _ settings: inout Settings, _ given: Set<String>, isLive: Bool
+    private static func resolveSubscriberOptions(
+        _ settings: inout Settings, given: Set<String>, isLive: Bool
     ) throws(UsageError) {
         if settings.http2Streams != nil, !isLive || settings.isWebSocket || settings.stopped > 0 {
             throw UsageError(
@@ -173,10 +173,10 @@ enum Invocation {
     }
 
     /// Applies the defaults that depend on the command, and checks for conflicting options.
-    private static func settle(
-        _ settings: inout Settings, _ given: Set<String>
+    private static func resolveOptions(
+        _ settings: inout Settings, given: Set<String>
     ) throws(UsageError) {
-        try settleRequests(&settings)
+        try resolveRequestOptions(&settings)
         switch settings.command {
         case .push:
             if !given.contains("keys") { settings.keys = 1 }
@@ -189,7 +189,7 @@ enum Invocation {
             }
             settings.useBusyTopic(except: given)
         case .drops:
-            if !given.contains("keys") { settings.keys = min(100, settings.listeners) }
+            if !given.contains("keys") { settings.keys = min(100, settings.subscribers) }
             // One connection gives the writes an order, so that a state tells which ones it covers.
             if !given.contains("connections") { settings.connections = 1 }
             if !given.contains("pipeline") { settings.pipeline = Settings.dropsPipeline }
@@ -198,7 +198,7 @@ enum Invocation {
             settings.size = max(settings.size, Stamp.byteCount)
             if settings.outageMs == 0 { throw UsageError("--outage: must be longer than 0") }
         case .storm:
-            if !given.contains("listeners") { settings.listeners = Promise.stormListeners }
+            if !given.contains("listeners") { settings.subscribers = Promise.stormSubscribers }
         case .hold:
             if !given.contains("keys") { settings.keys = 1 }
         case .resp:
@@ -207,9 +207,9 @@ enum Invocation {
             if settings.isSmoke, !given.contains("duration") { settings.durationMs = 500 }
         case .measure, .get, .put, .mixed: break
         }
-        if settings.stopped > settings.listeners || settings.writers > settings.connections {
+        if settings.stopped > settings.subscribers || settings.writers > settings.connections {
             throw UsageError(
-                settings.stopped > settings.listeners
+                settings.stopped > settings.subscribers
                     ? "--stopped: \(settings.stopped) is more than the listeners there are"
                     : "--writers: \(settings.writers) is more than the connections they share")
         }
@@ -218,7 +218,7 @@ enum Invocation {
                 "--requests: \(settings.command.rawValue) takes --duration instead")
         }
         let isLive = settings.publishes || settings.command == .hold || settings.command == .storm
-        try settleListening(&settings, given, isLive: isLive)
+        try resolveSubscriberOptions(&settings, given: given, isLive: isLive)
         if settings.usesTLS, settings.startsNode {
             throw UsageError("--tls: is not for verify and storm")
         }
@@ -226,7 +226,7 @@ enum Invocation {
             settings.sources = max(1, (settings.sockets + 9_999) / 10_000)
         }
         if settings.requests != nil { settings.warmupMs = 0 }
-        let sharing = isLive ? settings.listeners : settings.connections
+        let sharing = isLive ? settings.subscribers : settings.connections
         if settings.threads > sharing {
             throw UsageError(
                 "--threads: \(settings.threads) is more than the \(sharing) "
@@ -237,7 +237,7 @@ enum Invocation {
         ] {
             guard let path else { continue }
             guard path.hasPrefix("/"), !path.contains(" ") else {
-                throw UsageError("--\(name): \(Values.quoted(path)) is not a path")
+                throw UsageError("--\(name): \(OptionValues.quoted(path)) is not a path")
             }
         }
     }

@@ -5,45 +5,46 @@ import Options
 /// both read the table, so neither can know an option that the other doesn't.
 struct Option: Sendable {
     enum Section: String, CaseIterable, Sendable {
-        case much = "Load"
-        case what = "Workload"
+        case load = "Load"
+        case workload = "Workload"
         case live = "Live updates (push, busy, hold, drops, storm)"
-        case how = "How"
+        case transport = "How"
         case verify = "verify and storm"
-        case print = "Output"
+        case output = "Output"
     }
 
     let name: String
     let section: Section
     /// The value's placeholder in `--help`; empty if the option takes no value.
-    let form: String
+    let placeholder: String
     let expects: String
     let doc: String
-    let read: @Sendable (String, inout Settings) -> Bool
+    let parse: @Sendable (String, inout Settings) -> Bool
 
     var spelling: String { "--\(name)" }
 
     private init(
-        _ name: String, _ section: Section, _ form: String, _ expects: String, _ doc: String,
-        _ read: @escaping @Sendable (String, inout Settings) -> Bool
+        _ name: String, _ section: Section, placeholder: String, expects: String, doc: String,
+        parse read: @escaping @Sendable (String, inout Settings) -> Bool
     ) {
         self.name = name
         self.section = section
-        self.form = form
+        self.placeholder = placeholder
         self.expects = expects
         self.doc = doc
-        self.read = read
+        self.parse = read
     }
 
     // MARK: Kinds of values
 
     private static func number(
-        _ name: String, _ section: Section, _ range: ClosedRange<Int>, _ doc: String,
-        _ set: @escaping @Sendable (Int, inout Settings) -> Void
+        _ name: String, _ section: Section, range: ClosedRange<Int>, doc: String,
+        set: @escaping @Sendable (Int, inout Settings) -> Void
     ) -> Option {
         Option(
-            name, section, "N", "a whole number from \(range.lowerBound) to \(range.upperBound)",
-            doc
+            name, section, placeholder: "N",
+            expects: "a whole number from \(range.lowerBound) to \(range.upperBound)",
+            doc: doc
         ) { text, settings in
             guard let value = ValueText.parseWholeNumber(text), range.contains(value) else {
                 return false
@@ -54,11 +55,13 @@ struct Option: Sendable {
     }
 
     private static func decimal(
-        _ name: String, _ section: Section, _ range: ClosedRange<Double>, _ doc: String,
-        _ set: @escaping @Sendable (Double, inout Settings) -> Void
+        _ name: String, _ section: Section, range: ClosedRange<Double>, doc: String,
+        set: @escaping @Sendable (Double, inout Settings) -> Void
     ) -> Option {
-        Option(name, section, "X", "a number from \(range.lowerBound) to \(range.upperBound)", doc)
-        { text, settings in
+        Option(
+            name, section, placeholder: "X",
+            expects: "a number from \(range.lowerBound) to \(range.upperBound)", doc: doc
+        ) { text, settings in
             guard let value = Double(text), range.contains(value) else { return false }
             set(value, &settings)
             return true
@@ -66,24 +69,30 @@ struct Option: Sendable {
     }
 
     private static func time(
-        _ name: String, _ section: Section, _ doc: String,
-        _ set: @escaping @Sendable (Int, inout Settings) -> Void
+        _ name: String, _ section: Section, doc: String,
+        set: @escaping @Sendable (Int, inout Settings) -> Void
     ) -> Option {
-        Option(name, section, "TIME", "a time up to a day, such as 10, 1.5s, 500ms or 2m", doc) {
+        Option(
+            name, section, placeholder: "TIME",
+            expects: "a time up to a day, such as 10, 1.5s, 500ms or 2m", doc: doc
+        ) {
             text, settings in
-            guard let value = Values.milliseconds(text), value <= 86_400_000 else { return false }
+            guard let value = OptionValues.parseMilliseconds(text), value <= 86_400_000 else {
+                return false
+            }
             set(value, &settings)
             return true
         }
     }
 
     private static func choice<T: RawRepresentable & CaseIterable & Sendable>(
-        _ name: String, _ section: Section, _ type: T.Type, _ doc: String,
-        _ set: @escaping @Sendable (T, inout Settings) -> Void
+        _ name: String, _ section: Section, of type: T.Type, doc: String,
+        set: @escaping @Sendable (T, inout Settings) -> Void
     ) -> Option where T.RawValue == String {
-        let words = T.allCases.map(\.rawValue)
+        let names = T.allCases.map(\.rawValue)
         return Option(
-            name, section, words.joined(separator: "|"), words.joined(separator: " or "), doc
+            name, section, placeholder: names.joined(separator: "|"),
+            expects: names.joined(separator: " or "), doc: doc
         ) { text, settings in
             guard let value = T(rawValue: text) else { return false }
             set(value, &settings)
@@ -92,21 +101,22 @@ struct Option: Sendable {
     }
 
     private static func text(
-        _ name: String, _ section: Section, _ form: String, _ expects: String, _ doc: String,
-        _ set: @escaping @Sendable (String, inout Settings) -> Void
+        _ name: String, _ section: Section, placeholder: String, expects: String, doc: String,
+        set: @escaping @Sendable (String, inout Settings) -> Void
     ) -> Option {
-        Option(name, section, form, expects, doc) { text, settings in
-            guard Values.isLine(text) else { return false }
+        Option(name, section, placeholder: placeholder, expects: expects, doc: doc) {
+            text, settings in
+            guard OptionValues.isPrintableLine(text) else { return false }
             set(text, &settings)
             return true
         }
     }
 
     private static func flag(
-        _ name: String, _ section: Section, _ doc: String,
-        _ set: @escaping @Sendable (inout Settings) -> Void
+        _ name: String, _ section: Section, doc: String,
+        set: @escaping @Sendable (inout Settings) -> Void
     ) -> Option {
-        Option(name, section, "", "", doc) { _, settings in
+        Option(name, section, placeholder: "", expects: "", doc: doc) { _, settings in
             set(&settings)
             return true
         }
@@ -114,37 +124,41 @@ struct Option: Sendable {
 
     // MARK: The table
 
-    static let table: [Option] = much + what + live + how + verify + print
+    static let table: [Option] = load + workload + live + transport + verify + output
 
-    private static let much: [Option] = [
+    private static let load: [Option] = [
         number(
-            "connections", .much, Settings.connectionsRange,
-            "The connections for requests, divided among the threads. Default: 64; push: 4; busy "
+            "connections", .load, range: Settings.connectionsRange,
+            doc:
+                "The connections for requests, divided among the threads. Default: 64; push: 4; busy "
                 + "and drops: 1. With a rate, there are more if the round trip needs them."
         ) { $1.connections = $0 },
         number(
-            "threads", .much, 1...256,
-            "Threads that send or listen. Using more than the CPU cores that the server leaves "
+            "threads", .load, range: 1...256,
+            doc:
+                "Threads that send or listen. Using more than the CPU cores that the server leaves "
                 + "free distorts the results. Default: 1."
         ) { $1.threads = $0 },
         number(
-            "pipeline", .much, 1...1024,
-            "Requests per pipelined batch; the next batch is sent when all are answered. With "
+            "pipeline", .load, range: 1...1024,
+            doc: "Requests per pipelined batch; the next batch is sent when all are answered. With "
                 + "--rate, a batch has only requests that are due. Default: 1; busy: 64 in all."
         ) { $1.pipeline = $0 },
-        time("duration", .much, "How long to measure, after the warm-up. Default: 10s.") {
+        time("duration", .load, doc: "How long to measure, after the warm-up. Default: 10s.") {
             $1.durationMs = $0
         },
-        time("warmup", .much, "How long to run before measuring. Default: 1s.") {
+        time("warmup", .load, doc: "How long to run before measuring. Default: 1s.") {
             $1.warmupMs = $0
         },
         number(
-            "requests", .much, 1...1_000_000_000,
-            "Stop after this many requests instead of a duration. There is no warm-up then."
+            "requests", .load, range: 1...1_000_000_000,
+            doc: "Stop after this many requests instead of a duration. There is no warm-up then."
         ) { $1.requests = $0 },
         Option(
-            "rate", .much, "N", "a number of requests a second up to 10000000",
-            "Open loop: send this many requests (push: events) a second on a fixed schedule, and "
+            "rate", .load, placeholder: "N",
+            expects: "a number of requests a second up to 10000000",
+            doc:
+                "Open loop: send this many requests (push: events) a second on a fixed schedule, and "
                 + "count latency from the scheduled time. Without it the loop is closed: each "
                 + "connection waits for its reply, so a stalled server gets less load."
         ) { text, settings in
@@ -153,216 +167,246 @@ struct Option: Sendable {
             return true
         },
         choice(
-            "arrivals", .much, Arrivals.Kind.self,
-            "How open-loop requests are spaced in time. Default: poisson, like independent users."
+            "arrivals", .load, of: Arrivals.Kind.self,
+            doc:
+                "How open-loop requests are spaced in time. Default: poisson, like independent users."
         ) { $1.arrivals = $0 },
         time(
-            "timeout", .much,
-            "A request without a reply after this long counts as timed out, and its connection is "
+            "timeout", .load,
+            doc:
+                "A request without a reply after this long counts as timed out, and its connection is "
                 + "reopened. Default: 5s."
         ) { $1.timeoutMs = $0 },
         time(
-            "drain", .much,
-            "How long to wait for outstanding replies and events after the run. Default: 2s; busy: 10s."
+            "drain", .load,
+            doc:
+                "How long to wait for outstanding replies and events after the run. Default: 2s; busy: 10s."
         ) { $1.drainMs = $0 },
     ]
 
-    private static let what: [Option] = [
+    private static let workload: [Option] = [
         text(
-            "table", .what, "NAME", "a table's name",
-            "The table to use when the target has no path. Default: bench."
+            "table", .workload, placeholder: "NAME", expects: "a table's name",
+            doc: "The table to use when the target has no path. Default: bench."
         ) { $1.table = $0 },
         number(
-            "keys", .what, 1...RequestTemplate.keysMax,
-            "The number of keys, named key00000000 and up. Default: 10000; push and hold: 1; drops: 100."
+            "keys", .workload, range: 1...RequestTemplate.keysMax,
+            doc:
+                "The number of keys, named key00000000 and up. Default: 10000; push and hold: 1; drops: 100."
         ) { $1.keys = $0 },
         Option(
-            "size", .what, "BYTES", "a size up to 64MiB, such as 100, 4KiB or 1MiB",
-            "The size of each written value. Default: 256; busy: 200."
+            "size", .workload, placeholder: "BYTES",
+            expects: "a size up to 64MiB, such as 100, 4KiB or 1MiB",
+            doc: "The size of each written value. Default: 256; busy: 200."
         ) { text, settings in
-            guard let value = Values.bytes(text), value <= 64 << 20 else { return false }
+            guard let value = OptionValues.parseBytes(text), value <= 64 << 20 else { return false }
             settings.size = value
             return true
         },
         flag(
-            "words", .what,
-            "Use English words as values, different for each key, so that they compress like real "
+            "words", .workload,
+            doc:
+                "Use English words as values, different for each key, so that they compress like real "
                 + "text. Otherwise all keys get the same random letters."
-        ) { $0.isWords = true },
+        ) { $0.isProse = true },
         decimal(
-            "reads", .what, 0...1, "mixed: the share of requests that read. Default: 0.9."
+            "reads", .workload, range: 0...1,
+            doc: "mixed: the share of requests that read. Default: 0.9."
         ) { $1.reads = $0 },
         choice(
-            "distribution", .what, KeyChoice.Distribution.self,
-            "How keys are chosen: uniformly, with a few hot keys (zipf), or in sequence. Default: uniform."
+            "distribution", .workload, of: KeyPicker.Distribution.self,
+            doc:
+                "How keys are chosen: uniformly, with a few hot keys (zipf), or in sequence. Default: uniform."
         ) { $1.distribution = $0 },
         decimal(
-            "zipf", .what, 0.01...5, "The zipf exponent; higher is more skewed. Default: 0.99."
+            "zipf", .workload, range: 0.01...5,
+            doc: "The zipf exponent; higher is more skewed. Default: 0.99."
         ) { $1.zipfExponent = $0 },
         choice(
-            "command", .what, Settings.RESPCommand.self,
-            "resp: the command to send. mixed is GET and SET by --reads; lpush and lpop use one "
+            "command", .workload, of: Settings.RESPCommand.self,
+            doc:
+                "resp: the command to send. mixed is GET and SET by --reads; lpush and lpop use one "
                 + "list. Default: get."
         ) { $1.respCommand = $0 },
         flag(
-            "fill", .what,
-            "First write every key once, unmeasured, so that reads find something."
+            "fill", .workload,
+            doc: "First write every key once, unmeasured, so that reads find something."
         ) { $0.fills = true },
         number(
-            "seed", .what, 0...Int(Int32.max),
-            "The random seed for keys and arrival times. Default: 1."
+            "seed", .workload, range: 0...Int(Int32.max),
+            doc: "The random seed for keys and arrival times. Default: 1."
         ) { $1.seed = $0 },
     ]
 
     private static let live: [Option] = [
         number(
-            "listeners", .live, 1...4_000_000,
-            "The number of listening streams, divided evenly among the keys. Default: 1000; "
+            "listeners", .live, range: 1...4_000_000,
+            doc: "The number of listening streams, divided evenly among the keys. Default: 1000; "
                 + "measure: up to 5000; storm: 15000."
         ) {
-            $1.listeners = $0
+            $1.subscribers = $0
         },
         number(
-            "writers", .live, 1...64, "push: threads that write the events. Default: 1."
+            "writers", .live, range: 1...64, doc: "push: threads that write the events. Default: 1."
         ) { $1.writers = $0 },
         number(
-            "stopped", .live, 0...100_000,
-            "push: this many listeners stop reading while events are written, and then resume. "
+            "stopped", .live, range: 0...100_000,
+            doc:
+                "push: this many listeners stop reading while events are written, and then resume. "
                 + "They are reported separately. Give --drain enough time for them. Default: 0."
         ) { $1.stopped = $0 },
-        flag("ws", .live, "Listen by WebSocket instead of an event stream.") {
+        flag("ws", .live, doc: "Listen by WebSocket instead of an event stream.") {
             $0.isWebSocket = true
         },
         number(
-            "h2", .live, 1...1000,
-            "Listen over HTTP/2 with this many streams per socket, as a proxy does. A browser is "
+            "h2", .live, range: 1...1000,
+            doc:
+                "Listen over HTTP/2 with this many streams per socket, as a proxy does. A browser is "
                 + "--h2 1 --tls."
         ) { $1.http2Streams = $0 },
         flag(
             "log", .live,
-            "Write events as log entries, which the listeners follow. The default table is then "
+            doc:
+                "Write events as log entries, which the listeners follow. The default table is then "
                 + "bench-log."
         ) { $0.followsLog = true },
-        flag("messages", .live, "Events are published as messages, which are not stored.") {
+        flag("messages", .live, doc: "Events are published as messages, which are not stored.") {
             $0.sendsMessages = true
         },
         flag(
             "flood", .live,
-            "busy: write as fast as the server answers. Without it, writes also wait until the "
+            doc:
+                "busy: write as fast as the server answers. Without it, writes also wait until the "
                 + "listeners have the earlier ones."
         ) { $0.isFlood = true },
         time(
             "outage", .live,
-            "drops: each listener is offline for this long, then online for this long. Default: "
+            doc:
+                "drops: each listener is offline for this long, then online for this long. Default: "
                 + "2s."
         ) { $1.outageMs = $0 },
         time(
             "stale", .live,
-            "An event that arrives this long after its timestamp counts as stale. Default: 1s."
+            doc: "An event that arrives this long after its timestamp counts as stale. Default: 1s."
         ) { $1.staleMs = $0 },
         text(
-            "subscribe-path", .live, "PATH", "a path that begins with a slash",
-            "The path that listeners request; {key} is their key. Default: /TABLE/subscribe/{key}."
+            "subscribe-path", .live, placeholder: "PATH",
+            expects: "a path that begins with a slash",
+            doc:
+                "The path that listeners request; {key} is their key. Default: /TABLE/subscribe/{key}."
         ) { $1.subscribePath = $0 },
         Option(
-            "publish-path", .live, "PATH", "a path that begins with a slash, or :PORT/PATH",
-            "Where events are written; :PORT/PATH is on another port. Default: /TABLE/key/{key}."
+            "publish-path", .live, placeholder: "PATH",
+            expects: "a path that begins with a slash, or :PORT/PATH",
+            doc:
+                "Where events are written; :PORT/PATH is on another port. Default: /TABLE/key/{key}."
         ) { text, settings in
             let path = text.hasPrefix(":") ? text.drop { $0 != "/" } : text[...]
             settings.publishPath = String(path)
-            settings.publishPort = Values.port(text[..<path.startIndex].dropFirst())
-            return Values.isLine(text) && (settings.publishPort != nil) == text.hasPrefix(":")
+            settings.publishPort = OptionValues.parsePort(text[..<path.startIndex].dropFirst())
+            return OptionValues.isPrintableLine(text)
+                && (settings.publishPort != nil) == text.hasPrefix(":")
         },
         text(
-            "publish-method", .live, "METHOD", "an HTTP method", "Default: PUT."
+            "publish-method", .live, placeholder: "METHOD", expects: "an HTTP method",
+            doc: "Default: PUT."
         ) { $1.publishMethod = $0 },
         choice(
-            "body", .live, Settings.Body.self,
-            "Whether to send values as {\"value\":\"…\"} or as raw bytes. Default: json."
+            "body", .live, of: Settings.Body.self,
+            doc: "Whether to send values as {\"value\":\"…\"} or as raw bytes. Default: json."
         ) { $1.body = $0 },
         choice(
-            "peer", .live, Preset.self,
-            "push: set the port, the paths and the body for another server. We have run the first "
+            "peer", .live, of: Preset.self,
+            doc:
+                "push: set the port, the paths and the body for another server. We have run the first "
                 + "three. The others follow their documentation, and were not run."
         ) { $1.preset = $0 },
     ]
 
-    private static let how: [Option] = [
+    private static let transport: [Option] = [
         text(
-            "payload", .how, "TEXT", "a text",
-            "A template for the request body, for servers with their own write format. {key} is "
+            "payload", .transport, placeholder: "TEXT", expects: "a text",
+            doc:
+                "A template for the request body, for servers with their own write format. {key} is "
                 + "replaced by the key, and {value} by the value, which push needs. It is sent as "
                 + "JSON, unless --header gives a Content-Type."
         ) { $1.payload = $0 },
         choice(
-            "driver", .how, Settings.DriverChoice.self,
-            "The I/O backend for requests. Listeners always use epoll, which reports kernel "
+            "driver", .transport, of: Settings.DriverChoice.self,
+            doc: "The I/O backend for requests. Listeners always use epoll, which reports kernel "
                 + "receive times. Default: auto, io_uring where it works."
         ) { $1.driver = $0 },
-        flag("tls", .how, "Use TLS for a target without https://. The certificate is not checked.")
-        {
+        flag(
+            "tls", .transport,
+            doc: "Use TLS for a target without https://. The certificate is not checked."
+        ) {
             $0.usesTLS = true
         },
         text(
-            "cacert", .how, "FILE", "a path",
-            "Use TLS, and trust this authority instead of the machine's."
+            "cacert", .transport, placeholder: "FILE", expects: "a path",
+            doc: "Use TLS, and trust this authority instead of the machine's."
         ) {
             $1.usesTLS = true
             $1.tlsOptions.check = .always
             $1.tlsOptions.authorityFile = $0
         },
-        flag("insecure", .how, "Do not check the certificate of an https:// target.") { _ in },
+        flag("insecure", .transport, doc: "Do not check the certificate of an https:// target.") {
+            _ in
+        },
         number(
-            "sources", .how, 1...65_000,
-            "How many source addresses in 127.0.0.0/8 to connect from; each has about 28000 "
+            "sources", .transport, range: 1...65_000,
+            doc: "How many source addresses in 127.0.0.0/8 to connect from; each has about 28000 "
                 + "ports. Default: 1, and for listeners one per 10000 sockets on loopback."
         ) { $1.sources = $0 },
         Option(
-            "cpus", .how, "LIST", "comma-separated CPU numbers, such as 1 or 2,3",
-            "Pin the threads to these CPUs, in order."
+            "cpus", .transport, placeholder: "LIST",
+            expects: "comma-separated CPU numbers, such as 1 or 2,3",
+            doc: "Pin the threads to these CPUs, in order."
         ) { text, settings in
             let pieces = text.split(separator: ",", omittingEmptySubsequences: false)
             settings.cpus = pieces.compactMap { ValueText.parseWholeNumber(String($0)) }
             return settings.cpus.count == pieces.count
         },
         Option(
-            "header", .how, "LINE", "a line such as \"X-API-Key: abc\"",
-            "A header for every HTTP request. Repeatable."
+            "header", .transport, placeholder: "LINE", expects: "a line such as \"X-API-Key: abc\"",
+            doc: "A header for every HTTP request. Repeatable."
         ) { text, settings in
-            guard Values.isLine(text), text.contains(":") else { return false }
+            guard OptionValues.isPrintableLine(text), text.contains(":") else { return false }
             settings.headers.append(text)
             return true
         },
         text(
-            "user", .how, "NAME", "a user's name",
-            "Sign in as this user at POST /auth/NAME with the secret in NEEDLETAIL_BENCH_SECRET, "
+            "user", .transport, placeholder: "NAME", expects: "a user's name",
+            doc:
+                "Sign in as this user at POST /auth/NAME with the secret in NEEDLETAIL_BENCH_SECRET, "
                 + "and send the token with every request."
         ) { $1.user = $0 },
         number(
-            "pid", .how, 1...Int(Int32.max),
-            "The server's process id, to measure its memory and CPU time."
+            "pid", .transport, range: 1...Int(Int32.max),
+            doc: "The server's process id, to measure its memory and CPU time."
         ) { $1.pid = $0 },
         text(
-            "cgroup", .how, "PATH", "a path below /sys/fs/cgroup, such as /needletail",
-            "The server's cgroup, to measure its memory including the kernel's. Default: the "
+            "cgroup", .transport, placeholder: "PATH",
+            expects: "a path below /sys/fs/cgroup, such as /needletail",
+            doc: "The server's cgroup, to measure its memory including the kernel's. Default: the "
                 + "cgroup of --pid, unless that is the root."
         ) { $1.cgroup = $0 },
     ]
 
     private static let verify: [Option] = [
         text(
-            "needletail", .verify, "PATH", "a path",
-            "The server binary. Default: beside this program."
+            "needletail", .verify, placeholder: "PATH", expects: "a path",
+            doc: "The server binary. Default: beside this program."
         ) { $1.needletail = $0 },
         text(
-            "launcher", .verify, "PATH", "a path",
-            "A wrapper that execs the server's command line, for example to set limits or pin "
+            "launcher", .verify, placeholder: "PATH", expects: "a path",
+            doc: "A wrapper that execs the server's command line, for example to set limits or pin "
                 + "CPUs."
         ) { $1.launcher = $0 },
         Option(
-            "only", .verify, "LIST",
-            "of " + Promise.table.map(\.name).joined(separator: ", ") + ", with commas",
-            "Only these of " + Promise.table.map(\.name).joined(separator: ", ") + "."
+            "only", .verify, placeholder: "LIST",
+            expects: "of " + Promise.table.map(\.name).joined(separator: ", ") + ", with commas",
+            doc: "Only these of " + Promise.table.map(\.name).joined(separator: ", ") + "."
         ) { text, settings in
             settings.only = text.split(separator: ",").map(String.init)
             let names = Promise.table.map(\.name)
@@ -370,26 +414,30 @@ struct Option: Sendable {
         },
         flag(
             "smoke", .verify,
-            "Run a small workload for a few seconds. It fails on errors and lost events, never on "
+            doc:
+                "Run a small workload for a few seconds. It fails on errors and lost events, never on "
                 + "speed."
         ) { $0.isSmoke = true },
     ]
 
-    private static let print: [Option] = [
-        flag("verbose", .print, "After the summary, print every latency and count.") {
+    private static let output: [Option] = [
+        flag("verbose", .output, doc: "After the summary, print every latency and count.") {
             $0.isVerbose = true
         },
-        flag("json", .print, "Print the result as JSON on stdout, for programs and --compare.") {
+        flag(
+            "json", .output, doc: "Print the result as JSON on stdout, for programs and --compare."
+        ) {
             $0.isJSON = true
         },
         text(
-            "html", .print, "FILE", "a path",
-            "Also write the result as one HTML page with a latency chart. It needs no other file."
+            "html", .output, placeholder: "FILE", expects: "a path",
+            doc:
+                "Also write the result as one HTML page with a latency chart. It needs no other file."
         ) { $1.htmlPath = $0 },
-        flag("quiet", .print, "No progress line on stderr.") { $0.isQuiet = true },
+        flag("quiet", .output, doc: "No progress line on stderr.") { $0.isQuiet = true },
         text(
-            "label", .print, "TEXT", "a line of text",
-            "A name for the run, which --compare shows."
+            "label", .output, placeholder: "TEXT", expects: "a line of text",
+            doc: "A name for the run, which --compare shows."
         ) {
             $1.label = $0
         },

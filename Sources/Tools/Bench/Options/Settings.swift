@@ -30,8 +30,8 @@ struct Settings: Sendable {
 
     // The amount of load.
     var connections = 64
-    /// `fitConnectionsToRate` opens no more. That carries 5,000 requests a second over 150 ms, and
-    /// leaves the server most of its connections.
+    /// `scaleConnectionsToRate` opens no more. That carries 5,000 requests a second over 150 ms,
+    /// and leaves the server most of its connections.
     var connectionsMax = 2_000
     var threads = 1
     var pipeline = 1
@@ -50,23 +50,23 @@ struct Settings: Sendable {
     var ttlSeconds: Int?
     var keys = 10_000
     var size = 256
-    var isWords = false
+    var isProse = false
     var reads = 0.9
-    var distribution = KeyChoice.Distribution.uniform
+    var distribution = KeyPicker.Distribution.uniform
     var zipfExponent = 0.99
     var respCommand = RESPCommand.get
     var fills = false
     var seed = 1
 
     // Live updates.
-    var listeners = 1_000
+    var subscribers = 1_000
     var writers = 1
     var stopped = 0
     var isWebSocket = false
     /// The streams on each socket of HTTP/2; nil: HTTP/1.1.
     var http2Streams: Int?
     var followsLog = false
-    /// `busy` writes without waiting for its listeners.
+    /// `busy` writes without waiting for its subscribers.
     var isFlood = false
     var sendsMessages = false
     var outageMs = 2_000
@@ -114,8 +114,8 @@ struct Settings: Sendable {
     var label = ""
 
     var target: String { "\(host.contains(":") ? "[\(host)]" : host):\(port)" }
-    var sockets: Int { (listeners + (http2Streams ?? 1) - 1) / (http2Streams ?? 1) }
-    /// Whether the run writes events for listeners.
+    var sockets: Int { (subscribers + (http2Streams ?? 1) - 1) / (http2Streams ?? 1) }
+    /// Whether the run writes events for subscribers.
     var publishes: Bool { command == .push || command == .busy || command == .drops }
     var startsNode: Bool { command == .verify || command == .storm }
     private var key: String { keyPrefix + RequestTemplate.keyPlaceholder }
@@ -125,7 +125,7 @@ struct Settings: Sendable {
         guard let ttlSeconds, !sendsMessages else { return path }
         return path + "?ttl=\(ttlSeconds)s"
     }
-    var listenPath: String {
+    var effectiveSubscribePath: String {
         subscribePath ?? (command == .hold ? path : nil)
             ?? "/\(table)/subscribe/\(key)"
     }
@@ -139,36 +139,36 @@ struct Settings: Sendable {
     /// The target for a report. It has no query, which may hold a token.
     var shownTarget: String { target + (path ?? "").prefix { $0 != "?" } }
     /// What decides how much work a server has.
-    var load: String {
+    var loadDescription: String {
         let noun = publishes ? "write" : "request"
-        var words = [
-            rate.map { "\(Cells.counted($0, noun)) a second" }
-                ?? "\(Cells.counted(Double(connections * pipeline), noun)) in flight"
+        var parts = [
+            rate.map { "\(TextFormat.counted($0, noun)) a second" }
+                ?? "\(TextFormat.counted(Double(connections * pipeline), noun)) in flight"
         ]
         if publishes {
-            let keys = Cells.counted(Double(keys), "key")
-            words.insert("\(Cells.counted(Double(listeners), "listener")) on \(keys)", at: 0)
+            let keys = TextFormat.counted(Double(keys), "key")
+            parts.insert("\(TextFormat.counted(Double(subscribers), "listener")) on \(keys)", at: 0)
         }
-        return "\(command.rawValue): " + words.joined(separator: ", ")
+        return "\(command.rawValue): " + parts.joined(separator: ", ")
     }
     /// How many connections an open loop needs; nil for a closed loop.
     var connectionsForRate: Int? {
-        rate.map { Network.connections(forRate: $0, roundTripNs: network?.roundTripNs ?? 0) }
+        rate.map { Network.connectionsNeeded(forRate: $0, roundTripNs: network?.roundTripNs ?? 0) }
     }
 
     /// Adds the connections that the rate needs, unless the command line gives their number.
-    mutating func fitConnectionsToRate(isPromisedLoad: Bool = false) {
+    mutating func scaleConnectionsToRate(isPromisedLoad: Bool = false) {
         guard let needed = connectionsForRate, !given.contains("connections") else { return }
         let isCapped = network == nil && !isPromisedLoad
-        let fitted = min(needed, connectionsMax, isCapped ? Self.localConnectionsMax : .max)
+        let scaled = min(needed, connectionsMax, isCapped ? Self.localConnectionsMax : .max)
         if command != .drops {
-            connections = max(connections, fitted)
+            connections = max(connections, scaled)
         } else if !given.contains("pipeline") {
-            pipeline = max(pipeline, fitted)
+            pipeline = max(pipeline, scaled)
         }
     }
 
-    mutating func aim(at listener: LocalNode.Listener) {
+    mutating func setTarget(_ listener: LocalNode.Listener) {
         host = listener.host
         port = listener.port
         if !host.hasPrefix("127.") { sources = 1 }
@@ -184,18 +184,18 @@ struct Settings: Sendable {
         usePromisedConnections()
     }
 
-    /// The workload of the promises about push: each listener has a key of its own.
-    mutating func usePromisedPush(listeners: Int) {
+    /// The workload of the promises about push: each subscriber has a key of its own.
+    mutating func usePromisedPush(subscribers: Int) {
         command = .push
         rate = rate ?? Promise.writesPerSecond
-        self.listeners = listeners
-        keys = listeners
+        self.subscribers = subscribers
+        keys = subscribers
         usePromisedConnections()
     }
 
     private mutating func usePromisedConnections() {
         if !given.contains("connections") { connections = 1 }
-        fitConnectionsToRate(isPromisedLoad: true)
+        scaleConnectionsToRate(isPromisedLoad: true)
     }
 
     /// Publishes events as messages, which are not stored.

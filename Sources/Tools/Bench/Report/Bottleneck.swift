@@ -1,4 +1,5 @@
-/// A way in which the load generator has limited a run. The figures then say little about the server.
+/// A way in which the load generator has limited a run. The metrics then say little about the
+/// server.
 enum Bottleneck: Equatable {
     /// A thread was busy nearly all the time, or often had no processor. These are shares of the
     /// time.
@@ -28,20 +29,22 @@ enum Bottleneck: Equatable {
     private static let blockedShareMax = 0.01
 
     /// All that a finished run shows, with causes before their effects.
-    static func find(in report: Report, settings: Settings) -> [Bottleneck] {
+    static func findAll(in report: Report, settings: Settings) -> [Bottleneck] {
         let all = [
-            processor(in: report), link(in: report, network: settings.network),
-            reconnects(in: report, settings: settings),
-            lateness(in: report, network: settings.network),
-            connectionWait(in: report, settings: settings),
-            closedLoop(in: report, settings: settings),
+            detectBusyProcessor(in: report), detectFullLink(in: report, network: settings.network),
+            detectReconnects(in: report, settings: settings),
+            detectLateness(in: report, network: settings.network),
+            detectConnectionWait(in: report, settings: settings),
+            detectClosedLoopLimit(in: report, settings: settings),
         ]
         return all.compactMap { $0 }
     }
 
     /// What happened, and the remedy.
     var text: String {
-        func percent(_ share: Double) -> String { Cells.decimals(min(share, 1) * 100, 0) + " %" }
+        func percent(_ share: Double) -> String {
+            TextFormat.decimal(min(share, 1) * 100, digits: 0) + " %"
+        }
         switch self {
         case .processor(let running, let waiting) where waiting > 1 - Self.busyShareMax:
             return "Its processor was full: it ran for \(percent(running)) of the time, and waited "
@@ -54,16 +57,20 @@ enum Bottleneck: Equatable {
                 + "were slow or lost. Use a better link or less load, or measure on the server's "
                 + "machine."
         case .reconnects(let count):
-            return "It waited for \(Cells.counted(count, "reconnect")), because the server sent "
+            return
+                "It waited for \(TextFormat.counted(count, "reconnect")), because the server sent "
                 + "Connection: close. Allow keep-alive, or measure on the server's machine."
         case .lateness(let ns):
-            return "It sent 1 % of its requests \(Cells.span(ns)) late, or later. Give it a "
+            return
+                "It sent 1 % of its requests \(TextFormat.duration(ns: ns)) late, or later. Give it a "
                 + "processor of its own, or another machine."
         case .connectionWait(let ns, let remedy):
-            return "Requests waited up to \(Cells.span(ns)) for a free connection. Use \(remedy)."
+            return
+                "Requests waited up to \(TextFormat.duration(ns: ns)) for a free connection. Use \(remedy)."
         case .closedLoop(let inFlight, let ns):
-            return "With \(Cells.counted(Double(inFlight), "request")) in flight, it mostly waited "
-                + "for the round trip of \(Cells.span(ns)). Raise --connections or --pipeline."
+            return
+                "With \(TextFormat.counted(Double(inFlight), "request")) in flight, it mostly waited "
+                + "for the round trip of \(TextFormat.duration(ns: ns)). Raise --connections or --pipeline."
         }
     }
 
@@ -71,7 +78,7 @@ enum Bottleneck: Equatable {
 
     /// How long requests have waited for a free connection (p99); nil if that hardly counts.
     static func connectionWaitNs(in report: Report, settings: Settings) -> Double? {
-        delay(
+        significantDelayNs(
             "connection wait", in: report, above: connectionWaitShareMax, network: settings.network)
     }
 
@@ -87,7 +94,7 @@ enum Bottleneck: Equatable {
             && replyNs > networkNs + Network.slowServerNs
     }
 
-    private static func connectionWait(in report: Report, settings: Settings) -> Bottleneck? {
+    private static func detectConnectionWait(in report: Report, settings: Settings) -> Bottleneck? {
         guard let ns = connectionWaitNs(in: report, settings: settings),
             let needed = settings.connectionsForRate, !isServerSlow(in: report, settings: settings)
         else { return nil }
@@ -103,10 +110,10 @@ enum Bottleneck: Equatable {
 
     // MARK: Other rules
 
-    private static func processor(in report: Report) -> Bottleneck? {
+    private static func detectBusyProcessor(in report: Report) -> Bottleneck? {
         for thread in ["generator", "listening"] {
-            let running = report.count("\(thread).cpu") / 100
-            let waiting = report.count("\(thread).cpu_wait") / 100
+            let running = report.metricOrZero("\(thread).cpu") / 100
+            let waiting = report.metricOrZero("\(thread).cpu_wait") / 100
             if running + waiting > busyShareMax || waiting > waitingShareMax {
                 return .processor(running: running, waiting: waiting)
             }
@@ -114,32 +121,36 @@ enum Bottleneck: Equatable {
         return nil
     }
 
-    private static func link(in report: Report, network: Network?) -> Bottleneck? {
+    private static func detectFullLink(in report: Report, network: Network?) -> Bottleneck? {
         let handshakes = report.latency("handshake")
-        let lost = report.count("handshakes_lost")
+        let lost = report.metricOrZero("handshakes_lost")
         let all = lost + Double(handshakes?.count ?? 0)
         guard all >= handshakesMin else { return nil }
         // A server whose queue of new connections is full loses handshakes too, but no requests.
-        if lost > all / 10, report.count("retransmissions") > 0 { return .link }
+        if lost > all / 10, report.metricOrZero("retransmissions") > 0 { return .link }
         let idleNs = network.map { $0.roundTripNs + $0.toleranceNs } ?? 0
         return (handshakes?.percentile(0.9) ?? 0) > idleNs + linkQueueNsMax ? .link : nil
     }
 
-    private static func reconnects(in report: Report, settings: Settings) -> Bottleneck? {
+    private static func detectReconnects(in report: Report, settings: Settings) -> Bottleneck? {
         // A tunnel on this machine accepts a connection at once.
         guard settings.crossesLink, let network = settings.network else { return nil }
-        let count = report.count("closed_after_reply") + report.count("publish_closed_after_reply")
+        let count =
+            report.metricOrZero("closed_after_reply")
+            + report.metricOrZero("publish_closed_after_reply")
         let blockedSeconds = count * network.roundTripNs / 1e9
-        return blockedSeconds > blockedShareMax * report.count("seconds")
+        return blockedSeconds > blockedShareMax * report.metricOrZero("seconds")
             ? .reconnects(count: count) : nil
     }
 
-    private static func lateness(in report: Report, network: Network?) -> Bottleneck? {
-        let ns = delay("own lateness", in: report, above: latenessShareMax, network: network)
+    private static func detectLateness(in report: Report, network: Network?) -> Bottleneck? {
+        let ns = significantDelayNs(
+            "own lateness", in: report, above: latenessShareMax, network: network)
         return ns.map { .lateness(ns: $0) }
     }
 
-    private static func closedLoop(in report: Report, settings: Settings) -> Bottleneck? {
+    private static func detectClosedLoopLimit(in report: Report, settings: Settings) -> Bottleneck?
+    {
         guard settings.rate == nil, let network = settings.network,
             let replies = report.latency("publish") ?? report.latencies.first,
             settings.command != .hold, replies.percentile(0.5) < 1.5 * network.roundTripNs
@@ -150,7 +161,7 @@ enum Bottleneck: Equatable {
 
     /// The p99 of one of the generator's own delays, if it is over `share` of the run's main latency
     /// without the round trip.
-    private static func delay(
+    private static func significantDelayNs(
         _ name: String, in report: Report, above share: Double, network: Network?
     ) -> Double? {
         guard let ownNs = report.latency(name)?.percentile(0.99), ownNs > noiseNs else {

@@ -15,7 +15,8 @@ struct Chart {
             guard let network else { return Limit(promisedNs: promisedNs, for: "pushes") }
             return Limit(
                 ns: network.roundTripNs + network.toleranceNs + promisedNs,
-                text: "\(Cells.span(promisedNs)) above the network: promised for pushes")
+                text:
+                    "\(TextFormat.duration(ns: promisedNs)) above the network: promised for pushes")
         }
     }
 
@@ -45,7 +46,7 @@ struct Chart {
 
     /// The image with its captions, as the target of a link (RFC 2397).
     var dataURL: String {
-        let captions = captions.flatMap { Cells.wrapped($0, columns: Self.captionColumns) }
+        let captions = captions.flatMap { TextFormat.wrapped($0, columns: Self.captionColumns) }
         let svg = Drawing(chart: self, width: 960, plotHeight: 340, captions: captions).svg
         let escaped = svg.utf8.map { byte in
             let isPlain = (0x28...0x3A).contains(byte) || (0x61...0x7A).contains(byte | 0x20)
@@ -61,7 +62,8 @@ extension Chart.Limit {
     /// `subject` is what the promise is about, in the plural.
     init(promisedNs: Double, for subject: String) {
         self.init(
-            ns: promisedNs, text: "\(Cells.span(promisedNs)): promised for 99 % of \(subject)")
+            ns: promisedNs,
+            text: "\(TextFormat.duration(ns: promisedNs)): promised for 99 % of \(subject)")
     }
 }
 
@@ -88,21 +90,27 @@ private struct Drawing {
         let height = bottom + 58 + Self.lineHeight * Double(captions.count)
         var parts = grid
         if let title = chart.title {
-            let looks = ##"class="title" fill="#151a21" font-size="18" font-weight="650""##
-            parts.append(text(title, x: 16, y: 32, looks: looks))
+            let attributes = ##"class="title" fill="#151a21" font-size="18" font-weight="650""##
+            parts.append(textElement(title, x: 16, y: 32, attributes: attributes))
         }
         if let limit = chart.limit {
-            parts.append(path("M\(left) \(y(limit.ns))H\(right)", looks: Self.limit))
-            parts.append(legend(row: chart.curves.count, limit.text, looks: Self.limit))
+            parts.append(
+                pathElement(
+                    "M\(left) \(yCoordinate(forNs: limit.ns))H\(right)", attributes: Self.limit))
+            parts.append(legendEntry(row: chart.curves.count, limit.text, attributes: Self.limit))
         }
         for (index, curve) in chart.curves.enumerated() {
-            let words = "\(curve.title): 99 % within \(Cells.milliseconds(p99(curve)))"
-            parts.append(path(points(curve.latency), looks: stroke(index)))
-            parts.append(legend(row: index, words, looks: stroke(index)))
+            let label = "\(curve.title): 99 % within \(TextFormat.milliseconds(p99(curve)))"
+            parts.append(
+                pathElement(
+                    pathData(for: curve.latency), attributes: strokeAttributes(forCurve: index)))
+            parts.append(
+                legendEntry(row: index, label, attributes: strokeAttributes(forCurve: index)))
         }
         parts += labels
         for (row, caption) in captions.enumerated() {
-            parts.append(text(caption, x: 16, y: bottom + 68 + Self.lineHeight * Double(row)))
+            parts.append(
+                textElement(caption, x: 16, y: bottom + 68 + Self.lineHeight * Double(row)))
         }
         return """
             <svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 \(width) \(height)" width="\(width)" \
@@ -136,17 +144,19 @@ private struct Drawing {
     private func p99(_ curve: Chart.Curve) -> UInt64 { curve.latency["p99"] ?? 0 }
 
     /// A curve ends where its samples do: a hundred of them say nothing about the 99.9th.
-    private func nines(_ latency: Report.Latency) -> Double {
+    private func ninesCovered(by latency: Report.Latency) -> Double {
         min(log10(Double(max(latency.count, 2))), 4)
     }
 
-    private var ninesMax: Double { chart.curves.reduce(2) { max($0, nines($1.latency)) } }
+    private var ninesMax: Double {
+        chart.curves.reduce(2) { max($0, ninesCovered(by: $1.latency)) }
+    }
 
-    private func x(_ nines: Double) -> Double {
+    private func xCoordinate(forNines nines: Double) -> Double {
         Self.rounded(left + (right - left) * nines / ninesMax)
     }
 
-    private func y(_ ns: Double) -> Double {
+    private func yCoordinate(forNs ns: Double) -> Double {
         let powers = powers
         let share = max(log10(ns) - powers.lowerBound, 0) / (powers.upperBound - powers.lowerBound)
         return Self.rounded(bottom - plotHeight * share)
@@ -161,16 +171,27 @@ private struct Drawing {
         var parts: [String] = []
         for power in stride(from: powers.lowerBound, through: powers.upperBound, by: 1) {
             let ns = pow(10, power)
-            let name = ns < 1e6 ? "\(ns / 1e6) ms" : Cells.span(ns)
-            parts.append(path("M\(left) \(y(ns))H\(right)", looks: Self.rule))
-            parts.append(text(name, x: left - 8, y: y(ns) + 5, looks: #"text-anchor="end""#))
+            let name = ns < 1e6 ? "\(ns / 1e6) ms" : TextFormat.duration(ns: ns)
+            parts.append(
+                pathElement("M\(left) \(yCoordinate(forNs: ns))H\(right)", attributes: Self.rule))
+            parts.append(
+                textElement(
+                    name, x: left - 8, y: yCoordinate(forNs: ns) + 5,
+                    attributes: #"text-anchor="end""#))
         }
         for (nines, name) in Self.shares where nines <= ninesMax {
-            parts.append(path("M\(x(nines)) \(top)V\(bottom)", looks: Self.rule))
-            parts.append(text(name + " %", x: x(nines), y: bottom + 20, looks: centered))
+            parts.append(
+                pathElement(
+                    "M\(xCoordinate(forNines: nines)) \(top)V\(bottom)", attributes: Self.rule))
+            parts.append(
+                textElement(
+                    name + " %", x: xCoordinate(forNines: nines), y: bottom + 20,
+                    attributes: centered))
         }
         let axis = "share that was at least this fast"
-        return parts + [text(axis, x: (left + right) / 2, y: bottom + 44, looks: centered)]
+        return parts + [
+            textElement(axis, x: (left + right) / 2, y: bottom + 44, attributes: centered)
+        ]
     }
 
     /// A dot and the title at each curve's p99, so that the colour is not the only cue. The lowest
@@ -179,48 +200,54 @@ private struct Drawing {
         var parts: [String] = []
         var freeY = bottom
         for (index, curve) in chart.curves.enumerated().sorted(by: { p99($0.1) < p99($1.1) }) {
-            let dotX = x(min(nines(curve.latency), 2))
-            let dotY = y(Double(p99(curve)))
+            let dotX = xCoordinate(forNines: min(ninesCovered(by: curve.latency), 2))
+            let dotY = yCoordinate(forNs: Double(p99(curve)))
             let isBelow = parts.isEmpty && dotY + Self.lineHeight < bottom
             let labelY = isBelow ? dotY + Self.lineHeight : min(dotY - 9, freeY)
             freeY = labelY - Self.labelHeight
-            let looks = #"\#(Self.halo) text-anchor="end" font-weight="650""#
+            let attributes = #"\#(Self.halo) text-anchor="end" font-weight="650""#
             parts.append(
-                #"<g \#(color(index)) fill="currentColor"><circle cx="\#(dotX)" cy="\#(dotY)" r="4.5"/>"#
-                    + text(curve.title, x: dotX - 6, y: labelY, looks: looks) + "</g>")
+                #"<g \#(colorAttributes(forCurve: index)) fill="currentColor"><circle cx="\#(dotX)" cy="\#(dotY)" r="4.5"/>"#
+                    + textElement(curve.title, x: dotX - 6, y: labelY, attributes: attributes)
+                    + "</g>")
         }
         return parts
     }
 
-    private func color(_ index: Int) -> String {
+    private func colorAttributes(forCurve index: Int) -> String {
         let number = index % Chart.colors.count
         return #"class="curve\#(number)" color="\#(Chart.colors[number].light)""#
     }
 
-    private func stroke(_ index: Int) -> String {
+    private func strokeAttributes(forCurve index: Int) -> String {
         let dashes = index < Chart.colors.count ? "" : #" stroke-dasharray="2 6""#
-        return color(index) + #" stroke="currentColor" stroke-width="2.5""# + dashes
+        return colorAttributes(forCurve: index) + #" stroke="currentColor" stroke-width="2.5""#
+            + dashes
     }
 
-    private func points(_ latency: Report.Latency) -> String {
+    private func pathData(for latency: Report.Latency) -> String {
         let points = (0...200).map { step in
-            let nines = nines(latency) * Double(step) / 200
+            let nines = ninesCovered(by: latency) * Double(step) / 200
             let share = 1 - pow(10, -nines) + 0.5 / Double(latency.count)
-            return "\(x(nines)) \(y(latency.percentile(share)))"
+            return
+                "\(xCoordinate(forNines: nines)) \(yCoordinate(forNs: latency.percentile(share)))"
         }
         return "M" + points.joined(separator: "L")
     }
 
-    private func legend(row: Int, _ words: String, looks: String) -> String {
+    private func legendEntry(row: Int, _ label: String, attributes: String) -> String {
         let y = legendTop + Self.lineHeight * Double(row)
-        return path("M16 \(y - 5)h26", looks: looks) + text(words, x: 52, y: y)
+        return pathElement("M16 \(y - 5)h26", attributes: attributes)
+            + textElement(label, x: 52, y: y)
     }
 
-    private func path(_ steps: String, looks: String) -> String {
-        #"<path \#(looks) fill="none" stroke-linecap="round" stroke-linejoin="round" d="\#(steps)"/>"#
+    private func pathElement(_ steps: String, attributes: String) -> String {
+        #"<path \#(attributes) fill="none" stroke-linecap="round" stroke-linejoin="round" d="\#(steps)"/>"#
     }
 
-    private func text(_ words: String, x: Double, y: Double, looks: String = "") -> String {
-        #"<text x="\#(x)" y="\#(y)" \#(looks)>\#(Page.escaped(words))</text>"#
+    private func textElement(_ label: String, x: Double, y: Double, attributes: String = "")
+        -> String
+    {
+        #"<text x="\#(x)" y="\#(y)" \#(attributes)>\#(Page.escaped(label))</text>"#
     }
 }

@@ -19,13 +19,13 @@ indirect enum JSONValue: Equatable {
     static func milliseconds(ns: Double?) -> JSONValue { optional(ns.map { $0.rounded() / 1e6 }) }
 
     subscript(name: String) -> JSONValue? {
-        guard case .object(let members) = self else { return nil }
-        return members.first { $0.0 == name }?.1
+        guard case .object(let fields) = self else { return nil }
+        return fields.first { $0.0 == name }?.1
     }
 
-    var members: [(String, JSONValue)] {
-        guard case .object(let members) = self else { return [] }
-        return members
+    var fields: [(String, JSONValue)] {
+        guard case .object(let fields) = self else { return [] }
+        return fields
     }
 
     var elements: [JSONValue] {
@@ -55,9 +55,9 @@ indirect enum JSONValue: Equatable {
                 ? String(Int64(value)) : String(value)
         case .string(let value): return Self.quoted(value)
         case .array(let values): return "[" + values.map(\.text).joined(separator: ",") + "]"
-        case .object(let members):
+        case .object(let fields):
             return "{"
-                + members.map { Self.quoted($0.0) + ":" + $0.1.text }.joined(separator: ",") + "}"
+                + fields.map { Self.quoted($0.0) + ":" + $0.1.text }.joined(separator: ",") + "}"
         }
     }
 
@@ -83,25 +83,25 @@ indirect enum JSONValue: Equatable {
     /// The value, or nil when the text is not JSON from end to end.
     static func parse(_ bytes: [UInt8]) -> JSONValue? {
         var rest = bytes[...]
-        guard let value = value(&rest, depth: 0) else { return nil }
+        guard let value = parseValue(&rest, depth: 0) else { return nil }
         skipSpace(&rest)
         return rest.isEmpty ? value : nil
     }
 
-    private static func value(_ rest: inout ArraySlice<UInt8>, depth: Int) -> JSONValue? {
+    private static func parseValue(_ rest: inout ArraySlice<UInt8>, depth: Int) -> JSONValue? {
         guard depth < depthMax else { return nil }
         skipSpace(&rest)
         switch rest.first {
-        case UInt8(ascii: "{"): return object(&rest, depth: depth)
-        case UInt8(ascii: "["): return array(&rest, depth: depth)
-        case UInt8(ascii: "\""): return stringBody(&rest).map { .string($0) }
+        case UInt8(ascii: "{"): return parseObject(&rest, depth: depth)
+        case UInt8(ascii: "["): return parseArray(&rest, depth: depth)
+        case UInt8(ascii: "\""): return parseString(&rest).map { .string($0) }
         default: break
         }
-        for (word, value) in [
+        for (keyword, value) in [
             ("null", JSONValue.null), ("true", .bool(true)), ("false", .bool(false)),
         ]
-        where rest.starts(with: word.utf8) {
-            rest = rest.dropFirst(word.utf8.count)
+        where rest.starts(with: keyword.utf8) {
+            rest = rest.dropFirst(keyword.utf8.count)
             return value
         }
         let digits = rest.prefix { "+-.eE0123456789".utf8.contains($0) }
@@ -110,34 +110,35 @@ indirect enum JSONValue: Equatable {
         return number.isFinite ? .number(number) : .null
     }
 
-    private static func object(_ rest: inout ArraySlice<UInt8>, depth: Int) -> JSONValue? {
-        var members: [(String, JSONValue)] = []
+    private static func parseObject(_ rest: inout ArraySlice<UInt8>, depth: Int) -> JSONValue? {
+        var fields: [(String, JSONValue)] = []
         rest.removeFirst()
-        if skips(UInt8(ascii: "}"), &rest) { return .object([]) }
+        if consume(UInt8(ascii: "}"), from: &rest) { return .object([]) }
         while true {
             skipSpace(&rest)
-            guard rest.first == UInt8(ascii: "\""), let name = stringBody(&rest),
-                skips(UInt8(ascii: ":"), &rest), let value = value(&rest, depth: depth + 1)
+            guard rest.first == UInt8(ascii: "\""), let name = parseString(&rest),
+                consume(UInt8(ascii: ":"), from: &rest),
+                let value = parseValue(&rest, depth: depth + 1)
             else { return nil }
-            members.append((name, value))
-            if skips(UInt8(ascii: "}"), &rest) { return .object(members) }
-            guard skips(UInt8(ascii: ","), &rest) else { return nil }
+            fields.append((name, value))
+            if consume(UInt8(ascii: "}"), from: &rest) { return .object(fields) }
+            guard consume(UInt8(ascii: ","), from: &rest) else { return nil }
         }
     }
 
-    private static func array(_ rest: inout ArraySlice<UInt8>, depth: Int) -> JSONValue? {
+    private static func parseArray(_ rest: inout ArraySlice<UInt8>, depth: Int) -> JSONValue? {
         var values: [JSONValue] = []
         rest.removeFirst()
-        if skips(UInt8(ascii: "]"), &rest) { return .array([]) }
+        if consume(UInt8(ascii: "]"), from: &rest) { return .array([]) }
         while true {
-            guard let value = value(&rest, depth: depth + 1) else { return nil }
+            guard let value = parseValue(&rest, depth: depth + 1) else { return nil }
             values.append(value)
-            if skips(UInt8(ascii: "]"), &rest) { return .array(values) }
-            guard skips(UInt8(ascii: ","), &rest) else { return nil }
+            if consume(UInt8(ascii: "]"), from: &rest) { return .array(values) }
+            guard consume(UInt8(ascii: ","), from: &rest) else { return nil }
         }
     }
 
-    private static func stringBody(_ rest: inout ArraySlice<UInt8>) -> String? {
+    private static func parseString(_ rest: inout ArraySlice<UInt8>) -> String? {
         var bytes: [UInt8] = []
         rest.removeFirst()
         while let byte = rest.popFirst() {
@@ -168,7 +169,7 @@ indirect enum JSONValue: Equatable {
         rest = rest.drop { $0 == 0x20 || $0 == 0x0A || $0 == 0x0D || $0 == 0x09 }
     }
 
-    private static func skips(_ byte: UInt8, _ rest: inout ArraySlice<UInt8>) -> Bool {
+    private static func consume(_ byte: UInt8, from rest: inout ArraySlice<UInt8>) -> Bool {
         skipSpace(&rest)
         guard rest.first == byte else { return false }
         rest.removeFirst()

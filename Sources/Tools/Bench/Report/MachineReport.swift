@@ -12,24 +12,24 @@ struct MachineReport {
     /// A delay explains a latency if it is at least this part of it.
     private static let explainingShareMin = 0.25
 
-    /// Each figure with its name, as far as it is known.
-    var figures: [(name: String, value: String)] {
-        var figures: [(name: String, value: String)] = []
-        if let share = counters?.stealShare { figures.append(("steal time", Self.percent(share))) }
+    /// Each metric with its name, as far as it is known.
+    var metrics: [(name: String, value: String)] {
+        var metrics: [(name: String, value: String)] = []
+        if let share = counters?.stealShare { metrics.append(("steal time", Self.percent(share))) }
         if let counters, counters.hasMetrics {
-            figures.append(("CPU quota", counters.quotaCores.map { "\($0)" } ?? "none"))
+            metrics.append(("CPU quota", counters.quotaCores.map { "\($0)" } ?? "none"))
         }
         if let counters, counters.quotaCores != nil {
-            figures.append(("quota pauses", Cells.value(counters.pauses, .count)))
+            metrics.append(("quota pauses", TextFormat.value(counters.pauses, .count)))
         }
-        if let ns = times?.syncNs { figures.append(("sync", Cells.span(ns))) }
-        if waitsForSyncs { figures.append(("writes wait for syncs", "yes")) }
-        if let ns = times?.wakeUpNs { figures.append(("wake-up", Cells.span(ns))) }
-        return figures
+        if let ns = times?.syncNs { metrics.append(("sync", TextFormat.duration(ns: ns))) }
+        if waitsForSyncs { metrics.append(("writes wait for syncs", "yes")) }
+        if let ns = times?.wakeUpNs { metrics.append(("wake-up", TextFormat.duration(ns: ns))) }
+        return metrics
     }
 
     var text: String? {
-        figures.isEmpty ? nil : figures.map { "\($0.name) \($0.value)" }.joined(separator: ", ")
+        metrics.isEmpty ? nil : metrics.map { "\($0.name) \($0.value)" }.joined(separator: ", ")
     }
 
     /// What explains a latency of `serverNs`, given the counters of its own measurement.
@@ -39,19 +39,21 @@ struct MachineReport {
             counters.pausedShare >= Self.stoppedShareMin
         {
             return "A CPU quota of \(cores) processors paused the node "
-                + "\(Cells.counted(counters.pauses, "time")) in \(Cells.span(counters.seconds * 1e9))."
+                + "\(TextFormat.counted(counters.pauses, "time")) in \(TextFormat.duration(ns: counters.seconds * 1e9))."
         }
         if let counters, counters.waitsForSyncs,
             let ns = times?.syncNs, ns >= explainingNs
         {
-            return "Each write waited for a sync, which takes \(Cells.span(ns)) on this disk."
+            return
+                "Each write waited for a sync, which takes \(TextFormat.duration(ns: ns)) on this disk."
         }
         if let share = counters?.stealShare, share >= Self.stoppedShareMin {
             return "Steal time: the provider gave \(Self.percent(share)) of the processors' time "
                 + "to other customers."
         }
         if let ns = times?.wakeUpNs, ns >= explainingNs {
-            return "Even without load, 1 % of wake-ups come \(Cells.span(ns)) late on this "
+            return
+                "Even without load, 1 % of wake-ups come \(TextFormat.duration(ns: ns)) late on this "
                 + "machine. Other programs may keep it busy."
         }
         return nil
@@ -66,11 +68,11 @@ struct MachineReport {
             ("quota_paused_percent", .optional(quota.map { $0.pausedShare * 100 })),
             ("sync_ms", .milliseconds(ns: times?.syncNs)),
             ("wake_up_ms", .milliseconds(ns: times?.wakeUpNs)),
-            ("summary", .object(figures.map { ($0.name, .string($0.value)) })),
+            ("summary", .object(metrics.map { ($0.name, .string($0.value)) })),
         ])
     }
 
     private static func percent(_ share: Double) -> String {
-        Cells.decimals(share * 100, share < 0.1 ? 1 : 0) + " %"
+        TextFormat.decimal(share * 100, digits: share < 0.1 ? 1 : 0) + " %"
     }
 }

@@ -1,5 +1,5 @@
-/// A result or a comparison as one HTML page, for `--html`: the answer, a few figures and charts.
-/// The rest is folded away. It has no script and loads nothing.
+/// A result or a comparison as one HTML page, for `--html`: the conclusion, a few metrics and
+/// charts. The rest is folded away. It has no script and loads nothing.
 struct Page {
     let heading: String
     /// The lines below the heading.
@@ -35,12 +35,12 @@ extension Page {
     ]
 
     init(_ report: Report) {
-        heading = report.answer
-        let lead = Self.list([
+        heading = report.conclusion
+        let lead = Self.commaSeparated([
             report.label, report.version.map { "Needletail \($0)" } ?? "",
             report.command + " " + report.target,
         ])
-        leads = [lead, Self.origin(isOnServersMachine: false)]
+        leads = [lead, Self.measurementOriginText(isOnServersMachine: false)]
         let main = report.latencies.prefix(report.command == "mixed" ? 2 : 1)
         let names = ["delivery": "push", "latency": "reply"]
         let curves: [Chart.Curve] =
@@ -49,10 +49,11 @@ extension Page {
         highlights = curves.flatMap { curve in
             ["p50", "p99"].map {
                 Verdicts.Highlight(
-                    name: "\(curve.title) \($0)", value: Cells.milliseconds(curve.latency[$0] ?? 0))
+                    name: "\(curve.title) \($0)",
+                    value: TextFormat.milliseconds(curve.latency[$0] ?? 0))
             }
         }
-        let memory = report.figure("server.rss").map { Verdicts.value($0, .bytes) }
+        let memory = report.metric("server.rss").map { Verdicts.formatted($0, unit: .bytes) }
         highlights.append(
             Verdicts.Highlight(
                 name: "memory", value: memory ?? "-",
@@ -60,24 +61,27 @@ extension Page {
         charts = [
             Chart(
                 curves: curves, limit: .forPush(over: report.network),
-                captions: [heading, Self.list(report.conditions), lead, Host.description])
+                captions: [heading, Self.commaSeparated(report.conditions), lead, Host.description])
         ]
         notes = report.cautions.map { "Caution: \($0)" }
-        let counts = report.stats.map { figure in
-            "<tr><th class=m>\(Self.escaped(figure.name))"
-                + "<td class=n>\(Cells.value(figure.value, figure.unit))"
-                + "<td class=dim>\(Self.escaped(figure.says))"
+        let counts = report.metrics.map { metric in
+            "<tr><th class=m>\(Self.escaped(metric.name))"
+                + "<td class=n>\(TextFormat.value(metric.value, metric.unit))"
+                + "<td class=dim>\(Self.escaped(metric.note))"
         }
         tables = [
-            Self.fold("What was run", report.conditions.map { "<tr><td>\(Self.escaped($0))" }),
-            Self.fold(report.latencies.map { ($0.name, $0) }), Self.fold("All counts", counts),
+            Self.collapsedTableHTML(
+                title: "What was run", rows: report.conditions.map { "<tr><td>\(Self.escaped($0))" }
+            ),
+            Self.latencyTableHTML(report.latencies.map { ($0.name, $0) }),
+            Self.collapsedTableHTML(title: "All counts", rows: counts),
         ]
     }
 
     init(_ verdicts: Verdicts) {
-        heading = verdicts.answer
-        let lead = Self.list([verdicts.label, verdicts.node])
-        leads = [lead, Self.origin(isOnServersMachine: verdicts.isOnNodesMachine)]
+        heading = verdicts.conclusion
+        let lead = Self.commaSeparated([verdicts.label, verdicts.node])
+        leads = [lead, Self.measurementOriginText(isOnServersMachine: verdicts.isOnNodesMachine)]
         if let network = verdicts.network { leads.append("The network has \(network.text)") }
         if let delays = verdicts.machine.text { leads.append("The node's machine: \(delays)") }
         highlights = verdicts.highlights
@@ -92,32 +96,36 @@ extension Page {
                 curves: main.isEmpty ? Array(all.prefix(1)) : main,
                 limit: .forPush(over: verdicts.network),
                 captions: [
-                    heading, verdicts.line(.push)?.promise.says ?? "", lead, Host.description,
+                    heading, verdicts.line(for: .push)?.promise.summary ?? "", lead,
+                    Host.description,
                 ]
             )
         ]
         let missed = verdicts.lines.filter {
-            verdicts.command == .verify && verdicts.verdict($0) == .fail
+            verdicts.command == .verify && verdicts.verdict(for: $0) == .fail
         }
         notes = verdicts.cause.map { [$0] } ?? []
-        notes += missed.map { "Missed: \($0.promise.says)" }
+        notes += missed.map { "Missed: \($0.promise.summary)" }
         notes += verdicts.cautions.map { "Caution for \($0)" }
         var rows = [
             "<tr class=dim><th colspan=2>Promise<th class=n>Promised<th class=n>Measured<th>"
         ]
         for line in verdicts.lines {
             let promise = line.promise
-            let word = verdicts.verdict(line).rawValue
-            var row = "<tr><th class=m>\(promise.name)<td>\(promise.says)"
+            let label = verdicts.verdict(for: line).rawValue
+            var row = "<tr><th class=m>\(promise.name)<td>\(promise.summary)"
             if !line.remark.isEmpty { row += "<small>\(Self.escaped(line.remark))</small>" }
-            for value in [verdicts.promised(line), line.measured] {
-                row += "<td class=n>" + (value.map { Verdicts.value($0, promise.unit) } ?? "-")
+            for value in [verdicts.promisedValue(for: line), line.measured] {
+                row +=
+                    "<td class=n>"
+                    + (value.map { Verdicts.formatted($0, unit: promise.unit) } ?? "-")
             }
-            rows.append(row + "<td class=\(word.lowercased())>\(word)")
+            rows.append(row + "<td class=\(label.lowercased())>\(label)")
         }
         tables =
-            (verdicts.command == .verify ? [Self.fold("All promises", rows)] : []) + [
-                Self.fold(all)
+            (verdicts.command == .verify
+                ? [Self.collapsedTableHTML(title: "All promises", rows: rows)] : []) + [
+                Self.latencyTableHTML(all)
             ]
     }
 
@@ -132,8 +140,8 @@ extension Page {
         <main><p class=brand>\(Self.logo)needletail-bench</p>
         <h1>\(Self.escaped(heading))</h1>
         <p class=dim>\(leads.map(Self.escaped).joined(separator: "<br>"))</p>
-        <div class=figures>\(highlights.map(Self.figure).joined())</div>
-        \(charts.filter { !$0.curves.isEmpty }.map(Self.figure).joined(separator: "\n"))
+        <div class=figures>\(highlights.map(Self.highlightHTML).joined())</div>
+        \(charts.filter { !$0.curves.isEmpty }.map(Self.chartHTML).joined(separator: "\n"))
         \(notes.isEmpty ? "" : "<div class=note><p>\(notes.map(Self.escaped).joined(separator: "<p>"))</div>")
         \(tables.joined(separator: "\n"))
         </main></html>
@@ -150,24 +158,24 @@ extension Page {
 
     // MARK: Parts
 
-    private static func list(_ words: [String]) -> String {
-        words.filter { !$0.isEmpty }.joined(separator: ", ")
+    private static func commaSeparated(_ parts: [String]) -> String {
+        parts.filter { !$0.isEmpty }.joined(separator: ", ")
     }
 
-    private static func origin(isOnServersMachine: Bool) -> String {
+    private static func measurementOriginText(isOnServersMachine: Bool) -> String {
         "Measured \(isOnServersMachine ? "on" : "from") a machine with \(Host.description), "
             + Host.time
     }
 
-    private static func figure(_ figure: Verdicts.Highlight) -> String {
-        let word = figure.verdict?.rawValue ?? ""
-        return "<p>\(escaped(figure.name))<br><b>\(escaped(figure.value))</b> "
-            + "<span class=\"\(word.lowercased())\">\(word)</span>"
-            + figure.details.map { "<small>\(escaped($0))</small>" }.joined() + "</p>"
+    private static func highlightHTML(_ metric: Verdicts.Highlight) -> String {
+        let label = metric.verdict?.rawValue ?? ""
+        return "<p>\(escaped(metric.name))<br><b>\(escaped(metric.value))</b> "
+            + "<span class=\"\(label.lowercased())\">\(label)</span>"
+            + metric.details.map { "<small>\(escaped($0))</small>" }.joined() + "</p>"
     }
 
     /// A narrow screen shows a drawing of its own, because the wide one's text would be too small.
-    private static func figure(_ chart: Chart) -> String {
+    private static func chartHTML(_ chart: Chart) -> String {
         let wide = chart.svg(width: 960, plotHeight: 310)
         let narrow = chart.svg(width: 380, plotHeight: 250)
         return """
@@ -177,31 +185,31 @@ extension Page {
             """
     }
 
-    static func sheet(_ rows: [String]) -> String {
+    static func tableHTML(rows: [String]) -> String {
         "<div class=sheet><table>\(rows.joined())</table></div>"
     }
 
-    private static func fold(_ title: String, _ rows: [String]) -> String {
-        "<details><summary>\(title)</summary>\(sheet(rows))</details>"
+    private static func collapsedTableHTML(title: String, rows: [String]) -> String {
+        "<details><summary>\(title)</summary>\(tableHTML(rows: rows))</details>"
     }
 
-    private static func fold(_ latencies: [Chart.Curve]) -> String {
+    private static func latencyTableHTML(_ latencies: [Chart.Curve]) -> String {
         guard !latencies.isEmpty else { return "" }
         let columns = ["Samples"] + Report.Latency.shares.map(\.name) + ["Slowest"]
         var rows = ["<tr class=dim><th>" + columns.map { "<th class=n>\($0)" }.joined()]
         for (name, latency) in latencies {
-            let times = (latency.percentiles + [latency.maximum]).map(Cells.milliseconds)
-            let cells = ([Cells.value(Double(latency.count), .count)] + times).map {
+            let times = (latency.percentiles + [latency.maximum]).map(TextFormat.milliseconds)
+            let cells = ([TextFormat.value(Double(latency.count), .count)] + times).map {
                 "<td class=n>\($0)"
             }
             rows.append(
                 "<tr><th>\(titles[latency.name] ?? "")<small>\(escaped(name))</small>"
                     + cells.joined())
         }
-        return fold("All latencies", rows)
+        return collapsedTableHTML(title: "All latencies", rows: rows)
     }
 
-    // MARK: Looks
+    // MARK: Style
 
     private static let logo = """
         <svg viewBox="0 0 32 32" aria-hidden=true><rect width=32 height=32 rx=7 fill="#ffd23d"/>\

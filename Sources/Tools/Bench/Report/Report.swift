@@ -43,7 +43,7 @@ struct Report {
     }
 
     /// One number. A name with a dot belongs to a group: `server.cpu_percent`.
-    struct Figure {
+    struct Metric {
         enum Unit: String {
             case count = "", perSecond = "/s", bytes, percent = "%", share, ns, us, ms, seconds =
                 "s"
@@ -53,7 +53,7 @@ struct Report {
         let value: Double
         let unit: Unit
         /// The description that the table shows.
-        let says: String
+        let note: String
     }
 
     var command: String
@@ -61,9 +61,9 @@ struct Report {
     var label: String
     /// The run's parameters, such as `closed loop` and `64 connections`.
     var conditions: [String] = []
-    var stats: [Figure] = []
+    var metrics: [Metric] = []
     var latencies: [Latency] = []
-    /// Warnings about the reliability of the figures. Empty if there are none.
+    /// Warnings about the reliability of the metrics. Empty if there are none.
     var cautions: [String] = []
     /// The work that the server refused, each with its status and reason.
     var refusals: [String] = []
@@ -72,20 +72,20 @@ struct Report {
     var bottlenecks: [Bottleneck] = []
     /// How long requests waited for a connection, because the server was slow.
     var overloadWaitNs: Double?
-    /// The workload in a few words. Only runs with the same one can be ranked.
+    /// The workload in brief. Only runs with the same one can be ranked.
     var load = ""
     /// The network during the run; nil if the server is local.
     var network: Network?
     var counters: MachineCounters?
 
     mutating func add(
-        _ name: String, _ value: Double, _ unit: Figure.Unit = .count, _ says: String
+        _ name: String, _ value: Double, unit: Metric.Unit = .count, note: String
     ) {
-        stats.append(Figure(name: name, value: value, unit: unit, says: says))
+        metrics.append(Metric(name: name, value: value, unit: unit, note: note))
     }
 
-    mutating func add(_ name: String, _ value: UInt64, _ says: String) {
-        add(name, Double(value), .count, says)
+    mutating func add(_ name: String, _ value: UInt64, note: String) {
+        add(name, Double(value), unit: .count, note: note)
     }
 
     mutating func add(_ latency: Latency) {
@@ -99,9 +99,9 @@ struct Report {
     }
 
     /// Counts that are 0 are often left out.
-    func count(_ name: String) -> Double { figure(name) ?? 0 }
+    func metricOrZero(_ name: String) -> Double { metric(name) ?? 0 }
 
-    func figure(_ name: String) -> Double? { stats.first { $0.name == name }?.value }
+    func metric(_ name: String) -> Double? { metrics.first { $0.name == name }?.value }
 
     func latency(_ name: String) -> Latency? { latencies.first { $0.name == name } }
 
@@ -111,9 +111,9 @@ struct Report {
         .object([
             ("tool", .string("needletail-bench")), ("format", .number(1)),
             ("command", .string(command)), ("target", .string(target)), ("label", .string(label)),
-            ("answer", .string(answer)), ("conditions", .array(conditions.map { .string($0) })),
-            ("load", .string(load)), ("whole", .bool(isWhole)),
-            ("figures", .object(stats.map { ($0.name, .number($0.value)) })),
+            ("answer", .string(conclusion)), ("conditions", .array(conditions.map { .string($0) })),
+            ("load", .string(load)), ("whole", .bool(isComplete)),
+            ("figures", .object(metrics.map { ($0.name, .number($0.value)) })),
             ("latencies_ns", Self.json(latencies)),
             ("bottlenecks", .array(bottlenecks.map { .string($0.text) })),
             ("refusals", .array(refusals.map { .string($0) })),
@@ -126,18 +126,18 @@ struct Report {
     }
 
     private static func json(_ latency: Latency) -> JSONValue {
-        var members: [(String, JSONValue)] = [
+        var fields: [(String, JSONValue)] = [
             ("count", .count(latency.count)), ("mean", .number(latency.mean.rounded())),
             ("min", .count(latency.minimum)),
         ]
-        for (place, share) in Latency.shares.enumerated() {
-            members.append((share.name, .count(latency.percentiles[place])))
+        for (index, share) in Latency.shares.enumerated() {
+            fields.append((share.name, .count(latency.percentiles[index])))
         }
-        members.append(("max", .count(latency.maximum)))
+        fields.append(("max", .count(latency.maximum)))
         let buckets = latency.buckets.map { bucket in
             JSONValue.array([.count(bucket.value), .count(bucket.count)])
         }
-        members.append(("buckets", .array(buckets)))
-        return .object(members)
+        fields.append(("buckets", .array(buckets)))
+        return .object(fields)
     }
 }

@@ -24,7 +24,7 @@ struct NodeProcess {
     init(needletail: String, launcher: String?, directory: String, adminSecret: String)
         throws(RunError)
     {
-        port = try Self.freePort()
+        port = try Self.findFreePort()
         host = "127.0.0.1:\(port)"
         do throws(SystemError) {
             peer = try Peer.resolve(host: "127.0.0.1", port: port, sources: 1)
@@ -41,13 +41,13 @@ struct NodeProcess {
                 "--signup", "open",
             ]
         var inherited: [String] = []
-        var place = unsafe environ
-        while let entry = unsafe place.pointee {
+        var pointer = unsafe environ
+        while let entry = unsafe pointer.pointee {
             let text = unsafe String(cString: entry)
             if !text.hasPrefix("NEEDLETAIL_"), !text.hasPrefix("ADMIN_PASSWORD=") {
                 inherited.append(text)
             }
-            unsafe place += 1
+            unsafe pointer += 1
         }
         environment = inherited + ["ADMIN_PASSWORD=\(adminSecret)"]
     }
@@ -57,7 +57,7 @@ struct NodeProcess {
     }
 
     /// Finds a free port: binds port 0, reads the assigned port and closes the socket.
-    private static func freePort() throws(RunError) -> UInt16 {
+    private static func findFreePort() throws(RunError) -> UInt16 {
         do throws(SystemError) {
             let address = try SocketAddress.resolve(host: "127.0.0.1", port: 0)
             let listener = try Listener.listen(on: address)
@@ -72,7 +72,7 @@ struct NodeProcess {
         let beganNs = Clock.monotonicNs()
         try spawn(command)
         while true {
-            if let reply = try? Exchange.run(
+            if let reply = try? HTTPExchange.perform(
                 "GET", "/ready", peer: peer, host: host, timeoutSeconds: 5), reply.status == 200
             {
                 return Double(Clock.monotonicNs() - beganNs) / 1e6
@@ -80,11 +80,11 @@ struct NodeProcess {
             var status: Int32 = 0
             if unsafe waitpid(pid, &status, WNOHANG) == pid {
                 pid = 0
-                throw RunError("the node exited before it was ready: \(lastWords)")
+                throw RunError("the node exited before it was ready: \(lastLogLine)")
             }
             guard Clock.monotonicNs() < beganNs + Self.readySecondsMax * 1_000_000_000 else {
                 stop()
-                throw RunError("the node is not ready after a minute: \(lastWords)")
+                throw RunError("the node is not ready after a minute: \(lastLogLine)")
             }
             usleep(Self.pollUs)
         }
@@ -97,7 +97,7 @@ struct NodeProcess {
         var status: Int32 = 0
         while unsafe waitpid(pid, &status, 0) < 0, errno == EINTR {}
         pid = 0
-        guard status == 0 else { throw RunError("no certificate was made: \(lastWords)") }
+        guard status == 0 else { throw RunError("no certificate was made: \(lastLogLine)") }
         command += ["--tls-cert", directory + "/cert.pem", "--tls-key", directory + "/key.pem"]
         _ = try start()
     }
@@ -143,7 +143,7 @@ struct NodeProcess {
         pid = 0
     }
 
-    private var lastWords: String {
+    private var lastLogLine: String {
         let lines = (FileBytes.readText(logPath) ?? "").split(separator: "\n")
         return lines.last.map(String.init) ?? "no output"
     }
@@ -152,19 +152,19 @@ struct NodeProcess {
     /// more.
     var diskBytes: Double {
         max(
-            Self.size(directory + "/data", allocated: false),
-            Self.size(directory + "/data", allocated: true))
+            Self.directorySize(directory + "/data", allocated: false),
+            Self.directorySize(directory + "/data", allocated: true))
     }
 
     // MARK: Folders
 
-    private static func size(_ path: String, allocated: Bool) -> Double {
+    private static func directorySize(_ path: String, allocated: Bool) -> Double {
         var sum = 0.0
-        for name in names(in: path) ?? [] {
+        for name in entryNames(in: path) ?? [] {
             var info = stat()
             guard unsafe lstat("\(path)/\(name)", &info) == 0 else { continue }
             if info.st_mode & S_IFMT == S_IFDIR {
-                sum += size("\(path)/\(name)", allocated: allocated)
+                sum += directorySize("\(path)/\(name)", allocated: allocated)
             } else {
                 sum += allocated ? Double(info.st_blocks) * 512 : Double(info.st_size)
             }
@@ -173,17 +173,17 @@ struct NodeProcess {
     }
 
     /// Removes a folder recursively. Callers pass only folders that this program created.
-    static func remove(_ path: String) {
-        guard let names = names(in: path) else {
+    static func removeDirectory(_ path: String) {
+        guard let names = entryNames(in: path) else {
             _ = unsafe unlink(path)
             return
         }
-        for name in names { remove("\(path)/\(name)") }
+        for name in names { removeDirectory("\(path)/\(name)") }
         _ = unsafe rmdir(path)
     }
 
     /// nil if the path is not a folder, or is a symbolic link.
-    private static func names(in path: String) -> [String]? {
+    private static func entryNames(in path: String) -> [String]? {
         let fd = unsafe open(path, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC)
         guard fd >= 0, let folder = unsafe fdopendir(fd) else { return nil }
         defer { unsafe closedir(folder) }

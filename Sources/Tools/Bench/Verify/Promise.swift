@@ -1,23 +1,25 @@
-/// One performance promise: the figure that decides PASS or FAIL, and our own stricter aim.
+/// One performance promise: the value that decides PASS or FAIL, and our own stricter aim.
 struct Promise: Sendable {
     enum Unit: String, Sendable { case bytes, ms, percent }
 
     let name: String
     /// `{listeners}` stands for their number.
-    var words: String
-    /// The most that passes, in `unit`; of a percentage, the least. If it is nil, only the
+    var template: String
+    /// The maximum that passes, in `unit`; of a percentage, the minimum. If it is nil, only the
     /// workload must be complete.
     let promised: Double?
     /// Shown beside the promise, and never judged.
-    let ours: Double
+    let aim: Double
     let unit: Unit
-    var listeners = 0
+    var subscribers = 0
 
     var title: String { name == "get" ? "GET" : name }
 
-    var says: String {
-        words.split(separator: " ")
-            .map { $0 == "{listeners}" ? Cells.value(Double(listeners), .count) : String($0) }
+    var summary: String {
+        template.split(separator: " ")
+            .map {
+                $0 == "{listeners}" ? TextFormat.value(Double(subscribers), .count) : String($0)
+            }
             .joined(separator: " ")
     }
 
@@ -28,50 +30,51 @@ struct Promise: Sendable {
     static let readsPerSecond = 500.0
     static let writesPerSecond = 300.0
     static let pushMs = 5.0
-    static let stormListeners = 15_000
-    /// The node's own memory for a listener with TLS and HTTP/2 on a socket of its own.
+    static let stormSubscribers = 15_000
+    /// The node's own memory for a subscriber with TLS and HTTP/2 on a socket of its own.
     /// Nine tenths of it are OpenSSL's and nghttp2's.
     static let browserBytesMax = 26_500.0
 
     static let memory = Promise(
-        name: "memory", words: "resident memory with all records", promised: 350e6, ours: 60e6,
+        name: "memory", template: "resident memory with all records", promised: 350e6, aim: 60e6,
         unit: .bytes)
     static let get = Promise(
-        name: "get", words: "GET p99 at 500 requests/s", promised: 20, ours: 1, unit: .ms)
+        name: "get", template: "GET p99 at 500 requests/s", promised: 20, aim: 1, unit: .ms)
     static let push = Promise(
-        name: "push", words: "push p99, {listeners} listeners, 300 inserts/s", promised: pushMs,
-        ours: 1, unit: .ms, listeners: 5_000)
+        name: "push", template: "push p99, {listeners} listeners, 300 inserts/s", promised: pushMs,
+        aim: 1, unit: .ms, subscribers: 5_000)
 
     static let table: [Promise] = [
         memory,
         Promise(
-            name: "disk", words: "files after a snapshot and a stop", promised: 30e6,
-            ours: 12e6, unit: .bytes),
+            name: "disk", template: "files after a snapshot and a stop", promised: 30e6,
+            aim: 12e6, unit: .bytes),
         Promise(
-            name: "restart", words: "from start to ready, median of three", promised: 1000,
-            ours: 400, unit: .ms),
+            name: "restart", template: "from start to ready, median of three", promised: 1000,
+            aim: 400, unit: .ms),
         get,
         Promise(
-            name: "push-one", words: "push p99, 1 listener, 300 inserts/s", promised: 5, ours: 1,
+            name: "push-one", template: "push p99, 1 listener, 300 inserts/s", promised: 5, aim: 1,
             unit: .ms),
         push,
         Promise(
-            name: "broadcast", words: "one write reaches all {listeners} listeners",
-            promised: nil, ours: 200, unit: .ms, listeners: 5_000),
+            name: "broadcast", template: "one write reaches all {listeners} listeners",
+            promised: nil, aim: 200, unit: .ms, subscribers: 5_000),
         Promise(
-            name: "busy", words: "a busy topic reaches {listeners} listeners", promised: 100,
-            ours: 100, unit: .percent, listeners: 1_000),
+            name: "busy", template: "a busy topic reaches {listeners} listeners", promised: 100,
+            aim: 100, unit: .percent, subscribers: 1_000),
         Promise(
-            name: "drops", words: "log entries that arrive despite outages", promised: 100,
-            ours: 100, unit: .percent, listeners: 1_000),
+            name: "drops", template: "log entries that arrive despite outages", promised: 100,
+            aim: 100, unit: .percent, subscribers: 1_000),
         Promise(
-            name: "drops-key", words: "listeners that end at the true state", promised: 100,
-            ours: 100, unit: .percent, listeners: 1_000),
+            name: "drops-key", template: "listeners that end at the true state", promised: 100,
+            aim: 100, unit: .percent, subscribers: 1_000),
         Promise(
-            name: "storm", words: "{listeners} listeners live again after /ready", promised: 5000,
-            ours: 2000, unit: .ms, listeners: stormListeners),
+            name: "storm", template: "{listeners} listeners live again after /ready",
+            promised: 5000,
+            aim: 2000, unit: .ms, subscribers: stormSubscribers),
         Promise(
-            name: "browsers", words: "push p99, {listeners} with TLS and HTTP/2", promised: 5,
-            ours: 1, unit: .ms, listeners: 5_000),
+            name: "browsers", template: "push p99, {listeners} with TLS and HTTP/2", promised: 5,
+            aim: 1, unit: .ms, subscribers: 5_000),
     ]
 }

@@ -2,30 +2,31 @@ import Glibc
 import Machine
 import Synchronization
 
-/// Restarts a node that has listeners, and lets them all reconnect the moment that it is ready.
+/// Restarts a node that has subscribers, and lets them all reconnect the moment that it is ready.
 ///
-/// Each listener has a key of its own, which must exist. It is live again when it has received that
-/// key's state: a node also answers with 200 when it sends a listener away.
+/// Each subscriber has a key of its own, which must exist. It is live again when it has received
+/// that key's state: a node also answers with 200 when it sends a subscriber away.
 struct StormRun {
     let settings: Settings
 
-    /// Listeners that are not live after this time count as lost.
-    private static let patienceNs: UInt64 = 60_000_000_000
+    /// Subscribers that are not live after this time count as lost.
+    private static let timeoutNs: UInt64 = 60_000_000_000
     /// Other clients read at least this long, so that a short storm has enough of their requests.
     private static let othersNsMin: UInt64 = 200_000_000
     /// The storm stops its threads itself, long before this time.
     private static let durationMs = 3_600_000
 
-    func report(restarting node: inout NodeProcess) throws(RunError) -> Report {
+    func run(restarting node: inout NodeProcess) throws(RunError) -> Report {
         var settings = settings
-        settings.keys = settings.listeners
+        settings.keys = settings.subscribers
         settings.warmupMs = 0
         settings.durationMs = Self.durationMs
-        let (peer, maker) = try Bench.reach(settings)
-        let run = PushRun(settings: settings, peer: peer, maker: maker, headers: settings.headers)
+        let (peer, factory) = try Bench.resolveTarget(settings)
+        let run = PushRun(
+            settings: settings, peer: peer, factory: factory, headers: settings.headers)
         let control = RunControl()
-        var listeners = try run.open(nil, control)
-        RequestRun.begin(control)
+        var subscribers = try run.openStreams(log: nil, control: control)
+        RequestRun.signalStart(control)
         var report = Report(command: "storm", target: settings.target, label: settings.label)
         report.conditions = run.conditions
         var failure: RunError?
@@ -36,40 +37,47 @@ struct StormRun {
             node.stop()
             let readyMs = try node.start()
             let readyNs = Clock.monotonicNs()
-            report.add("restart", readyMs, .ms, "from the node's start until /ready")
+            report.add("restart", readyMs, unit: .ms, note: "from the node's start until /ready")
             let before = ServerStats.read(pid: Int(node.pid), cgroup: nil)
-            try readAsOthers(settings, peer, maker, &report) {
+            try runBackgroundReads(settings, peer: peer, factory: factory, into: &report) {
                 control.stormNs.store(readyNs, ordering: .releasing)
-                let leastNs = Clock.monotonicNs() + Self.othersNsMin
-                while listeners.progress < settings.listeners || Clock.monotonicNs() < leastNs,
-                    Clock.monotonicNs() < readyNs + Self.patienceNs, !Interrupt.hasCome
+                let earliestEndNs = Clock.monotonicNs() + Self.othersNsMin
+                while subscribers.progress < settings.subscribers
+                    || Clock.monotonicNs() < earliestEndNs,
+                    Clock.monotonicNs() < readyNs + Self.timeoutNs, !Interrupt.wasReceived
                 {
-                    progress.show("live again", listeners.progress, of: settings.listeners, "")
+                    progress.show(
+                        "live again", done: subscribers.progress, of: settings.subscribers, unit: ""
+                    )
                     usleep(PushRun.pollUs)
                 }
             }
             let after = ServerStats.read(pid: Int(node.pid), cgroup: nil)
             if let used = Self.cpuMs(after), let usedBefore = Self.cpuMs(before) {
-                report.add("server.cpu_time", used - usedBefore, .ms, "during the storm")
+                report.add(
+                    "server.cpu_time", used - usedBefore, unit: .ms, note: "during the storm")
             }
         } catch {
             failure = error
         }
         control.interrupted.store(true, ordering: .relaxed)
-        listeners.join()
+        subscribers.join()
         if let failure { throw failure }
-        let heard = listeners.merged()
-        let back = Report.Latency("live again", heard.back)
-        if back.count > 0 { report.latencies.insert(back, at: 0) }
-        report.add("live_again", back.count, "listeners that have their key's state again")
-        if back.count == settings.listeners {
-            report.add("last_live", Double(back.maximum) / 1e6, .ms, "after /ready")
+        let received = subscribers.merged()
+        let recovered = Report.Latency("live again", received.stormRecovery)
+        if recovered.count > 0 { report.latencies.insert(recovered, at: 0) }
+        report.add(
+            "live_again", recovered.count, note: "listeners that have their key's state again")
+        if recovered.count == settings.subscribers {
+            report.add(
+                "last_live", Double(recovered.maximum) / 1e6, unit: .ms, note: "after /ready")
         } else {
-            report.cautions.append("only \(back.count) of \(settings.listeners) listeners returned")
+            report.cautions.append(
+                "only \(recovered.count) of \(settings.subscribers) listeners returned")
         }
-        report.addStreams(heard, asked: settings.listeners)
-        report.addProcessor(of: "listening", busiest: listeners.busiest)
-        report.bottlenecks = Bottleneck.find(in: report, settings: settings)
+        report.addStreamMetrics(received, requested: settings.subscribers)
+        report.addCPUUsage(of: "listening", busiest: subscribers.busiest)
+        report.bottlenecks = Bottleneck.findAll(in: report, settings: settings)
         return report
     }
 
@@ -79,8 +87,8 @@ struct StormRun {
     }
 
     /// Reads keys at a steady rate while `storm` runs, on connections that were made before it.
-    private func readAsOthers(
-        _ settings: Settings, _ peer: Peer, _ maker: DriverMaker, _ report: inout Report,
+    private func runBackgroundReads(
+        _ settings: Settings, peer: Peer, factory: DriverFactory, into report: inout Report,
         during storm: () -> Void
     ) throws(RunError) {
         var settings = settings
@@ -89,11 +97,12 @@ struct StormRun {
         settings.threads = 1
         settings.drainMs = max(settings.drainMs, settings.timeoutMs)
         let run = RequestRun(
-            settings: settings, peer: peer, maker: maker, headers: settings.headers)
+            settings: settings, peer: peer, factory: factory, headers: settings.headers)
         let control = RunControl()
         let texts = RequestTexts(settings: settings, headers: settings.headers)
-        var senders = try run.start([run.plan(thread: 0)], texts, nil, control)
-        RequestRun.begin(control)
+        var senders = try run.startSenders(
+            [run.makePlan(thread: 0)], texts: texts, events: nil, control: control)
+        RequestRun.signalStart(control)
         if senders.failure == nil { storm() }
         control.interrupted.store(true, ordering: .relaxed)
         senders.join()
@@ -101,7 +110,7 @@ struct StormRun {
         let sent = senders.merged()
         report.add(Report.Latency("others' GET", sent.reads))
         let failed = sent.intended - min(sent.statuses[2], sent.intended)
-        report.add("others_requests", sent.intended, "GETs of other clients during the storm")
-        report.add("others_failed", failed, "of them were not answered with 200")
+        report.add("others_requests", sent.intended, note: "GETs of other clients during the storm")
+        report.add("others_failed", failed, note: "of them were not answered with 200")
     }
 }

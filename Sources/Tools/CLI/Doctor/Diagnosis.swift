@@ -1,23 +1,23 @@
 /// A problem between a stream and its reader, and the configuration line that fixes it.
 struct Finding: Equatable {
-    var what: String
+    var problem: String
     /// The configuration to add, for each proxy that may cause the problem.
-    var cures: [Cure] = []
+    var fixes: [Fix] = []
 
-    struct Cure: Equatable {
-        var program: Middleman
+    struct Fix: Equatable {
+        var proxy: Proxy
         var line: String
     }
 }
 
 /// A proxy in front of the node, recognised by the headers that it adds.
-enum Middleman: String, CaseIterable {
+enum Proxy: String, CaseIterable {
     case nginx
     case caddy = "Caddy"
     case cloudflare = "Cloudflare"
     case balancer = "AWS load balancer"
 
-    static func found(in fields: [String: String]) -> [Middleman] {
+    static func detect(in fields: [String: String]) -> [Proxy] {
         let server = (fields["server"] ?? "").lowercased()
         let via = (fields["via"] ?? "").lowercased()
         return allCases.filter {
@@ -37,15 +37,15 @@ enum Diagnosis {
     /// The node sends a heartbeat every 15 seconds. The rest allows for network delay.
     private static let silenceMs = 20_000
 
-    static func findings(_ seen: Observation) -> [Finding] {
-        if let refusal = refusal(seen) { return [refusal] }
+    static func findings(_ observation: Observation) -> [Finding] {
+        if let refusal = checkReplyHead(observation) { return [refusal] }
         var all: [Finding] = []
-        if let coding = seen.fields["content-encoding"], coding != "identity" {
+        if let coding = observation.fields["content-encoding"], coding != "identity" {
             all.append(
                 Finding(
-                    what:
+                    problem:
                         "Something compresses the stream (\(coding)), which delays its events.",
-                    cures: cures(seen) {
+                    fixes: fixes(for: observation) {
                         switch $0 {
                         case .nginx: "gzip off;"
                         case .caddy: "exclude text/event-stream from encode, or remove encode"
@@ -55,55 +55,60 @@ enum Diagnosis {
                         }
                     }))
         }
-        if let held = held(seen) { all.append(held) }
-        if let cut = cut(seen) { all.append(cut) }
+        if let buffering = checkBuffering(observation) { all.append(buffering) }
+        if let earlyClose = checkEarlyClose(observation) { all.append(earlyClose) }
         return all
     }
 
-    private static func refusal(_ seen: Observation) -> Finding? {
-        switch seen.status {
+    private static func checkReplyHead(_ observation: Observation) -> Finding? {
+        switch observation.status {
         case 200:
-            let type = seen.fields["content-type"] ?? "nothing"
+            let type = observation.fields["content-type"] ?? "nothing"
             if type.hasPrefix("text/event-stream") {
-                guard seen.hasLength else { return nil }
+                guard observation.hasLength else { return nil }
                 return Finding(
-                    what: "The proxy sent its own reply instead of the node's stream: is the node "
+                    problem:
+                        "The proxy sent its own reply instead of the node's stream: is the node "
                         + "running?")
             }
             return Finding(
-                what:
+                problem:
                     "The reply is \(type), not a stream. Request /TABLE/subscribe/KEY, and check "
                     + "that the proxy forwards this path to the node.")
         case 301, 302, 307, 308:
             return Finding(
-                what:
-                    "The address has moved to \(seen.fields["location"] ?? "elsewhere"): use that one."
+                problem:
+                    "The address has moved to \(observation.fields["location"] ?? "elsewhere"): use that one."
             )
         case 401, 403:
             return Finding(
-                what: "The node needs a token (\(seen.status)): add ?access_token=… to the address."
+                problem:
+                    "The node needs a token (\(observation.status)): add ?access_token=… to the address."
             )
         case 502, 503, 504:
             return Finding(
-                what:
-                    "The proxy does not reach the node (\(seen.status)): is it running, and at the address "
+                problem:
+                    "The proxy does not reach the node (\(observation.status)): is it running, and at the address "
                     + "in the proxy's configuration?")
-        default: return Finding(what: "The reply has status \(seen.status) instead of 200.")
+        default:
+            return Finding(problem: "The reply has status \(observation.status) instead of 200.")
         }
     }
 
-    private static func held(_ seen: Observation) -> Finding? {
-        let isLate = (seen.arrivalsMs.first ?? seen.watchedMs) - seen.headMs > firstBytesMs
-        let times = [seen.headMs] + seen.arrivalsMs + [seen.watchedMs]
+    private static func checkBuffering(_ observation: Observation) -> Finding? {
+        let isLate =
+            (observation.arrivalsMs.first ?? observation.watchedMs) - observation.headMs
+            > firstBytesMs
+        let times = [observation.headMs] + observation.arrivalsMs + [observation.watchedMs]
         let silence = zip(times, times.dropFirst()).map { $1 - $0 }.max() ?? 0
         guard isLate || silence > silenceMs else { return nil }
         let how =
             isLate
-            ? "the first line of the stream had not arrived after \(seconds(firstBytesMs))"
-            : "nothing arrived for \(seconds(silence)), but the node sends a heartbeat every 15 s"
+            ? "the first line of the stream had not arrived after \(formatSeconds(ms: firstBytesMs))"
+            : "nothing arrived for \(formatSeconds(ms: silence)), but the node sends a heartbeat every 15 s"
         return Finding(
-            what: "Something buffers the stream: \(how).",
-            cures: cures(seen) {
+            problem: "Something buffers the stream: \(how).",
+            fixes: fixes(for: observation) {
                 switch $0 {
                 case .nginx: "proxy_buffering off;"
                 case .caddy: "flush_interval -1    (inside reverse_proxy)"
@@ -114,18 +119,18 @@ enum Diagnosis {
             })
     }
 
-    private static func cut(_ seen: Observation) -> Finding? {
+    private static func checkEarlyClose(_ observation: Observation) -> Finding? {
         let atMs: Int
-        switch seen.end {
+        switch observation.end {
         case .stillOpen: return nil
         case .ended(let ms), .broken(let ms, _): atMs = ms
         }
-        if seen.hasByeEvent {
-            return Finding(what: "The node was stopped while the stream was open. Try again.")
+        if observation.hasByeEvent {
+            return Finding(problem: "The node was stopped while the stream was open. Try again.")
         }
         return Finding(
-            what: "Something closes the stream after \(seconds(atMs)).",
-            cures: cures(seen) {
+            problem: "Something closes the stream after \(formatSeconds(ms: atMs)).",
+            fixes: fixes(for: observation) {
                 switch $0 {
                 case .nginx: "proxy_read_timeout 1h;"
                 case .caddy: "stream_timeout 24h    (inside reverse_proxy)"
@@ -139,33 +144,33 @@ enum Diagnosis {
     }
 
     /// The fixes for the detected proxies, or for all proxies if none was detected.
-    private static func cures(
-        _ seen: Observation, _ line: (Middleman) -> String?
-    ) -> [Finding.Cure] {
-        let found = Middleman.found(in: seen.fields)
-        return (found.isEmpty ? Middleman.allCases : found).compactMap { program in
-            line(program).map { Finding.Cure(program: program, line: $0) }
+    private static func fixes(
+        for observation: Observation, line: (Proxy) -> String?
+    ) -> [Finding.Fix] {
+        let found = Proxy.detect(in: observation.fields)
+        return (found.isEmpty ? Proxy.allCases : found).compactMap { program in
+            line(program).map { Finding.Fix(proxy: program, line: $0) }
         }
     }
 
-    static func seconds(_ ms: Int) -> String {
+    static func formatSeconds(ms: Int) -> String {
         ms < 10_000 ? "\(ms / 1000).\(ms % 1000 / 100) s" : "\((ms + 500) / 1000) s"
     }
 
     /// The whole verdict as text.
-    static func text(_ seen: Observation) -> String {
-        let all = findings(seen)
+    static func reportText(for observation: Observation) -> String {
+        let all = findings(observation)
         guard !all.isEmpty else {
-            let first = (seen.arrivalsMs.first ?? 0)
+            let first = (observation.arrivalsMs.first ?? 0)
             return
                 "No problems found: first bytes after \(first) ms, and the stream was open for "
-                + "\(seconds(seen.watchedMs)).\n"
+                + "\(formatSeconds(ms: observation.watchedMs)).\n"
         }
         var text = ""
         for finding in all {
-            text += finding.what + "\n"
-            for cure in finding.cures {
-                text += "  \(cure.program.rawValue):  \(cure.line)\n"
+            text += finding.problem + "\n"
+            for fix in finding.fixes {
+                text += "  \(fix.proxy.rawValue):  \(fix.line)\n"
             }
         }
         return text

@@ -15,19 +15,19 @@ enum Doctor {
     private static let watchedS = 70
 
     /// Returns the exit status: 0 if no problem was found.
-    static func run(_ words: [String]) -> Int32 {
+    static func run(_ arguments: [String]) -> Int32 {
         var seconds = watchedS
         var checksNames = true
         var address: WebAddress?
-        var rest = words[...]
-        while let word = rest.popFirst() {
-            if word == "--insecure" {
+        var rest = arguments[...]
+        while let argument = rest.popFirst() {
+            if argument == "--insecure" {
                 checksNames = false
-            } else if word == "--seconds", let number = rest.popFirst().flatMap({ Int($0) }),
+            } else if argument == "--seconds", let number = rest.popFirst().flatMap({ Int($0) }),
                 (1...86_400).contains(number)
             {
                 seconds = number
-            } else if address == nil, let read = WebAddress(word) {
+            } else if address == nil, let read = WebAddress(argument) {
                 address = read
             } else {
                 Program.printError(usage)
@@ -38,17 +38,17 @@ enum Doctor {
             Program.printError(usage)
             return 64
         }
-        switch watch(address, seconds: seconds, checksNames: checksNames) {
+        switch observeStream(address, seconds: seconds, checksNames: checksNames) {
         case .failure(let failure):
             Program.printError("\(address.authority): \(failure.reason)")
             return 1
-        case .success(let seen):
-            Files.write(1, Array(Diagnosis.text(seen).utf8))
-            return Diagnosis.findings(seen).isEmpty ? 0 : 1
+        case .success(let observation):
+            FileIO.write(to: 1, Array(Diagnosis.reportText(for: observation).utf8))
+            return Diagnosis.findings(observation).isEmpty ? 0 : 1
         }
     }
 
-    private static func watch(
+    private static func observeStream(
         _ address: WebAddress, seconds: Int, checksNames: Bool
     ) -> Result<Observation, LinkFailure> {
         let link: Link
@@ -73,11 +73,11 @@ enum Doctor {
         while true {
             let leftMs = startMs + 1000 * seconds - nowMs()
             guard leftMs > 0 else { break }
-            let heard = link.receive(withinMs: Int32(clamping: leftMs))
+            let received = link.receive(withinMs: Int32(clamping: leftMs))
             let atMs = nowMs() - startMs
-            switch heard {
+            switch received {
             case .bytes(let bytes):
-                guard observer.take(bytes, atMs: atMs) else {
+                guard observer.receive(bytes, atMs: atMs) else {
                     return .failure(LinkFailure("the reply is not HTTP/1.1"))
                 }
                 // If the reply is not a stream, its head is enough for the diagnosis.
@@ -85,21 +85,22 @@ enum Doctor {
                 if status != 0, status != 200 || observer.observation.hasLength {
                     return .success(observer.observation)
                 }
-            case .closed(let why):
-                guard observer.observation.status != 0 else { return .failure(LinkFailure(why)) }
-                observer.end(.ended(atMs: atMs), atMs: atMs)
+            case .closed(let reason):
+                guard observer.observation.status != 0 else { return .failure(LinkFailure(reason)) }
+                observer.recordEnd(.ended(atMs: atMs), atMs: atMs)
                 return .success(observer.observation)
             case .interrupted, .nothing:
-                observer.end(.stillOpen, atMs: atMs)
+                observer.recordEnd(.stillOpen, atMs: atMs)
                 guard observer.observation.status != 0 else {
                     return .failure(
                         LinkFailure(
-                            "no reply after \(Diagnosis.seconds(atMs)): something buffers it"))
+                            "no reply after \(Diagnosis.formatSeconds(ms: atMs)): something buffers it"
+                        ))
                 }
                 return .success(observer.observation)
             }
         }
-        observer.end(.stillOpen, atMs: nowMs() - startMs)
+        observer.recordEnd(.stillOpen, atMs: nowMs() - startMs)
         return .success(observer.observation)
     }
 

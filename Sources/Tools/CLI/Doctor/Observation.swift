@@ -4,7 +4,7 @@ struct Observation: Equatable {
         /// The stream was still open when the observation ended.
         case stillOpen
         case ended(atMs: Int)
-        case broken(atMs: Int, why: String)
+        case broken(atMs: Int, reason: String)
     }
 
     var status = 0
@@ -35,22 +35,22 @@ struct ReplyObserver {
     private static let headBytesMax = 65_536
 
     /// False: the bytes are not an HTTP reply.
-    mutating func take(_ bytes: [UInt8], atMs: Int) -> Bool {
+    mutating func receive(_ bytes: [UInt8], atMs: Int) -> Bool {
         observation.watchedMs = atMs
         guard !hasHead else {
-            takeBody(bytes[...], atMs: atMs)
+            receiveBody(bytes[...], atMs: atMs)
             return true
         }
         head += bytes
         guard let end = endOfHead else { return head.count < Self.headBytesMax }
         hasHead = true
         observation.headMs = atMs
-        guard readHead(String(decoding: head[..<end], as: UTF8.self)) else { return false }
-        if end + 4 < head.count { takeBody(head[(end + 4)...], atMs: atMs) }
+        guard parseHead(String(decoding: head[..<end], as: UTF8.self)) else { return false }
+        if end + 4 < head.count { receiveBody(head[(end + 4)...], atMs: atMs) }
         return true
     }
 
-    mutating func end(_ end: Observation.End, atMs: Int) {
+    mutating func recordEnd(_ end: Observation.End, atMs: Int) {
         observation.end = end
         observation.watchedMs = atMs
     }
@@ -62,7 +62,7 @@ struct ReplyObserver {
         }
     }
 
-    private mutating func readHead(_ text: String) -> Bool {
+    private mutating func parseHead(_ text: String) -> Bool {
         // Swift treats CRLF as a single character.
         let lines = text.split(separator: "\r\n")
         guard let first = lines.first, first.hasPrefix("HTTP/1."),
@@ -77,7 +77,7 @@ struct ReplyObserver {
         return true
     }
 
-    private mutating func takeBody(_ bytes: ArraySlice<UInt8>, atMs: Int) {
+    private mutating func receiveBody(_ bytes: ArraySlice<UInt8>, atMs: Int) {
         observation.arrivalsMs.append(atMs)
         // `event: bye` may be split over two reads.
         tail = String((tail + String(decoding: bytes, as: UTF8.self)).suffix(64 + bytes.count))

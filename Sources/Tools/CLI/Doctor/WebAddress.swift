@@ -14,17 +14,20 @@ struct WebAddress: Equatable {
         let end = rest.firstIndex { $0 == "/" || $0 == "?" } ?? rest.endIndex
         let path = rest[end...].prefix { $0 != "#" }
         target = path.hasPrefix("/") ? String(path) : "/" + path
-        var place = rest[..<end]
+        var hostAndPort = rest[..<end]
         port = isSecure ? 443 : 80
         // Colons inside brackets belong to an IPv6 address, not to the port.
-        if let colon = place.lastIndex(of: ":"), place.last != "]" {
-            guard let number = UInt16(place[place.index(after: colon)...]), number > 0 else {
+        if let colon = hostAndPort.lastIndex(of: ":"), hostAndPort.last != "]" {
+            guard let number = UInt16(hostAndPort[hostAndPort.index(after: colon)...]), number > 0
+            else {
                 return nil
             }
             port = number
-            place = place[..<colon]
+            hostAndPort = hostAndPort[..<colon]
         }
-        host = place.hasPrefix("[") ? String(place.dropFirst().dropLast()) : String(place)
+        host =
+            hostAndPort.hasPrefix("[")
+            ? String(hostAndPort.dropFirst().dropLast()) : String(hostAndPort)
         let isPlain = target.utf8.allSatisfy { $0 > 0x20 && $0 < 0x7F }
         guard !host.isEmpty, isPlain, host.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7F }) else {
             return nil

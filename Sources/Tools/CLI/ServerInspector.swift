@@ -3,7 +3,7 @@ import Wire
 
 /// Inspects a server's data and load: `--scan`, `--bigkeys`, `--stat`, `--latency`. Each sends
 /// ordinary commands, a few at a time, so other clients are served meanwhile.
-struct Survey {
+struct ServerInspector {
     enum Kind: Equatable, Sendable { case scan, bigKeys, stat, latency }
 
     private var session: Session
@@ -14,13 +14,13 @@ struct Survey {
 
     init(_ settings: Settings) {
         self.settings = settings
-        session = Session(settings, form: .raw, isInteractive: false)
+        session = Session(settings, format: .raw, isInteractive: false)
     }
 
     /// False when the server did not answer.
     mutating func run(_ kind: Kind) -> Bool {
         switch kind {
-        case .scan: scan { _, keys in Files.write(1, keys.flatMap { $0 + [0x0A] }) }
+        case .scan: scanKeys { _, keys in FileIO.write(to: 1, keys.flatMap { $0 + [0x0A] }) }
         case .bigKeys: findBigKeys()
         case .stat: showLoad()
         case .latency: measureLatency()
@@ -30,14 +30,15 @@ struct Survey {
     // MARK: Keys
 
     /// Scans all keys and passes them to `body` page by page.
-    private mutating func scan(_ body: (inout Survey, [[UInt8]]) -> Void) -> Bool {
+    private mutating func scanKeys(_ body: (inout ServerInspector, [[UInt8]]) -> Void) -> Bool {
         var cursor = Array("0".utf8)
         repeat {
-            var words = [
+            var arguments = [
                 Array("SCAN".utf8), cursor, Array("COUNT".utf8), Array("\(Self.pageKeys)".utf8),
             ]
-            if let pattern = settings.pattern { words += [Array("MATCH".utf8), pattern] }
-            guard case .array(let parts)? = session.replies(to: [words])?.first, parts.count == 2,
+            if let pattern = settings.pattern { arguments += [Array("MATCH".utf8), pattern] }
+            guard case .array(let parts)? = session.sendPipeline([arguments])?.first,
+                parts.count == 2,
                 case .bulk(let next) = parts[0], case .array(let items) = parts[1]
             else { return false }
             body(&self, items.compactMap { if case .bulk(let key) = $0 { key } else { nil } })
@@ -60,9 +61,11 @@ struct Survey {
 
     private mutating func findBigKeys() -> Bool {
         var found: [String: Sizes] = [:]
-        let isWhole = scan { survey, keys in
-            let asked = keys.map { [Array("TYPE".utf8), $0] }
-            guard !keys.isEmpty, let types = survey.session.replies(to: asked) else { return }
+        let isWhole = scanKeys { survey, keys in
+            let typeCommands = keys.map { [Array("TYPE".utf8), $0] }
+            guard !keys.isEmpty, let types = survey.session.sendPipeline(typeCommands) else {
+                return
+            }
             var known: [(key: [UInt8], type: String, command: String)] = []
             for (key, reply) in zip(keys, types) {
                 guard case .simple(let name) = reply else { continue }
@@ -74,7 +77,7 @@ struct Survey {
                 known.append((key, type, measure.command))
             }
             let measured = known.map { [Array($0.command.utf8), $0.key] }
-            guard !known.isEmpty, let sizes = survey.session.replies(to: measured) else { return }
+            guard !known.isEmpty, let sizes = survey.session.sendPipeline(measured) else { return }
             for (one, reply) in zip(known, sizes) {
                 guard case .integer(let size) = reply else { continue }
                 var sum = found[one.type] ?? Sizes()
@@ -87,11 +90,11 @@ struct Survey {
         var text = ""
         for measure in Self.measures {
             guard let sizes = found[measure.type], let biggest = sizes.biggest else { continue }
-            let name = String(decoding: Words.quoted(biggest.key), as: UTF8.self)
+            let name = String(decoding: CommandTokenizer.quoted(biggest.key), as: UTF8.self)
             text += "\(sizes.keys) \(measure.type)s with \(sizes.sum) \(measure.unit); "
             text += "the biggest is \(name) with \(biggest.size)\n"
         }
-        Files.write(1, Array((text.isEmpty ? "There are no keys\n" : text).utf8))
+        FileIO.write(to: 1, Array((text.isEmpty ? "There are no keys\n" : text).utf8))
         return isWhole
     }
 
@@ -102,21 +105,22 @@ struct Survey {
         var turn = 0
         let pause = settings.pauseMs > 0 ? settings.pauseMs : Self.pauseMs
         while settings.times < 2 || turn < settings.times {
-            guard case .bulk(let info)? = session.replies(to: [[Array("INFO".utf8)]])?.first else {
+            guard case .bulk(let info)? = session.sendPipeline([[Array("INFO".utf8)]])?.first else {
                 return false
             }
-            let figures = Self.figures(String(decoding: info, as: UTF8.self))
-            let requests = Int(figures["total_commands_processed"] ?? "") ?? 0
+            let metrics = Self.parseInfo(String(decoding: info, as: UTF8.self))
+            let requests = Int(metrics["total_commands_processed"] ?? "") ?? 0
             let more = before.map { (requests - $0) * 1000 / pause }
             before = requests
             if turn % 20 == 0 {
-                Files.write(1, Self.row("keys", "memory", "clients", "requests", "a second"))
+                FileIO.write(
+                    to: 1, Self.formatRow("keys", "memory", "clients", "requests", "a second"))
             }
-            Files.write(
-                1,
-                Self.row(
-                    figures["keys"] ?? "0", figures["used_memory_human"] ?? "",
-                    figures["connected_clients"] ?? "", "\(requests)", more.map { "\($0)" } ?? ""))
+            FileIO.write(
+                to: 1,
+                Self.formatRow(
+                    metrics["keys"] ?? "0", metrics["used_memory_human"] ?? "",
+                    metrics["connected_clients"] ?? "", "\(requests)", more.map { "\($0)" } ?? ""))
             turn += 1
             if Watch.pause(ms: pause) { return true }
         }
@@ -124,22 +128,22 @@ struct Survey {
     }
 
     /// Parses INFO into names and values. Adds `keys`, the total over all databases.
-    static func figures(_ info: String) -> [String: String] {
-        var figures: [String: String] = [:]
+    static func parseInfo(_ info: String) -> [String: String] {
+        var metrics: [String: String] = [:]
         var keys = 0
         for line in info.split(whereSeparator: \.isNewline) {
             guard let colon = line.firstIndex(of: ":") else { continue }
             let value = line[line.index(after: colon)...]
-            figures[String(line[..<colon])] = String(value)
+            metrics[String(line[..<colon])] = String(value)
             if line.hasPrefix("db"), value.hasPrefix("keys=") {
                 keys += Int(value.dropFirst(5).prefix { $0.isNumber }) ?? 0
             }
         }
-        figures["keys"] = "\(keys)"
-        return figures
+        metrics["keys"] = "\(keys)"
+        return metrics
     }
 
-    private static func row(_ cells: String...) -> [UInt8] {
+    private static func formatRow(_ cells: String...) -> [UInt8] {
         let width = 12
         let padded = cells.map { $0 + String(repeating: " ", count: max(1, width - $0.count)) }
         return Array((padded.joined().trimmingEnd() + "\n").utf8)
@@ -149,25 +153,25 @@ struct Survey {
 
     /// Measures the round trip of PING: until Ctrl-C on a terminal, otherwise for a second.
     private mutating func measureLatency() -> Bool {
-        var least = UInt64.max
-        var most: UInt64 = 0
+        var minimum = UInt64.max
+        var maximum: UInt64 = 0
         var sum: UInt64 = 0
         var count: UInt64 = 0
         let start = Self.nowNs
         while true {
             let sent = Self.nowNs
-            guard session.replies(to: [[Array("PING".utf8)]]) != nil else { return false }
+            guard session.sendPipeline([[Array("PING".utf8)]]) != nil else { return false }
             let took = Self.nowNs - sent
-            least = min(least, took)
-            most = max(most, took)
+            minimum = min(minimum, took)
+            maximum = max(maximum, took)
             sum += took
             count += 1
             let isOver = !Terminal.isOutput && Self.nowNs - start > 1_000_000_000
             if isOver || Terminal.isOutput && count % 10 == 0 {
                 let ms = { (ns: UInt64) in "\(Double(ns / 10_000) / 100) ms" }
                 let text =
-                    "min \(ms(least)), avg \(ms(sum / count)), max \(ms(most)), \(count) pings"
-                Files.write(1, Array((isOver ? text + "\n" : "\r\u{1B}[K" + text).utf8))
+                    "min \(ms(minimum)), avg \(ms(sum / count)), max \(ms(maximum)), \(count) pings"
+                FileIO.write(to: 1, Array((isOver ? text + "\n" : "\r\u{1B}[K" + text).utf8))
             }
             if isOver || Watch.pause(ms: 10) { return true }
         }

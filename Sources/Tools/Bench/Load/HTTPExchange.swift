@@ -3,7 +3,7 @@ import Glibc
 import Machine
 
 /// One request and its reply on a separate connection, for requests that are not part of the load.
-struct Exchange {
+struct HTTPExchange {
     private static let replyBytesMax = 64 * 1024
 
     let status: Int
@@ -13,20 +13,20 @@ struct Exchange {
     var refusal: Refusal { Refusal(status: status, body: body) }
 
     /// With `isStream`, a reply with 200 is not read to its end.
-    static func run(
+    static func perform(
         _ method: String, _ path: String, headers: [String] = [], body: JSONValue? = nil,
         peer: Peer, host: String, timeoutSeconds: Int = 30, isStream: Bool = false
-    ) throws(SystemError) -> Exchange {
+    ) throws(SystemError) -> HTTPExchange {
         let request = RequestTemplate.http(
             method: method, path: path, host: host, headers: headers + ["Connection: close"],
             contentType: body == nil ? nil : "application/json",
             body: body.map { Array($0.text.utf8) } ?? (method == "POST" ? [] : nil))
         let secure = peer.tls.map { SecureConnections($0, host: peer.host, count: 1) }
-        let fd = try peer.open(number: 0, index: 0, secure: secure)
+        let fd = try peer.openConnection(sourceIndex: 0, index: 0, secure: secure)
         defer { close(fd) }
         SocketOption.setTimeout(SO_RCVTIMEO, seconds: timeoutSeconds, on: fd)
         var text = request.bytes(key: 0)
-        text = secure?.encrypted(0, text) ?? text
+        text = secure?.encrypted(on: 0, text) ?? text
         _ = unsafe send(fd, text, text.count, Int32(MSG_NOSIGNAL))
         var reply: [UInt8] = []
         var block = [UInt8](repeating: 0, count: 4096)
@@ -37,10 +37,10 @@ struct Exchange {
             if count < 0, errno == EINTR { continue }
             if count <= 0 { break }
             let piece = Array(block[..<count])
-            reply += secure?.decrypted(0, piece) ?? piece
-            if isStream, Exchange(reply).status == 200 { break }
+            reply += secure?.decrypted(on: 0, piece) ?? piece
+            if isStream, HTTPExchange(reply).status == 200 { break }
         }
-        return Exchange(reply)
+        return HTTPExchange(reply)
     }
 
     /// Every body here is one JSON object, so its braces locate it without HTTP framing.

@@ -1,7 +1,7 @@
 import Synchronization
 
 /// The counters of one sending thread.
-struct ThreadStats: LoadStats {
+struct SenderStats: LoadStats {
     /// Latency from the scheduled send time to the reply, for requests scheduled in the measured
     /// period.
     var reads = Histogram()
@@ -49,7 +49,7 @@ struct ThreadStats: LoadStats {
     /// Why the thread could not start, or why it stopped the run.
     var failure: String? = nil
 
-    mutating func merge(_ other: ThreadStats) {
+    mutating func merge(_ other: SenderStats) {
         reads.merge(other.reads)
         writes.merge(other.writes)
         lateness.merge(other.lateness)
@@ -82,13 +82,13 @@ final class RunControl: Sendable {
     let ready = Atomic<Int>(0)
     /// The start time: 0 until all threads are ready, `.max` if the run is cancelled.
     let startNs = Atomic<UInt64>(0)
-    /// How many sending threads have finished. After the last, listeners may stop once they have
+    /// How many sending threads have finished. After the last, subscribers may stop once they have
     /// received everything.
     let sendersDone = Atomic<Int>(0)
     /// The run must end now and report its results so far.
     let interrupted = Atomic<Bool>(false)
-    /// When the restarted server was ready, and all listeners may return; 0 before.
+    /// When the restarted server was ready, and all subscribers may return; 0 before.
     let stormNs = Atomic<UInt64>(0)
-    /// The events of a busy topic that each thread's slowest listener has reached, added up.
+    /// The events of a busy topic that each thread's slowest subscriber has reached, added up.
     let reached = Atomic<Int>(0)
 }

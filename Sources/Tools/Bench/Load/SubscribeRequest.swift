@@ -1,8 +1,8 @@
 import Safety
 
-/// A listener's subscribe request: for the first connection, and for resuming from the last event
+/// A subscriber's subscribe request: for the first connection, and for resuming from the last event
 /// id.
-struct SubscriptionText: Sendable {
+struct SubscribeRequest: Sendable {
     let path: String
     let host: String
     let headers: [String]
@@ -10,7 +10,7 @@ struct SubscriptionText: Sendable {
     var isHTTP2 = false
     var usesTLS = false
 
-    /// Ids are opaque and short. A listener does not resume from a longer one.
+    /// Ids are opaque and short. A subscriber does not resume from a longer one.
     static let idBytesMax = 192
 
     /// All connections use the same WebSocket key. It only guards against caches, and there are
@@ -46,7 +46,7 @@ struct SubscriptionText: Sendable {
     /// Adds the id to resume from to the request, as `Last-Event-ID`. A WebSocket uses
     /// `lastEventId` in the query, because browsers cannot set its headers.
     func resuming(_ request: [UInt8], from id: [UInt8]) -> [UInt8] {
-        if isHTTP2 { return request + HTTP2Frames.field("last-event-id", id) }
+        if isHTTP2 { return request + HTTP2Frames.literalField(name: "last-event-id", value: id) }
         guard isWebSocket else {
             // Insert the field before the empty line that ends the head.
             return Array(request[..<(request.count - 2)]) + Array("Last-Event-ID: ".utf8) + id
@@ -55,11 +55,11 @@ struct SubscriptionText: Sendable {
         let target = request.prefix { $0 != 0x0D }
         let end = target.count - " HTTP/1.1".utf8.count
         let mark: UInt8 = target.contains(UInt8(ascii: "?")) ? 0x26 : 0x3F
-        return request[..<end] + [mark] + Array("lastEventId=".utf8) + Self.escaped(id)
+        return request[..<end] + [mark] + Array("lastEventId=".utf8) + Self.percentEncoded(id)
             + request[end...]
     }
 
-    private static func escaped(_ id: [UInt8]) -> [UInt8] {
+    private static func percentEncoded(_ id: [UInt8]) -> [UInt8] {
         var text: [UInt8] = []
         for byte in id {
             switch byte {
@@ -83,7 +83,7 @@ struct LiveMessage: ~Escapable {
     let id: RawSpan
 
     /// Any other name counts as a change, including the event names of other servers.
-    private static func kind(_ name: RawSpan) -> Kind {
+    private static func kind(named name: RawSpan) -> Kind {
         if name.equals("lagged") { return .lagged }
         if name.equals("reset") { return .reset }
         if name.equals("bye") { return .bye }
@@ -93,27 +93,27 @@ struct LiveMessage: ~Escapable {
 
     @_lifetime(copy text)
     init(_ step: EventStreamReader.Step, in text: RawSpan) {
-        kind = Self.kind(text.extracting(step.name))
+        kind = Self.kind(named: text.extracting(step.name))
         data = text.extracting(step.data)
         id = text.extracting(step.id ?? 0..<0)
     }
 
-    /// `{"id":"…","event":"Updated",…}`: the two members are expected at the start, in this order.
+    /// `{"id":"…","event":"Updated",…}`: the two fields are expected at the start, in this order.
     @_lifetime(copy text)
     init(webSocket text: RawSpan) {
-        let idRange = Self.member("\"id\":\"", in: text, at: 1)
-        let namePlace = idRange.map { $0.upperBound + 2 } ?? 1
-        let nameRange = Self.member("\"event\":\"", in: text, at: namePlace)
-        kind = Self.kind(text.extracting(nameRange ?? 0..<0))
+        let idRange = Self.valueRange(of: "\"id\":\"", in: text, at: 1)
+        let nameOffset = idRange.map { $0.upperBound + 2 } ?? 1
+        let nameRange = Self.valueRange(of: "\"event\":\"", in: text, at: nameOffset)
+        kind = Self.kind(named: text.extracting(nameRange ?? 0..<0))
         data = text
         id = text.extracting(idRange ?? 0..<0)
     }
 
     /// The number of events that a `lagged` message reports as skipped.
     var skipped: UInt32 {
-        guard let place = place(of: "\"skipped\":") else { return 0 }
+        guard let offset = offset(of: "\"skipped\":") else { return 0 }
         var value: UInt32 = 0
-        var digit = place + 10
+        var digit = offset + 10
         while digit < data.count, data[digit] == 0x20 { digit += 1 }
         while digit < data.count, data[digit] >= 0x30, data[digit] <= 0x39, value < 100_000_000 {
             value = value * 10 + UInt32(data[digit] - 0x30)
@@ -123,24 +123,25 @@ struct LiveMessage: ~Escapable {
     }
 
     /// Whether this is the initial state that a stream begins with, rather than a change.
-    var isInitial: Bool { place(of: "\"initial\":true") != nil }
+    var isInitial: Bool { offset(of: "\"initial\":true") != nil }
 
-    private static func member(_ name: StaticString, in text: RawSpan, at place: Int) -> Range<Int>?
+    private static func valueRange(of name: StaticString, in text: RawSpan, at offset: Int)
+        -> Range<Int>?
     {
-        let start = place + name.utf8CodeUnitCount
-        guard text.extracting(droppingFirst: place).begins(with: name),
+        let start = offset + name.utf8CodeUnitCount
+        guard text.extracting(droppingFirst: offset).begins(with: name),
             let end = text.search(for: 0x22, from: start)
         else { return nil }
         return start..<end
     }
 
-    /// Finds `word` in the data. `word` must begin with a quotation mark, which the search looks
+    /// Finds `token` in the data. `token` must begin with a quotation mark, which the search looks
     /// for first.
-    private func place(of word: StaticString) -> Int? {
+    private func offset(of token: StaticString) -> Int? {
         var start = 0
-        while let place = data.search(for: 0x22, from: start) {
-            if data.extracting(droppingFirst: place).begins(with: word) { return place }
-            start = place + 1
+        while let offset = data.search(for: 0x22, from: start) {
+            if data.extracting(droppingFirst: offset).begins(with: token) { return offset }
+            start = offset + 1
         }
         return nil
     }

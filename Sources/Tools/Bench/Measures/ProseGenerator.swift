@@ -4,7 +4,7 @@ import Safety
 /// 1/k. A word with its space averages seven bytes, so 348 bytes are fifty words. Random letters
 /// would not compress, and one text for all records would compress to nothing. Both would distort
 /// the results for storage.
-final class Words: Sendable {
+final class ProseGenerator: Sendable {
     /// Each word is drawn with 12 random bits, so the rarest words occur about once in 4096.
     private static let drawBits = 12
     private static let wordCount = 1500
@@ -47,7 +47,7 @@ final class Words: Sendable {
     private let starts: [UInt32]
     private let draws: [UInt16]
 
-    static let shared = Words()
+    static let shared = ProseGenerator()
 
     private init() {
         var common = Self.common.split(separator: " ").map(String.init)[...]
@@ -89,7 +89,7 @@ final class Words: Sendable {
 
     /// Fills `count` bytes with words, and truncates the last one. The same seed gives the same
     /// text.
-    func fill(_ room: inout MutableSpan<UInt8>, at place: Int, count: Int, seed: UInt64) {
+    func fill(_ buffer: inout MutableSpan<UInt8>, at offset: Int, count: Int, seed: UInt64) {
         let text = bytes
         var random = Random(seed: seed)
         var bits: UInt64 = 0
@@ -105,7 +105,7 @@ final class Words: Sendable {
             left -= Self.drawBits
             let start = Int(starts[word])
             let length = min(Int(starts[word + 1]) - start, count - used)
-            room.write(text.bytes.extracting(start..<start + length), at: place + used)
+            buffer.write(text.bytes.extracting(start..<start + length), at: offset + used)
             used += length
         }
     }

@@ -1,74 +1,74 @@
 import Wire
 
-/// Splits a typed line into the words of a command.
+/// Splits a typed line into the arguments of a command.
 ///
-/// The rules are redis-cli's: words stand between blanks; `"…"` may hold blanks and the escapes
+/// The rules are redis-cli's: arguments stand between blanks; `"…"` may hold blanks and the escapes
 /// `\n \r \t \b \a \\ \" \xFF`; `'…'` is literal except for `\'`. A closing quote has to be
 /// followed by a blank or the end.
-enum Words {
+enum CommandTokenizer {
     enum Split: Equatable {
-        case words([[UInt8]])
+        case arguments([[UInt8]])
         /// A quote is open at the end.
-        case open
+        case openQuote
         /// Something other than a blank follows a closing quote.
-        case wrong
+        case invalid
     }
 
     static func split(_ line: [UInt8]) -> Split {
-        var words: [[UInt8]] = []
+        var arguments: [[UInt8]] = []
         var at = 0
         while true {
             while at < line.count, isBlank(line[at]) { at += 1 }
-            guard at < line.count else { return .words(words) }
-            var word: [UInt8] = []
+            guard at < line.count else { return .arguments(arguments) }
+            var argument: [UInt8] = []
             scanning: while at < line.count, !isBlank(line[at]) {
                 let quote = line[at]
                 guard quote == UInt8(ascii: "\"") || quote == UInt8(ascii: "'") else {
-                    word.append(quote)
+                    argument.append(quote)
                     at += 1
                     continue
                 }
                 at += 1
                 while true {
-                    guard at < line.count else { return .open }
+                    guard at < line.count else { return .openQuote }
                     if line[at] == quote {
                         at += 1
-                        guard at == line.count || isBlank(line[at]) else { return .wrong }
+                        guard at == line.count || isBlank(line[at]) else { return .invalid }
                         break scanning
                     }
-                    at += take(line, at, in: quote, &word)
+                    at += appendCharacter(from: line, at: at, in: quote, to: &argument)
                 }
             }
-            words.append(word)
+            arguments.append(argument)
         }
     }
 
     /// Appends the character at `at`, which may be an escape. Returns the number of bytes consumed.
-    private static func take(
-        _ line: [UInt8], _ at: Int, in quote: UInt8, _ word: inout [UInt8]
+    private static func appendCharacter(
+        from line: [UInt8], at: Int, in quote: UInt8, to argument: inout [UInt8]
     ) -> Int {
         guard line[at] == UInt8(ascii: "\\"), at + 1 < line.count else {
-            word.append(line[at])
+            argument.append(line[at])
             return 1
         }
         let next = line[at + 1]
         if quote == UInt8(ascii: "'") {
-            word.append(next == quote ? quote : line[at])
+            argument.append(next == quote ? quote : line[at])
             return next == quote ? 2 : 1
         }
         if next == UInt8(ascii: "x"), at + 3 < line.count, let high = line[at + 2].hexDigit,
             let low = line[at + 3].hexDigit
         {
-            word.append(high << 4 | low)
+            argument.append(high << 4 | low)
             return 4
         }
         switch next {
-        case UInt8(ascii: "n"): word.append(0x0A)
-        case UInt8(ascii: "r"): word.append(0x0D)
-        case UInt8(ascii: "t"): word.append(0x09)
-        case UInt8(ascii: "b"): word.append(0x08)
-        case UInt8(ascii: "a"): word.append(0x07)
-        default: word.append(next)
+        case UInt8(ascii: "n"): argument.append(0x0A)
+        case UInt8(ascii: "r"): argument.append(0x0D)
+        case UInt8(ascii: "t"): argument.append(0x09)
+        case UInt8(ascii: "b"): argument.append(0x08)
+        case UInt8(ascii: "a"): argument.append(0x07)
+        default: argument.append(next)
         }
         return 2
     }
@@ -95,14 +95,14 @@ enum Words {
         return text + [UInt8(ascii: "\"")]
     }
 
-    /// Splits a text into one command per line. A line break within quotes is part of a word.
-    static func commands(in text: [UInt8]) -> [[UInt8]] {
+    /// Splits a text into one command per line. A line break within quotes is part of an argument.
+    static func splitCommands(in text: [UInt8]) -> [[UInt8]] {
         var commands: [[UInt8]] = []
         var pending: [UInt8] = []
         for line in text.split(separator: 0x0A, omittingEmptySubsequences: false) {
             if !pending.isEmpty { pending.append(0x0A) }
             pending += line
-            if split(pending) == .open { continue }
+            if split(pending) == .openQuote { continue }
             if !pending.allSatisfy(isBlank) { commands.append(pending) }
             pending = []
         }

@@ -2,9 +2,9 @@ import NodeAccess
 import Options
 
 /// Parses option values. Parsing is strict: invalid text is refused, not guessed at.
-enum Values {
+enum OptionValues {
     /// `10` and `10s`, `1.5s`, `500ms`, `2m`, `1h`. Unlike the server, it takes `.5` and rounds.
-    static func milliseconds(_ text: String) -> Int? {
+    static func parseMilliseconds(_ text: String) -> Int? {
         let scales = [("ms", 1.0), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("", 1000)]
         for (unit, scale) in scales where text.hasSuffix(unit) {
             let digits = text.dropLast(unit.count)
@@ -17,27 +17,27 @@ enum Values {
     }
 
     /// `100`, `4KiB`, `1MiB`, and the same with a bare letter.
-    static func bytes(_ text: String) -> Int? {
+    static func parseBytes(_ text: String) -> Int? {
         let unit = text.drop(while: \.isNumber).lowercased()
         return ["", "b", "k", "kib", "m", "mib"].contains(unit)
             ? ValueText.parseByteSize(text) : nil
     }
 
     /// Whether the text is valid in a request line or a header: printable, one line, not empty.
-    static func isLine(_ text: String) -> Bool {
+    static func isPrintableLine(_ text: String) -> Bool {
         !text.isEmpty && text.utf8.allSatisfy { $0 >= 0x20 && $0 != 0x7F }
     }
 
     /// The name of a header line, in lower case.
     static func headerName(_ line: String) -> String { line.prefix { $0 != ":" }.lowercased() }
 
-    static func port(_ text: some StringProtocol) -> UInt16? {
+    static func parsePort(_ text: some StringProtocol) -> UInt16? {
         guard let number = ValueText.parseWholeNumber(text), number > 0 else { return nil }
         return UInt16(exactly: number)
     }
 
     /// `host:port` with an optional scheme and path.
-    static func target(_ text: String, _ settings: inout Settings) -> Bool {
+    static func parseTarget(_ text: String, into settings: inout Settings) -> Bool {
         var rest = text[...]
         if rest.hasPrefix("http://") {
             rest = rest.dropFirst(7)
@@ -52,7 +52,7 @@ enum Values {
         }
         if let slash = rest.firstIndex(of: "/") {
             let path = String(rest[slash...])
-            guard isLine(path), !path.contains(" ") else { return false }
+            guard isPrintableLine(path), !path.contains(" ") else { return false }
             settings.path = path == "/" && settings.command != .get ? nil : path
             rest = rest[..<slash]
         }
@@ -66,10 +66,10 @@ enum Values {
             rest = rest[host.endIndex...]
         }
         if rest.isEmpty { return !settings.host.isEmpty }
-        guard rest.hasPrefix(":"), let port = port(rest.dropFirst()) else { return false }
+        guard rest.hasPrefix(":"), let port = parsePort(rest.dropFirst()) else { return false }
         settings.port = port
         settings.hasPort = true
-        return isLine(settings.host) && !settings.host.contains(" ")
+        return isPrintableLine(settings.host) && !settings.host.contains(" ")
     }
 
     static func quoted(_ text: String) -> String { "\"\(printable(text, lengthMax: 80))\"" }

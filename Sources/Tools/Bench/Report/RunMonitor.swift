@@ -6,7 +6,7 @@ import Synchronization
 
 /// Runs on the main thread during a measurement. Shows progress, watches the link, and samples the
 /// server's usage when the measured period begins and ends.
-struct Watch {
+struct RunMonitor {
     private(set) var first = ServerStats()
     private(set) var middle: ServerStats?
     private(set) var last = ServerStats()
@@ -14,7 +14,7 @@ struct Watch {
     /// The progress between `first` and `last`.
     private(set) var done: UInt64 = 0
     /// The CPU seconds used by all processes other than this one and the server.
-    private(set) var strangersSeconds: Double?
+    private(set) var otherProcessesSeconds: Double?
 
     /// How much the node's and its machine's counters grew in the measured period.
     private(set) var counters: MachineCounters?
@@ -36,7 +36,7 @@ struct Watch {
 
     /// Lets the threads begin, and returns when all senders are done.
     mutating func run(_ control: RunControl, threads: Int, progress: () -> UInt64) {
-        fromNs = RequestRun.begin(control) + UInt64(settings.warmupMs) * 1_000_000
+        fromNs = RequestRun.signalStart(control) + UInt64(settings.warmupMs) * 1_000_000
         let untilNs =
             settings.requests == nil ? fromNs + UInt64(settings.durationMs) * 1_000_000 : .max
         var beganNs: UInt64?
@@ -51,10 +51,10 @@ struct Watch {
             let isDone = control.sendersDone.load(ordering: .acquiring) >= threads
             if beganNs == nil, nowNs >= fromNs {
                 first = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
-                busyAtStart = strangers(first)
+                busyAtStart = otherProcessesCPUSeconds(excluding: first)
                 beganNs = nowNs
                 done = progress()
-                countersAtStart = readCounters()
+                countersAtStart = startReadingCounters()
             }
             if middle == nil, nowNs >= fromNs + (untilNs - fromNs) / 2 {
                 middle = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
@@ -63,21 +63,21 @@ struct Watch {
                 last = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
                 seconds = Double(nowNs - (beganNs ?? nowNs)) / 1e9
                 if settings.pid != nil, last.userNs != nil {
-                    strangersSeconds = strangers(last) - busyAtStart
+                    otherProcessesSeconds = otherProcessesCPUSeconds(excluding: last) - busyAtStart
                 }
                 done = progress() &- done
                 hasLast = true
-                countersAtEnd = readCounters()
+                countersAtEnd = startReadingCounters()
             }
-            if beganNs != nil, !hasLast { handshakes?.step(nowNs: nowNs) }
+            if beganNs != nil, !hasLast { handshakes?.collectAndStartHandshake(nowNs: nowNs) }
             if isDone { break }
-            if Interrupt.hasCome {
+            if Interrupt.wasReceived {
                 control.interrupted.store(true, ordering: .relaxed)
             }
             if nowNs > shownNs + Self.showEveryNs {
                 let count = progress()
                 let rate = Double(count &- shownCount) * 1e9 / Double(nowNs - shownNs)
-                show(nowNs, shownNs == 0 ? 0 : rate)
+                showProgress(at: nowNs, rate: shownNs == 0 ? 0 : rate)
                 shownNs = nowNs
                 shownCount = count
             }
@@ -89,22 +89,24 @@ struct Watch {
         counters = start.flatMap { end?.since($0) }
     }
 
-    /// A full link or a slow node can delay the reply for seconds. The watch must go on meanwhile.
-    private func readCounters() -> BackgroundTask<MachineCounters?>? {
+    /// A full link or a slow node can delay the reply for seconds. The monitor must go on
+    /// meanwhile.
+    private func startReadingCounters() -> BackgroundTask<MachineCounters?>? {
         guard let source = settings.counterSource else { return nil }
         return BackgroundTask(name: "counters") { source.read() }
     }
 
-    private mutating func show(_ nowNs: UInt64, _ rate: Double) {
-        let speed = Cells.value(rate.rounded(), .perSecond)
+    private mutating func showProgress(at nowNs: UInt64, rate: Double) {
+        let speed = TextFormat.value(rate.rounded(), .perSecond)
         guard nowNs >= fromNs else { return line.show("warming up, \(speed)") }
         let seconds = (nowNs - fromNs) / 1_000_000_000
         guard settings.requests == nil else { return line.show("\(seconds) s, \(speed)") }
-        line.show("measuring", seconds, of: (settings.durationMs + 999) / 1000, "s, \(speed)")
+        line.show(
+            "measuring", done: seconds, of: (settings.durationMs + 999) / 1000, unit: "s, \(speed)")
     }
 
     /// The machine's busy CPU seconds, minus those of this process and the server.
-    private func strangers(_ server: ServerStats) -> Double {
+    private func otherProcessesCPUSeconds(excluding server: ServerStats) -> Double {
         guard settings.pid != nil, let ticks = Host.processorTicks() else { return 0 }
         let oursNs = (server.userNs ?? 0) + (server.systemNs ?? 0) + CPUQuota.cpuTimeUsedNs().own
         return ticks.busy / Double(max(sysconf(Int32(_SC_CLK_TCK)), 1)) - Double(oursNs) / 1e9
@@ -130,15 +132,15 @@ struct Progress {
     mutating func show(_ text: @autoclosure () -> String) {
         guard isShown, Clock.monotonicNs() >= shownNs + Self.showEveryNs else { return }
         shownNs = Clock.monotonicNs()
-        Output.error("\(Self.erase)\(command): \(text())")
+        Output.printError("\(Self.erase)\(command): \(text())")
     }
 
-    mutating func show(_ step: String, _ done: UInt64, of all: Int, _ unit: String) {
+    mutating func show(_ step: String, done: UInt64, of all: Int, unit: String) {
         show("\(step) \(Self.bar(min(Int(done), all), of: all)) \(unit)")
     }
 
     func clear() {
-        if shownNs > 0 { Output.error(Self.erase) }
+        if shownNs > 0 { Output.printError(Self.erase) }
     }
 
     static func bar(_ done: Int, of all: Int) -> String {
@@ -146,7 +148,7 @@ struct Progress {
         let bar =
             String(repeating: "#", count: full) + String(repeating: ".", count: barColumns - full)
         return
-            "[\(bar)] \(Cells.value(Double(done), .count)) of \(Cells.value(Double(all), .count))"
+            "[\(bar)] \(TextFormat.value(Double(done), .count)) of \(TextFormat.value(Double(all), .count))"
     }
 }
 
@@ -155,9 +157,9 @@ struct Progress {
 enum Interrupt {
     private static let flag = Atomic<Bool>(false)
 
-    static var hasCome: Bool { flag.load(ordering: .relaxed) }
+    static var wasReceived: Bool { flag.load(ordering: .relaxed) }
 
-    static func listen() {
+    static func installHandler() {
         signal(SIGINT) { _ in
             Interrupt.flag.store(true, ordering: .relaxed)
             signal(SIGINT, SIG_DFL)
@@ -165,7 +167,7 @@ enum Interrupt {
     }
 
     /// For a run that must clean up: `kill` and a lost terminal end it as Control-C does.
-    static func listenForTermination() {
+    static func installTerminationHandlers() {
         for number in [SIGTERM, SIGHUP] {
             let before = signal(number) { _ in Interrupt.flag.store(true, ordering: .relaxed) }
             // Under nohup(1), the signal stays ignored.
@@ -176,7 +178,7 @@ enum Interrupt {
 
 /// Writes text to stdout and stderr.
 enum Output {
-    static func error(_ text: String) { FileBytes.write(Array(text.utf8), to: 2) }
+    static func printError(_ text: String) { FileBytes.write(Array(text.utf8), to: 2) }
 
     static func print(_ text: String) { FileBytes.write(Array(text.utf8), to: 1) }
 
@@ -197,6 +199,8 @@ enum Output {
             let user = SystemInfo.environment("SUDO_UID").flatMap({ uid_t($0) }),
             let group = SystemInfo.environment("SUDO_GID").flatMap({ gid_t($0) })
         else { return }
-        if fchown(fd, user, group) != 0 { error("needletail-bench: \(path) belongs to root\n") }
+        if fchown(fd, user, group) != 0 {
+            printError("needletail-bench: \(path) belongs to root\n")
+        }
     }
 }

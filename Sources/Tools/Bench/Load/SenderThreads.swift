@@ -4,7 +4,7 @@ import Machine
 import Synchronization
 
 /// The kind of driver is chosen once per run. Each thread then makes its own driver with this.
-struct DriverMaker: Sendable {
+struct DriverFactory: Sendable {
     private let choice: IOProbe.Choice
 
     init(_ choice: Settings.DriverChoice) throws(SystemError) {
@@ -13,8 +13,8 @@ struct DriverMaker: Sendable {
         case .epoll: self.choice = .epoll(reason: "--driver epoll")
         case .uring:
             let found = IOProbe.chooseDriver(allowed: .all)
-            if case .epoll(let why) = found {
-                throw SystemError("--driver uring", ENOSYS, hint: why)
+            if case .epoll(let reason) = found {
+                throw SystemError("--driver uring", ENOSYS, hint: reason)
             }
             self.choice = found
         }
@@ -41,7 +41,7 @@ struct DriverMaker: Sendable {
 struct RequestTexts: Sendable {
     let settings: Settings
     let headers: [String]
-    /// Writes carry stamps, so that listeners can identify them.
+    /// Writes carry stamps, so that subscribers can identify them.
     var isStamped = false
 
     var read: RequestTemplate {
@@ -56,14 +56,15 @@ struct RequestTexts: Sendable {
     }
 
     var write: RequestTemplate {
-        let value = RequestTemplate.value(
-            size: settings.size, isStamped: isStamped, isWords: settings.isWords)
+        let value = RequestTemplate.makeValue(
+            size: settings.size, isStamped: isStamped, isProse: settings.isProse)
         guard settings.command == .resp else {
             let (contentType, payload) = settings.writeFormat
             return .http(
                 method: settings.publishMethod, path: settings.writePath, host: settings.target,
                 headers: headers, contentType: contentType,
-                body: RequestTemplate.body(payload: payload, value: value), isStamped: isStamped)
+                body: RequestTemplate.makeBody(payload: payload, value: value), isStamped: isStamped
+            )
         }
         let key = Array(Self.respKey.utf8)
         switch settings.respCommand {
@@ -76,26 +77,28 @@ struct RequestTexts: Sendable {
 
     /// One list that every connection pushes to and pops from.
     private static let respList = Array("bench:list".utf8)
-    private static let respKey = RequestTemplate.withKey("bench:\(RequestTemplate.keyPlaceholder)")
+    private static let respKey = RequestTemplate.replacingKeyPlaceholder(
+        in: "bench:\(RequestTemplate.keyPlaceholder)")
 }
 
-/// Starts the sending threads and collects their figures.
-typealias Senders = LoadThreads<ThreadStats>
+/// Starts the sending threads and collects their statistics.
+typealias SenderThreads = LoadThreads<SenderStats>
 
-extension Senders {
+extension SenderThreads {
     /// Starts a thread for each plan. They connect, report ready, and wait for the control's start.
     static func start(
-        plans: [LoadPlan], texts: RequestTexts, peer: Peer, maker: DriverMaker, events: EventLog?,
+        plans: [LoadPlan], texts: RequestTexts, peer: Peer, factory: DriverFactory,
+        events: EventLog?,
         cpus: [Int], control: RunControl
-    ) throws(SystemError) -> Senders {
-        var senders = Senders(count: plans.count)
-        for (place, plan) in plans.enumerated() {
-            let start = SenderStart(
-                plan: plan, texts: texts, peer: peer, maker: maker, events: events,
-                cpu: cpus.isEmpty ? nil : cpus[place % cpus.count],
-                status: senders.statuses[place], control: control)
+    ) throws(SystemError) -> SenderThreads {
+        var senders = SenderThreads(count: plans.count)
+        for (index, plan) in plans.enumerated() {
+            let start = SenderThread(
+                plan: plan, texts: texts, peer: peer, factory: factory, events: events,
+                cpu: cpus.isEmpty ? nil : cpus[index % cpus.count],
+                status: senders.statuses[index], control: control)
             senders.threads.append(
-                try ThreadHandle(name: "sender \(place)") { start.run() })
+                try ThreadHandle(name: "sender \(index)") { start.run() })
         }
         return senders
     }
@@ -117,23 +120,23 @@ final class ThreadHandle: Sendable {
 }
 
 /// The arguments of a sending thread.
-private struct SenderStart: Sendable {
+private struct SenderThread: Sendable {
     let plan: LoadPlan
     let texts: RequestTexts
     let peer: Peer
-    let maker: DriverMaker
+    let factory: DriverFactory
     let events: EventLog?
     let cpu: Int?
-    let status: ThreadStatus<ThreadStats>
+    let status: ThreadStatus<SenderStats>
     let control: RunControl
 
     func run() {
         do throws(SystemError) {
             if let cpu { try Thread.pin(cpu: cpu) }
-            ThreadClock.wakePrecisely()
+            ThreadClock.reduceTimerSlack()
             let waker = try Waker.make()
             defer { waker.close() }
-            let driver = try maker.make(sockets: plan.connections, waker: waker)
+            let driver = try factory.make(sockets: plan.connections, waker: waker)
             defer { unsafe driver.destroy() }
             var loop = try RequestLoop.make(
                 plan: plan, peer: peer, driver: driver, read: texts.read, write: texts.write,
@@ -176,7 +179,7 @@ enum ThreadClock {
 
     /// Reduces the timer slack: by default the kernel coalesces wake-ups within 50 us. If the
     /// kernel refuses, the effect shows in the reported lateness.
-    static func wakePrecisely() {
+    static func reduceTimerSlack() {
         var link = [CChar](repeating: 0, count: 64)
         // The link's target has the form "PID/task/TID".
         guard unsafe readlink("/proc/thread-self", &link, link.count - 1) > 0 else { return }

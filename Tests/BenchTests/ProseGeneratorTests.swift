@@ -4,7 +4,7 @@ import Testing
 
 @Suite("The command line and the results") struct WordsTests {
     private func settings(_ line: String) throws -> Settings {
-        guard case .run(let settings) = try Invocation.read(words(line)) else {
+        guard case .run(let settings) = try Invocation.parse(words(line)) else {
             throw UsageError("not a run")
         }
         return settings
@@ -14,7 +14,7 @@ import Testing
 
     private func refusal(_ line: String) -> String {
         do throws(UsageError) {
-            _ = try Invocation.read(words(line))
+            _ = try Invocation.parse(words(line))
             return "accepted"
         } catch {
             return error.description
@@ -116,7 +116,7 @@ import Testing
 
     @Test func `the answer comes first and names lost work, and details need verbose`() {
         var report = report(rate: 1234, latency: 2_500_000)
-        report.add("requests", 3, "")
+        report.add("requests", 3, note: "")
         let answer = "3 requests failed. 1,234 replies a second, 99 % of them within 2.5 ms.\n"
         #expect(report.text(isVerbose: false) == answer + "caution: none\n")
         #expect(report.text(isVerbose: true) == answer + "\n" + report.table)
@@ -126,10 +126,10 @@ import Testing
         var report = report(rate: 1234, latency: 2_500_000)
         report.command = "push"
         report.latencies[0].name = "delivery"
-        report.add("streams", 500, "")
-        report.add("stopped.listeners", 150, "")
-        #expect(report.answer.hasPrefix("With 350 listeners connected"))
-        #expect(report.answer.hasSuffix("beside 150 that stopped reading."))
+        report.add("streams", 500, note: "")
+        report.add("stopped.listeners", 150, note: "")
+        #expect(report.conclusion.hasPrefix("With 350 listeners connected"))
+        #expect(report.conclusion.hasSuffix("beside 150 that stopped reading."))
     }
 
     @Test func `a page of refused requests claims no latency`() {
@@ -143,7 +143,7 @@ import Testing
     }
 
     @Test func `help names every option and fits a screen's width`() throws {
-        guard case .print(let text) = try Invocation.read(["--help"]) else {
+        guard case .print(let text) = try Invocation.parse(["--help"]) else {
             Issue.record("no help")
             return
         }
@@ -157,7 +157,7 @@ import Testing
 
     private func report(rate: Double, latency: UInt64) -> Report {
         var report = Report(command: "get", target: "h:1/x", label: "say \"a\"\n")
-        report.add("rate", rate, .perSecond, "replies")
+        report.add("rate", rate, unit: .perSecond, note: "replies")
         var histogram = Histogram()
         for _ in 0..<100 { histogram.record(latency) }
         report.add(Report.Latency("latency", histogram))
@@ -191,7 +191,7 @@ import Testing
     }
 
     private func write(_ arguments: [String]) throws -> String {
-        guard case .run(let settings) = try Invocation.read(arguments) else {
+        guard case .run(let settings) = try Invocation.parse(arguments) else {
             throw UsageError("not a run")
         }
         let texts = RequestTexts(settings: settings, headers: settings.headers, isStamped: true)
@@ -214,13 +214,15 @@ import Testing
         let request = try write(["push", "--peer", preset.rawValue])
         #expect(request.hasPrefix("POST /"))
         #expect(request.contains("ntb1") && request.contains("key00000042"))
-        #expect(try settings("push --peer \(preset)").listenPath.contains("{key}"))
+        #expect(try settings("push --peer \(preset)").effectiveSubscribePath.contains("{key}"))
     }
 
     @Test func `the command line wins over a preset`() throws {
         let settings = try settings("push h:1 --publish-path :9/p --peer pushpin --payload {value}")
         #expect(settings.port == 1 && settings.publishPort == 9 && settings.publishPath == "/p")
-        #expect(settings.payload == "{value}" && settings.listenPath == "/stream?channel={key}")
+        #expect(
+            settings.payload == "{value}"
+                && settings.effectiveSubscribePath == "/stream?channel={key}")
     }
 
     @Test func `neither a token nor a server's control characters reach the terminal`() throws {
@@ -234,10 +236,16 @@ import Testing
     }
 
     @Test func `a table shows times and counts as people read them`() {
-        #expect(Cells.time(950) == "0.95us" && Cells.time(123_456) == "123us")
-        #expect(Cells.time(4_560_000) == "4.56ms" && Cells.time(2_500_000_000) == "2.50s")
-        #expect(Cells.value(1_234_567, .count) == "1,234,567")
-        #expect(Cells.value(1536, .bytes) == "1.5KiB" && Cells.value(99.96, .percent) == "100.0%")
+        #expect(
+            TextFormat.compactDuration(ns: 950) == "0.95us"
+                && TextFormat.compactDuration(ns: 123_456) == "123us")
+        #expect(
+            TextFormat.compactDuration(ns: 4_560_000) == "4.56ms"
+                && TextFormat.compactDuration(ns: 2_500_000_000) == "2.50s")
+        #expect(TextFormat.value(1_234_567, .count) == "1,234,567")
+        #expect(
+            TextFormat.value(1536, .bytes) == "1.5KiB"
+                && TextFormat.value(99.96, .percent) == "100.0%")
         #expect(report(rate: 5, latency: 1).table.contains("caution: none"))
     }
 
